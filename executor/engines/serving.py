@@ -158,6 +158,7 @@ class TurnServer:
             prompt.stop_token_ids,
             prompt.stop,
             self._turns.engine_text,
+            prompt.is_quoted,
         )
         if turn.continuation.reach_tokens and prompt.routed_experts_from is None:  # An abort may lose those.
             generation.on_data = partial(self._watch_for_split_stop, replica, turn)

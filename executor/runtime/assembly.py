@@ -67,7 +67,7 @@ from executor.system.launchers.base import Launcher
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments._hosting import UsesNodes
+from executor.tasks.environments._hosting import LeavesOutNodes, UsesNodes
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
@@ -445,9 +445,16 @@ class RealWorld:
 
     def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
         held_out = self._plan.splits.held_out
-        for each in (self._plan.environment, held_out and held_out.environment):
+        environments = (self._plan.environment, held_out and held_out.environment)
+        for each in environments:
             if isinstance(each, UsesNodes):
                 each.use_logs(self._folder.logs)
+        pools = [each for each in environments if isinstance(each, LeavesOutNodes)]
+        for each in pools:
+            each.report_nodes_to(self.status.say)
+        self.status.left_out_nodes = lambda: sorted(
+            {name for each in pools for name in each.left_out_nodes()}
+        )
         limits = ahead_limits(self._plan.resolved.experiment)
         port = port_type(self._plan.environment)(
             self._plan.environment,
@@ -471,6 +478,7 @@ class RealWorld:
         port.groups = GroupRewards(
             self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule
         )
+        port.overlong = port.groups.overlong = self._plan.config.overlong
         return port
 
     def _new_status(self) -> Status:

@@ -7,7 +7,7 @@ import dataclasses
 import shutil
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TextIO
 
 from executor.runtime.world.trainer import StepLog
@@ -31,6 +31,7 @@ class Status:
     """Prints to `out` (stderr by default). `total_steps`: of the run.
 
     on_trouble: hears what is given to `say`, and on_line every line that stays.
+    left_out_nodes: returns the names of the nodes that run no containers at present.
     first_turn_s: when the first turn was submitted.
     has_reference: KL is measured. has_fixed_lengths: answers end at their limit on purpose.
     """
@@ -49,6 +50,7 @@ class Status:
         self._num_cut_off = self._num_at_limits = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_line: Callable[[str], None] = lambda text: None
+        self.left_out_nodes: Callable[[], Iterable[str]] = tuple
         self.first_turn_s: float | None = None
         self.is_closed = False
         self._view = view
@@ -144,7 +146,8 @@ class Status:
             for r in view.replicas.values()
             if r.wanted or r.status not in GONE  # those that a plan has done away with are of no interest
         )
-        return f"{now_s:7.1f} s | {step}{learnt} | {rate:,.0f} tokens/s | {places} | engines {loads}"
+        nodes = f" | nodes left out: {names}" if (names := ", ".join(self.left_out_nodes())) else ""
+        return f"{now_s:7.1f} s | {step}{learnt} | {rate:,.0f} tokens/s | {places}{nodes} | engines {loads}"
 
     def waiting_for(self) -> str:
         """Name what the next train step is waiting for."""

@@ -6,7 +6,7 @@ version that generated it are kept beside it. Trainer, engines and environment a
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Final
@@ -27,7 +27,8 @@ class TurnPrompt:
 
     routed_experts_from: the first position whose routed experts are still unknown; None if they are not kept.
     group_id, prompt_id: say whose outputs it may draft from. num_generated: the last of `token_ids` that are the turn
-    so far.
+    so far. is_quoted: given a whole turn that a stop string has ended, says whether the turn only quotes that string
+    and must continue.
     """
 
     token_ids: Sequence[int]
@@ -44,6 +45,7 @@ class TurnPrompt:
     prompt_id: int = 0
     top_k: int = 0
     num_generated: int = 0
+    is_quoted: Callable[[Sequence[int]], bool] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,11 @@ class Episode:
     logged, logged_columns: the metrics of its group and its own columns, which reward functions have logged.
     ending: why it ended, as `libra.core._endings.Ending` names it. cut_off_by: the limit that cut off its last turn,
     `tokens` or `context`; empty if that turn is whole, or is short on purpose.
+
+    after_action_tokens: the tokens that its turns generated after their actions, which are not trained on.
+    removed_tokens: by turn, those of them that are not in `tokens`. num_overruns: the turns that went on from their
+    action to a token limit. Their finish reason is still `stop`.
+    fault_kind: `_faults.kind_of` its `error`, if that came from `step`, a reward or an agent; otherwise empty.
     """
 
     trajectory_id: TrajectoryId
@@ -132,6 +139,10 @@ class Episode:
     ending: str = ""
     cut_off_by: str = ""
     waited_s: float = 0.0
+    after_action_tokens: int = 0
+    removed_tokens: dict[int, int] = field(default_factory=dict)
+    num_overruns: int = 0
+    fault_kind: str = ""
 
     @property
     def sequences(self) -> "Sequence[TokenSequence | Episode]":
@@ -142,6 +153,11 @@ class Episode:
     def num_generated(self) -> int:
         """The number of tokens to train on, in all sequences."""
         return sum(sum(each.generated) for each in self.sequences)
+
+    @property
+    def num_output_tokens(self) -> int:
+        """The number of tokens to train on, plus those that followed an action."""
+        return self.num_generated + self.after_action_tokens
 
     def begin_turn_in(self, sequence: TokenSequence | None) -> None:
         """Make one of its sequences the current one for the next turn. None starts an empty sequence."""
@@ -167,6 +183,23 @@ class Episode:
         self.versions.extend(turn.versions)
         if turn.routed_experts is not None:
             self.routed_experts.append(turn.routed_experts)
+
+    def remove_after_action(self, count: int, *, is_cut_off: bool) -> None:
+        """Remove and count what follows the first `count` tokens of the current turn.
+
+        Args:
+            is_cut_off: Whether a token limit ended the turn.
+        """
+        removed = self.removed_tokens[len(self.turn_spans)] = len(self.tokens) - self.turn_start - count
+        self.after_action_tokens += removed
+        self.num_overruns += is_cut_off
+        self.shorten_turn(count)
+
+    def mask_after_action(self, count: int) -> None:
+        """Leave out of the loss what lies between the current turn's first `count` tokens and its last one."""
+        for position in range(self.turn_start + count, len(self.tokens) - 1):
+            self.generated[position] = False
+            self.after_action_tokens += 1
 
     def shorten_turn(self, count: int) -> None:
         """Keep only the first `count` tokens of the turn under way, as if the engine had stopped there."""
@@ -194,9 +227,11 @@ def mean_parts(episodes: Sequence[Episode], attribute: str = "reward_parts") -> 
 
 
 def truncated_fraction(episodes: Sequence[Episode]) -> float:
-    """Return the share of turns that were cut off at a token limit."""
+    """Return the fraction of turns that reached a token limit, before or after their action."""
     reasons = [reason for episode in episodes for reason in episode.finish_reasons]
-    return reasons.count("length") / max(1, len(reasons))
+    return (reasons.count("length") + sum(episode.num_overruns for episode in episodes)) / max(
+        1, len(reasons)
+    )
 
 
 class EpisodeStore:

@@ -46,7 +46,8 @@ def inexact_settings(sampling: Mapping[str, Any]) -> list[str]:
 class Continuation:
     """One request of a turn. context: its prompt, whose last `num_generated` tokens are the turn so far.
 
-    decode: returns the text in which the engine looks for the `stop` strings.
+    decode: returns the text in which the engine looks for the `stop` strings. is_quoted: given the whole turn up to
+    a stop string, says whether the turn only quotes that string and goes on.
     """
 
     context: Sequence[int] = ()
@@ -54,6 +55,7 @@ class Continuation:
     stop_token_ids: Collection[int] = ()
     stop: Sequence[str] = ()
     decode: Callable[[Sequence[int]], str] = lambda token_ids: ""
+    is_quoted: Callable[[Sequence[int]], bool] | None = None
 
     @property
     def reach_tokens(self) -> int:
@@ -67,11 +69,13 @@ class Continuation:
 
         max_tokens: what the turn had left before this request. Unless the reason is in `ENDED`, the turn goes on.
         """
-        if count := self.split_stop(token_ids):
+        if (count := self.split_stop(token_ids)) and not self._quotes_stop(token_ids[:count]):
             return count, "stop"
         if not (count := len(token_ids)):
             return 0, finish_reason
-        if token_ids[-1] in self.stop_token_ids or (finish_reason == "stop" and self._is_stop(token_ids)):
+        if token_ids[-1] in self.stop_token_ids:
+            return count, "stop"
+        if finish_reason == "stop" and self._is_stop(token_ids) and not self._quotes_stop(token_ids):
             return count, "stop"
         if count >= max_tokens:
             return count, "length"
@@ -89,7 +93,7 @@ class Continuation:
             text = self._text(token_ids[:count])
             if text.endswith(_PART_OF_A_CHARACTER):  # The engine too waits for the rest of it.
                 continue
-            if any(stop in text for stop in self.stop):
+            if self._has_stop_after(cut, text):
                 return count
             if not any(text[cut:] in stop for stop in self.stop):
                 return 0
@@ -99,8 +103,15 @@ class Continuation:
         """Check the engine's stop. After a cut inside a character, vLLM finds stop strings in the whole prompt."""
         if not (self.reach_tokens and self._text(()).endswith(_PART_OF_A_CHARACTER)):
             return True
-        text = self._text(token_ids)
-        return any(stop in text for stop in self.stop)
+        return self._has_stop_after(len(self._text(()).rstrip(_PART_OF_A_CHARACTER)), self._text(token_ids))
+
+    def _has_stop_after(self, cut: int, text: str) -> bool:
+        """Return whether a stop string ends after the cut. One before it was quoted, or the turn would be over."""
+        return any(stop in text[max(0, cut - len(stop) + 1) :] for stop in self.stop)
+
+    def _quotes_stop(self, token_ids: Sequence[int]) -> bool:
+        before = self.context[len(self.context) - self.num_generated :]
+        return self.is_quoted is not None and self.is_quoted([*before, *token_ids])
 
     def _text(self, token_ids: Sequence[int]) -> str:
         """Return the text of the turn's last tokens before the cut, and of these after it."""

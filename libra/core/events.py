@@ -258,6 +258,8 @@ class TrajectoryFinished:
     awaits_reward: its group is scored as a whole, so its reward comes with `TrajectoryScored`.
     ending: why a real episode ended, such as `answer` or `context`; empty where that is unknown.
     waited_s: how long it has waited for slots since its last turn.
+    after_action_tokens: the part of its turns' `output_tokens` that followed an action, and is not trained on.
+    is_placeholder: it is masked and its grader failed, so `reward` must not be compared with those of its group.
     """
 
     trajectory_id: TrajectoryId
@@ -268,19 +270,22 @@ class TrajectoryFinished:
     awaits_reward: bool = False
     ending: str = ""
     waited_s: float = 0.0
+    after_action_tokens: int = 0
+    is_placeholder: bool = False
 
 
 @value
 class TrajectoryScored:
     """The reward that a finished trajectory awaited is known. Its group is complete only when none awaits one.
 
-    error: as in `TrajectoryFinished`. waited_s: how long its group's reward waited for a slot.
+    error, is_placeholder: as in `TrajectoryFinished`. waited_s: how long its group's reward waited for a slot.
     """
 
     trajectory_id: TrajectoryId
     reward: float
     error: str = ""
     waited_s: float = 0.0
+    is_placeholder: bool = False
 
 
 @value

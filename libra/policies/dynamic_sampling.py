@@ -1,7 +1,7 @@
 """DAPO's dynamic sampling (arXiv 2503.14476): groups whose rewards are all equal are dropped.
 
 Admission does not count dropped groups, so it starts others in their place. A group with an unknown reward (`nan`) is
-kept. Memory: the rewards of live groups.
+kept, and placeholder rewards are ignored. Memory: the rewards of live groups.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ class DynamicSampling:
 
     def __init__(self, max_filtered_groups: int) -> None:
         self._limit = max_filtered_groups
-        self._rewards: dict[GroupId, dict[TrajectoryId, float]] = {}
+        self._rewards: dict[GroupId, dict[TrajectoryId, float | None]] = {}
         self._num_in_a_row = 0
 
     def note(self, event: ev.TrajectoryFinished | ev.TrajectoryScored, view: ClusterView) -> None:
@@ -32,14 +32,16 @@ class DynamicSampling:
             return
         if len(self._rewards) > 2 * len(view.groups):  # Forget groups that were dropped for another reason.
             self._rewards = {key: each for key, each in self._rewards.items() if key in view.groups}
-        self._rewards.setdefault(trajectory.group_id, {})[event.trajectory_id] = event.reward
+        self._rewards.setdefault(trajectory.group_id, {})[event.trajectory_id] = (
+            None if event.is_placeholder else event.reward
+        )
 
     def filter(self, view: ClusterView) -> Iterator[Action]:
         """Judge each group that has become complete since the last call."""
         for group_id in [key for key in view.complete_groups if key in self._rewards]:
             known = self._rewards.pop(group_id)
             members = [member.trajectory_id for member in view.groups[group_id].members()]
-            rewards = [known[member] for member in members]
+            rewards = [reward for member in members if (reward := known[member]) is not None] or [0.0]
             if any(map(isnan, rewards)) or max(rewards) - min(rewards) > _EQUAL_REWARDS:
                 self._num_in_a_row = 0
                 continue

@@ -168,11 +168,12 @@ TRAJECTORIES: Final = (
     *_columns("endogenous", int, "num_aborted_turns", nullable=True),
     *_columns("exogenous", str, "ending data_source", nullable=True),
     *_columns("endogenous", float, "life_s starting_s in_tools_s in_reward_s slot_wait_s reward_wait_s"),
+    *_columns("exogenous", int, "after_action_tokens", nullable=True),
 )
 """One row per trajectory that arrived, in the order in which it left the run.
 
 source_id: the workload's own id, such as a trace's `trajectory_id`; null in a real run.
-forked_tokens, ending: see `TrajectoryFinished`. An unknown ending is null.
+forked_tokens, after_action_tokens, ending: see `TrajectoryFinished`. An unknown ending is null.
 data_source: see `TrajectoryArrived`. start_latency_s: without its wait for a slot.
 life_s: from `StartTrajectory` until its reward was known; nan if it never was. The next five are parts of that:
 its environment's start, its tool calls, its reward, the waits for slots of the first two, and that of the reward.

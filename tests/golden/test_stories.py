@@ -348,7 +348,14 @@ class Story:
             self._shown += 1
 
 
-LATER_FIELDS = ("waited_s", "data_source", "start_share", "reward_share")
+LATER_FIELDS = (
+    "waited_s",
+    "data_source",
+    "start_share",
+    "reward_share",
+    "after_action_tokens",
+    "is_placeholder",
+)
 
 
 def shown(item) -> str:

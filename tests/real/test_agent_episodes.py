@@ -94,7 +94,8 @@ def test_each_delivered_token_is_trained_once_under_its_prompt_and_evaluation_co
     assert step["limits"] == {"context": 4, "tokens": 2, "calls": 2, "turns": 2, "tool_call": 4}
     assert min(step["agent_calls"].values()) > 0
     evaluations = [json.loads(line) for line in (run.root / "eval.jsonl").read_text().splitlines()]
+    scored = true_rewards(held_out)
     assert [(row["reward_mean"], row["num_failed"], row["num_at_limit"]) for row in evaluations] == [
-        (pytest.approx(fmean(true_rewards(held_out))), len(FAULTS), len(LIMITS))
+        (pytest.approx(fmean(scored + [min(LIMIT_REWARD, *scored)] * len(FAULTS))), len(FAULTS), len(LIMITS))
     ] * 2
-    assert sum("(2 failed episodes left out)" in line for line in run.said) == 1
+    assert sum("(2 failed episodes count as " in line for line in run.said) == 1

@@ -23,7 +23,9 @@ from executor.tasks.tools.workspace import remove_tree
 from tests.support.agents import call, play
 
 PREFIXES = (Path("/opt/libra-tests/apptainer"), Path(__file__).parents[2] / "build/apptainer")
-PROGRAMS = "sh bash tar gzip base64 rm cp ls cat mkdir mktemp readlink sleep true env find grep git"
+PROGRAMS = (
+    "sh bash tar gzip base64 rm cp ls cat mkdir mktemp readlink sleep true env find grep git chmod yes head"
+)
 REPAIR = "echo 2 > value"
 _TESTS = """
 echo '=== short test summary info ==='

@@ -277,6 +277,10 @@ def hang(client, row):
     time.sleep(600)
 
 
+def hang_at_once(client, row):
+    time.sleep(600)
+
+
 def forget(client, row):
     once(client, row)
 

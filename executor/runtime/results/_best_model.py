@@ -14,6 +14,7 @@ from executor.runtime.store.removal import remove_in_background
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
 from executor.trainer.client import TrainerClient, weights_folder
+from libra.record.derived._evaluations import failures_of
 from libra.record.derived.curves import read_curve
 
 _EVALUATION: Final = "evaluation.json"
@@ -38,9 +39,7 @@ class BestModel:
     def on_evaluated(self, row: Mapping[str, Any]) -> None:
         """Keep the weights of this row of `eval.jsonl` if they beat the best so far. Raises OSError."""
         version, kept = row["version"], self._kept()
-        if version in self._offered and all(
-            row["reward_mean"] > each["reward_mean"] for each in kept.values()
-        ):
+        if version in self._offered and all(_beats(row, each) for each in kept.values()):
             written = weights_folder(self._staging, version)
             write_stop_tokens(written, self._tokens.stop_token_ids)
             write_template_defaults(written, self._tokens.template_options)
@@ -59,7 +58,9 @@ class BestModel:
     def summary(self) -> list[str]:
         """Return the closing line."""
         return [
-            f"best model (step {row['version']}, evaluation reward {row['reward_mean']:.3f}): {path}"
+            f"best model (step {row['version']}, evaluation reward {row['reward_mean']:.3f}"
+            + (f", in which {failures}" if (failures := failures_of(row)) else "")
+            + f"): {path}"
             for path, row in self._kept().items()
         ]
 
@@ -76,3 +77,17 @@ class BestModel:
             if re.fullmatch(rf"best-\d+{self._suffix}", path.name)
             for row in read_curve(path / _EVALUATION)
         }
+
+
+def _beats(row: Mapping[str, Any], best: Mapping[str, Any]) -> bool:
+    """Compare two evaluations, with the failed episodes of both at the newer one's `unsolved_reward`.
+
+    The older one may have valued them higher, before a lower reward was known. Versions up to 0.7 left them out.
+    """
+    mean, num_failed = best["reward_mean"], best.get("num_failed", 0)
+    if num_failed:
+        num_episodes = best["num_tasks"] * best["n_samples"] + (
+            0 if "unsolved_reward" in best else num_failed
+        )
+        mean += (row["unsolved_reward"] - best.get("unsolved_reward", mean)) * num_failed / num_episodes
+    return row["reward_mean"] > mean

@@ -3,7 +3,7 @@
 An engine joins when it has loaded that version and keeps those weights until the evaluation is over, so a result
 never mixes versions. The episodes of a lost engine start again on the others. If none is left, the evaluation is
 abandoned and the next version that an engine loads is evaluated instead. An episode whose environment or turn fails
-is played again, and in the end left out and counted.
+is played again, and in the end counts as unsolved.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from typing import Final
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
 from executor.runtime.results.player import EpisodePlayer
+from executor.tasks.environments._blame import is_machine_fault
 from executor.tasks.episodes import Episode
 from libra.core.ids import ReplicaId, WeightVersion
 
@@ -177,14 +178,17 @@ class Evaluator:
         evaluation.over.set()
         episodes = [evaluation.played[i] for i in sorted(evaluation.played)]
         errors = [episode.error for episode in episodes if episode.error]
-        if len(errors) > sum(episode.finished for episode in episodes):
-            evaluation.problem = (
-                f"{len(errors):,} of {len(episodes):,} episodes failed, the first with: {errors[0]}"
-            )
+        failed = (
+            f"{len(errors):,} of {len(episodes):,} episodes failed, the first with: {errors[0]}"
+            if errors
+            else ""
+        )
+        # If the machine failed every episode, nothing was measured, and the evaluation can be repeated.
+        if all(not episode.finished and is_machine_fault(episode.fault_kind) for episode in episodes):
+            evaluation.problem = failed or "no prompt fits into heterogeneous_rollout.max_model_len"
             return
-        if not any(episode.finished for episode in episodes):
-            evaluation.problem = "no prompt fits into heterogeneous_rollout.max_model_len"
-            return
+        if failed:
+            self._warn(f"warning: in the evaluation of step {evaluation.version}, {failed}")
         self.last_version, evaluation.problem = evaluation.version, ""
         self._on_result(
             evaluation.version, episodes, asyncio.get_running_loop().time() - evaluation.started_at

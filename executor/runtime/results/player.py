@@ -100,18 +100,19 @@ class EpisodePlayer:
         request = request_for(prompt, f"eval-{uuid.uuid4().hex}")
         await client.prepare()
         generation = client.open(request)
+        stays_whole = has_logits_processors(self._config.engines) or inexact_settings_of(request)
         try:
             result = await attempts.run(generation)
             if result.finish_reason not in ENDED:
                 raise EngineError(f"{client.base_url}: a turn ended with {result.finish_reason}")
         except AttemptCut:
-            if has_logits_processors(self._config.engines) or inexact_settings_of(request):
+            if stays_whole:
                 raise  # Such a turn cannot be continued exactly.
             result = generation.so_far()
         except EngineError as error:
             await attempts.judge(generation, str(error))
             raise
-        if not prompt.num_generated and result.finish_reason in ENDED:
+        if stays_whole or (not (prompt.num_generated or prompt.is_quoted) and result.finish_reason in ENDED):
             return result
         continuation = Continuation(
             prompt.token_ids,
@@ -119,6 +120,7 @@ class EpisodePlayer:
             prompt.stop_token_ids,
             prompt.stop,
             self._tokens.engine_text,
+            prompt.is_quoted,
         )
         count, reason = continuation.ending(result.token_ids, result.finish_reason, request.max_tokens)
         return result.first_tokens(count, reason)

@@ -3,14 +3,15 @@
 import json
 import logging
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 from executor.config import ExecutorConfig
 from executor.runtime.results._final_check import keep_samples
+from executor.runtime.results._scores import scores_of
 from executor.runtime.results.dashboards import Dashboard
 from executor.runtime.results.held_out import HeldOut
 from executor.runtime.results.samples import SampleWriter
@@ -21,7 +22,13 @@ from libra.config.resolve import hash_tree
 from libra.core._endings import Ending
 from libra.record.derived._agent_calls import describe_agent_calls
 from libra.record.derived._endings import unusual_endings
-from libra.record.derived._evaluations import OTHER_CURVES, curve_of, last_curve
+from libra.record.derived._evaluations import (
+    OTHER_CURVES,
+    curve_of,
+    describe_sources,
+    failures_of,
+    last_curve,
+)
 from libra.record.derived._left_out import left_out_of
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.system import atomic
@@ -89,25 +96,18 @@ class RunLog:
     ) -> str:
         """Record an evaluation and return a line for the terminal."""
         finished = [episode for episode in episodes if episode.finished]
-        by_task: defaultdict[int, list[float]] = defaultdict(list)
-        for episode in finished:
-            by_task[episode.group_id].append(episode.reward)
-        means = [fmean(rewards) for rewards in by_task.values()]
+        played = [episode for episode in episodes if episode.finished or episode.error]
         shown = prompts_by_group(finished)
         row: dict[str, Any] = {
             "version": version,
             "curve": self._curve,
-            "reward_mean": fmean(means),
-            "reward_stderr": _standard_error(finished),
-            "output_tokens_mean": fmean(episode.num_generated for episode in finished),
-            "turns_mean": fmean(len(episode.finish_reasons) for episode in finished),
-            "truncated_fraction": truncated_fraction(finished),
+            **scores_of(episodes, self._lowest_reward()),
+            "output_tokens_mean": fmean(episode.num_output_tokens for episode in played),
+            "after_action_tokens_mean": fmean(episode.after_action_tokens for episode in played),
+            "turns_mean": fmean(len(episode.finish_reasons) for episode in played),
+            "truncated_fraction": truncated_fraction(played),
             "endings": dict(Counter(episode.ending for episode in episodes if episode.ending)),
-            "num_tasks": len(means),
-            "num_too_long": len(
-                {each.group_id for each in episodes if not (each.finished or each.error)} - set(by_task)
-            ),
-            "num_failed": sum(bool(episode.error) for episode in episodes),
+            "num_too_long": len({each.group_id for each in episodes} - {each.group_id for each in played}),
             "num_at_limit": sum(bool(episode.limit) for episode in finished),
             "num_overlapping": self._overlap(held_out, shown, version),
             "n_samples": self._config.evaluation.n_samples,
@@ -127,15 +127,21 @@ class RunLog:
         self._evaluations.append(row)
         self._write_evaluations()
         skipped = f" ({row['num_too_long']:,} more are too long)" if row["num_too_long"] else ""
-        skipped += f" ({row['num_failed']:,} episodes failed)" if row["num_failed"] else ""
+        skipped += f" ({failures})" if (failures := failures_of(row)) else ""
         skipped += f" ({row['num_at_limit']:,} episodes got limit_reward)" if row["num_at_limit"] else ""
         skipped += f" ({row['num_overlapping']:,} were trained on)" if row["num_overlapping"] else ""
+        sources = f" | {means}" if (means := describe_sources(row)) else ""
         ended = f" | {shares}" if (shares := unusual_endings(row["endings"])) else ""
         return (
             f"evaluation of step {version}: reward {row['reward_mean']:.3f} +/- {row['reward_stderr']:.3f} on "
-            f"{len(means):,} tasks{skipped} | {row['output_tokens_mean']:.1f} tokens | "
+            f"{row['num_tasks']:,} tasks{skipped}{sources} | {row['output_tokens_mean']:.1f} tokens | "
             f"{row['truncated_fraction']:.0%} truncated{ended} | {duration_s:.1f} s"
         )
+
+    def _lowest_reward(self) -> float:
+        """Return `executor.limit_reward`, or the lowest reward of this curve's evaluations if that is less."""
+        earlier = (row for row in self._evaluations if curve_of(row) == self._curve)
+        return min([self._config.limit_reward, *(row.get("unsolved_reward", math.inf) for row in earlier)])
 
     def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
         """The steps of earlier releases did not record their prompts, so the tasks' texts stand in for them."""
@@ -169,6 +175,7 @@ class RunLog:
             rewards = ", ".join(
                 f"{row['reward_mean']:.3f} at step {row['version']}"
                 + (f" ({left_out} left out)" if (left_out := left_out_of(row)) else "")
+                + (f" ({failures})" if (failures := failures_of(row)) else "")
                 for row in ends
             )
             rewards += OTHER_CURVES if len(curve) < len(self._evaluations) else ""
@@ -198,6 +205,7 @@ class RunLog:
     def _plot(self, section: str, row: Mapping[str, Any]) -> None:
         parts = {f"reward/{name}": value for name, value in row.get("reward_parts", {}).items()}
         parts |= {f"logged/{name}": value for name, value in (row.get("logged") or {}).items()}
+        parts |= {f"source/{name}": each["reward_mean"] for name, each in row.get("sources", {}).items()}
         if endings := row.get("endings"):
             parts |= {f"ended/{each}": endings.get(each, 0) / sum(endings.values()) for each in Ending}
         metrics = {
@@ -212,15 +220,6 @@ class RunLog:
         path = self._root / EVAL_FILE
         partial = path.with_suffix(".partial")
         atomic.write_file(path, "".join(json.dumps(row) + "\n" for row in self._evaluations), partial=partial)
-
-
-def _standard_error(episodes: Sequence[Episode]) -> float:
-    """Return that of the mean reward over questions. Repeated rows share their task, and are no further questions."""
-    rewards: defaultdict[int, list[float]] = defaultdict(list)
-    for episode in episodes:
-        rewards[id(episode.task)].append(episode.reward)
-    means = [fmean(each) for each in rewards.values()]
-    return stdev(means) / len(means) ** 0.5 if len(means) > 1 else 0.0
 
 
 def _changed_weights(metrics: Mapping[str, Any]) -> bool:

@@ -61,6 +61,7 @@ class SampleWriter:
             "sample": episode.sample_index,
             "reward": float(episode.reward),
             "ending": episode.ending,
+            **({"after_action_tokens": episode.after_action_tokens} if episode.after_action_tokens else {}),
             **({"reward_parts": dict(episode.reward_parts)} if episode.reward_parts else {}),
             **({"logged": dict(episode.logged_columns)} if episode.logged_columns else {}),
             "answer": self._shortened(str(getattr(episode.task, "answer", ""))),

@@ -13,9 +13,11 @@ from executor.runtime.store.checkpoints import Progress
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Completion, GroupEnd, Reward, Schedule
 from executor.tasks.environments._endings import ending_in
+from executor.tasks.environments._faults import fault_kind_of
 from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.tasks.tools.queueing import SlotWaits
+from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core._endings import Ending
 from libra.core.ids import GroupId
@@ -65,11 +67,14 @@ async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, 
                 episode.ending = str(ending_in(reward) or episode.ending)
             else:
                 episode.finished, episode.error = False, str(reward)
-                episode.ending = Ending.NO_VERDICT.value
+                episode.ending, episode.fault_kind = Ending.NO_VERDICT.value, fault_kind_of(reward)
 
 
 class GroupRewards:
     """The groups of a run that await their rewards."""
+
+    overlong = OverlongConfig()
+    """Says which episodes training masks."""
 
     def __init__(
         self,
@@ -97,5 +102,6 @@ class GroupRewards:
         self._scoring.discard(group_id)
         for each in members:
             if each.trajectory_id in self._store:
-                self._emit(ev.TrajectoryScored(each.trajectory_id, each.reward, each.error, each.waited_s))
+                scored = each.trajectory_id, each.reward, each.error, each.waited_s
+                self._emit(ev.TrajectoryScored(*scored, has_masked_placeholder(self.overlong, each)))
         self.look_at(group_id)  # It may have been requeued, and have ended again meanwhile.

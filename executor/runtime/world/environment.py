@@ -11,6 +11,8 @@ import asyncio
 import inspect
 import math
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from executor.engines._http.features import ParseRequest
@@ -20,11 +22,13 @@ from executor.runtime.store.checkpoints import Progress
 from executor.runtime.world._group_rewards import GroupRewards, await_group
 from executor.runtime.world._starts import EpisodeStarts
 from executor.system.clock import WallClock
-from executor.tasks._prompts.actions import ActionReader, tokens_up_to
+from executor.tasks._prompts.actions import ActionReader, is_punctuation, tokens_up_to
 from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._prompts.tool_calls import without_open_thought
 from executor.tasks._rewards.groups import GroupEnd, Schedule
 from executor.tasks.environments._deadline import call_in_time
 from executor.tasks.environments._endings import cutting_limit, ending_after, ending_at, ending_in, ending_of
+from executor.tasks.environments._faults import fault_kind_of
 from executor.tasks.environments._lifetime import (
     DeferredReset,
     OpenEpisodes,
@@ -48,6 +52,7 @@ from executor.tasks.environments.playback import Playback, PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
 from executor.tasks.tools.queueing import SlotWaits
 from executor.tasks.tools.result import ToolResult
+from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core._endings import Ending
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
@@ -79,6 +84,8 @@ class RealEnvironment:
 
     defers_resets = True
     """Always true: an asynchronous `reset` waits for `bring_up`."""
+    overlong = OverlongConfig()
+    """Says which episodes training masks."""
     shares_problems = True
     """False in a run folder of version 1, where each trajectory has a stream of its own."""
 
@@ -247,7 +254,19 @@ class RealEnvironment:
         episode = self._store[trajectory_id]
         if isinstance(episode.state, PlayedEpisode):
             episode.forced_tokens = episode.state.output_tokens
-        return self._store.prompt_of(trajectory_id)
+        prompt = self._store.prompt_of(trajectory_id)
+        if isinstance(episode.state, ActionReader) and self._environment.turn_rules.stop:
+            return replace(prompt, is_quoted=partial(self._stopped_in_thought, episode, episode.state))
+        return prompt
+
+    def _stopped_in_thought(self, episode: Episode, reader: ActionReader, turn: Sequence[int]) -> bool:
+        """Return whether the turn's last token completes one of the environment's closing tags inside a thought."""
+        text, before = self._tokens.turn_text(turn), len(self._tokens.turn_text(turn[:-1]))
+        if not any(tag in text[max(0, before - len(tag) + 1) :] for tag in self._environment.turn_rules.stop):
+            return False
+        if self._in_prompted_thought(episode, turn):
+            return True
+        return without_open_thought(text) != text and not reader.action_end(text)
 
     def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
         """See `TurnStore`."""
@@ -306,7 +325,7 @@ class RealEnvironment:
 
     def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
         """Note what `step` or the reward has raised, and the limit behind it, if any."""
-        episode.error = fault_of(error)
+        episode.error, episode.fault_kind = fault_of(error), fault_kind_of(error)
         start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
         answer = self._tokens.turn_text(self._tokens.without_stop(episode.tokens[start:end]))
         episode.limit = limit_behind(error, episode, answer, self._environment.turn_rules.max_tokens)
@@ -316,9 +335,18 @@ class RealEnvironment:
         """Append the tokens that complete a turn, up to the end of its action, and return the turn's text."""
         episode.extend_generated(_tokens_of(result))
         turn, reason = episode.turn_tokens, "stop" if episode.forced_tokens else result.finish_reason
+        is_cut_off = reason == "length"
         count, reason, text = self._up_to_action(episode, turn, reason)
         if count < len(turn):
-            episode.shorten_turn(count)
+            tokens = self._tokens
+            if turn[-1] in tokens.stop_token_ids and is_punctuation(
+                tokens.decode(turn[count:-1], special=True)
+            ):
+                episode.mask_after_action(
+                    count
+                )  # The end-of-turn token is trained in the context that it had.
+            else:
+                episode.remove_after_action(count, is_cut_off=is_cut_off)
         episode.finish_reasons.append(reason)
         episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
         episode.cut_off_by = self._cut_off_by(episode, count, reason)
@@ -448,7 +476,9 @@ class RealEnvironment:
             forked = sum(len(each.tokens) for each in episode.sequences) - len(episode.tokens)
             ended = trajectory_id, episode.turn + 1, episode.reward, episode.error, forked
             awaits_reward = episode.awaited is not None
-            self._emit(ev.TrajectoryFinished(*ended, awaits_reward, episode.ending, waited_s))
+            how = episode.ending, waited_s, episode.after_action_tokens
+            is_placeholder = has_masked_placeholder(self.overlong, episode)
+            self._emit(ev.TrajectoryFinished(*ended, awaits_reward, *how, is_placeholder))
             if self.groups is not None:
                 self.groups.look_at(episode.group_id)
 

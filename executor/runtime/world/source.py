@@ -8,11 +8,12 @@ that is not, and none is trained on twice or left out. A prompt that leaves no r
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 
 from executor.runtime.store.checkpoints import Progress
 from executor.tasks.datasets.rows import Row
+from executor.tasks.environments._data_source import data_source_of
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore
@@ -23,7 +24,6 @@ from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply,
 from libra.core.ports import Emit
 from libra.core.streams import stream
 from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
-from libra.workloads.formats.trace import SOURCE_COLUMNS
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
@@ -52,15 +52,6 @@ def task_columns(tasks: Sequence[Task], names: Sequence[str]) -> Callable[[int],
 
 def _row_of(task: Task) -> Row:
     return Row(dict(task.meta.get("row", task.meta)))
-
-
-def _data_source(task: Task) -> str:
-    """Return the data set that a task's row of the data, or else its `meta`, says it is from."""
-    meta: Mapping[str, Any] = getattr(task, "meta", {})  # A program may give `TaskSource` tasks of its own.
-    values: Any = meta.get("row", meta)
-    names = (values.get(name) for name in SOURCE_COLUMNS) if isinstance(values, Mapping) else ()
-    found = next((name for name in names if isinstance(name, str)), "")
-    return found.strip().encode(errors="replace").decode()
 
 
 class TaskOrder:
@@ -201,7 +192,7 @@ class TaskSource:
                     self._group_size,
                     len(episode.tokens),
                     self._columns_of(prompt_id) if self._columns_of else "",
-                    _data_source(task),
+                    data_source_of(task),
                 )
             )
         return self._group_size

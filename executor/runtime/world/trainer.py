@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, compress
 from statistics import fmean
 from typing import Any, Protocol, TypeAlias
 
@@ -23,7 +23,7 @@ from executor.runtime.world._shown import prompts_by_group
 from executor.system.clock import WallClock
 from executor.tasks.episodes import Episode, EpisodeStore, mean_parts, truncated_fraction
 from executor.trainer.batch import Sample, Softmax, TrainBatch
-from libra.config._executor.overlong import OverlongConfig
+from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core._averages import mean
 from libra.core._parts import Key
@@ -82,6 +82,7 @@ class StepLog:
     logged: the mean of each metric that they logged. group_reward_s: the mean duration of a group's reward.
     prompt_digests: of its different first prompts. num_mixed_groups: groups whose samples did not share one.
     endings: why its episodes ended, with those that ended and were dropped since the step before.
+    after_action_tokens_mean: the part of `output_tokens_mean` that followed an action, and was not trained on.
     """
 
     version: int
@@ -105,6 +106,7 @@ class StepLog:
     prompt_digests: list[str] = field(default_factory=list)
     num_mixed_groups: int = 0
     endings: dict[str, int] = field(default_factory=dict)
+    after_action_tokens_mean: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -201,7 +203,11 @@ class RealTrainer:
         limits = self._store.max_new_tokens, self._store.max_model_len
         penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
         masked = [self._overlong.masked_sequences(episode) for episode in episodes]
-        samples = chain.from_iterable(map(_samples_of, episodes, penalties, masked))
+        # A placeholder reward would move its group's baseline. A group of nothing else has none, and stays.
+        is_real = [not has_masked_placeholder(self._overlong, episode) for episode in episodes]
+        graded = {episode.group_id for episode in compress(episodes, is_real)}
+        is_sent = [real or e.group_id not in graded for e, real in zip(episodes, is_real, strict=True)]
+        samples = chain.from_iterable(compress(map(_samples_of, episodes, penalties, masked), is_sent))
         return TrainBatch(tuple(samples), softmax), episodes, penalties, [fmean(each) for each in masked]
 
     async def hold(self) -> None:
@@ -292,7 +298,7 @@ class RealTrainer:
         cut_off = ""
         if at_limits := limits_warning(endings):
             advice = f"In the last step, {at_limits}"
-        elif (truncated := truncated_fraction(episodes)) > 0.5:
+        elif (truncated := truncated_fraction(episodes)) > 0.5 and not any(e.num_overruns for e in episodes):
             cut_off = (
                 f". {truncated:.0%} of the turns were cut off: raise executor.sampling.max_new_tokens, or switch "
                 "thinking off in executor.chat_template_kwargs"
@@ -392,7 +398,7 @@ def _log_of(
     result: StepFigures,
 ) -> StepLog:
     rewards = np.array([e.reward for e in episodes])
-    generated = np.array([e.num_generated for e in episodes])
+    generated = np.array([e.num_output_tokens for e in episodes])
     trained_at = version - 1
     sequences = [each for e in episodes for each in e.sequences]
     lag = [trained_at - v for s in sequences for v, own in zip(s.versions, s.generated, strict=True) if own]
@@ -408,6 +414,7 @@ def _log_of(
         finished_s=finished_s,
         staleness_mean=mean(lag),
         output_tokens_mean=mean(generated),
+        after_action_tokens_mean=mean([e.after_action_tokens for e in episodes]),
         truncated_fraction=truncated_fraction(episodes),
         agent_calls=_agent_calls(episodes),
         reward_parts=mean_parts(episodes),

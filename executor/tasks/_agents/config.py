@@ -28,7 +28,8 @@ class AgentConfig:
     cwd_path: str = "."
     """The agent's working directory, relative to the experiment file."""
     timeout_s: float = 1800.0
-    """Time limit of one trajectory's agent. Waits for the model do not count."""
+    """Time limit of one trajectory's agent. Waits for the model do not count. An agent that reaches it keeps the
+    reward that it has posted, and otherwise gets `executor.limit_reward`."""
     max_calls: int = 256
     """Model calls of one trajectory, after which further calls are refused. A call counts `n` times."""
     max_body_bytes: int = MAX_BODY_BYTES

@@ -7,6 +7,7 @@ sequence that it was sampled in, unless the agent never received it.
 
 import json
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -16,13 +17,15 @@ from executor.tasks._agents.protocols import protocol
 from executor.tasks._agents.protocols.protocol import ApiError, ChatMessage, ChatRequest, ContextFull
 from executor.tasks._agents.protocols.replies import first_stop, fits_its_tool, reply_of
 from executor.tasks._agents.protocols.system_messages import with_system_joined
+from executor.tasks._agents.replay import answers_broke_files
 from executor.tasks._agents.session import Call, Session
 from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks._prompts.tool_calls import INVALID
+from executor.tasks.environments._blame import blamed_limit
 from executor.tasks.environments._endings import cutting_limit, ending_at
-from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
-from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted, is_side_call
+from executor.tasks.environments._faults import FILES, INFRASTRUCTURE, REFUSED
+from executor.tasks.environments._limits import has_malformed_call, is_quoted, is_side_call
 from executor.tasks.environments.base import Observation, ParsedCall
 from executor.tasks.episodes import Episode, TokenSequence
 from libra.core.errors import UserError
@@ -209,6 +212,9 @@ class Conversation(ActionReader):
         if not call.answer.done():
             call.answer.set_result(call.prepared.response)
         if (following := await session.next_call()) is None:
+            again = partial(self._agent.start, episode.task, count=self.count)
+            if session.fault_kind == FILES and await answers_broke_files(again, session.answers):
+                session.blame_model()
             return None
         answer = call.prepared.response["choices"][-1]["message"]
         name, is_ok = tool_outcome(answer, following.request.body["messages"])
@@ -225,15 +231,13 @@ class Conversation(ActionReader):
                 start, end = episode.turn_spans[turn]
                 episode.turn_sequences[turn].generated[start:end] = [False] * (end - start)
         episode.num_retries = session.num_retries
-        kind = getattr(error, "fault_kind", INFRASTRUCTURE)
+        kind = episode.fault_kind = getattr(error, "fault_kind", INFRASTRUCTURE)
         # With parallel calls, another one may have been accepted after the refusal that the agent died of.
         refused_for = session.last_limit if kind == REFUSED else session.open_limit
         episode.cut_off_by = self._cut_off_by(episode)
         if error is not None:
             episode.limit = self._limit_behind(episode, kind, refused_for, getattr(error, "unparsed", ""))
-            episode.ending = session.ending
-        elif refused_for:
-            episode.ending = ending_at(refused_for, "")
+        episode.ending = ending_at(refused_for, "") if refused_for and error is None else session.ending
         if refused_for == "context":
             episode.out_of_context = True
             (

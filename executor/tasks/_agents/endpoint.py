@@ -27,7 +27,8 @@ _SHUTDOWN_S: Final = 0.1
 Handler = Callable[[web.BaseRequest, bytes], Awaitable[web.StreamResponse]]
 """Answers a request, given its body. May raise ApiError, and is cancelled if the client hangs up.
 
-If it has an `on_too_large`, that receives the error for a body that was not read.
+If it has an `on_too_large`, that receives the error for a body that was not read. If it has an `on_reward`, that
+receives each reward that the agent posts.
 """
 
 
@@ -137,6 +138,8 @@ class Endpoint:
             if isinstance(reward := reward_in(read_body(data)), str):
                 raise ApiError(f'Post {{"reward": NUMBER}}; got {data[:80]!r}.', param="reward")
             grant.reward = reward
+            if (on_reward := getattr(handler, "on_reward", None)) is not None:
+                on_reward(reward)
             return json_response({"reward": reward})
         except ApiError as error:
             is_call = path_of(request) not in COUNTS

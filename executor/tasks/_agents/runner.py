@@ -4,6 +4,7 @@ import asyncio
 import base64
 import itertools
 import json
+import logging
 import os
 import pickle
 import sys
@@ -32,7 +33,7 @@ _STOP_S: Final = worker.GRACE_S + 3
 
 
 class AgentFailed(EnvironmentFailed):
-    """An agent gave no reward. fault_kind: see `_faults.kind_of`. unparsed: the text that it took for JSON."""
+    """An agent gave no reward. fault_kind: see `_faults.kind_in_agent`. unparsed: the text that it took for JSON."""
 
     fault_kind = INFRASTRUCTURE
     unparsed = ""
@@ -103,6 +104,7 @@ class AgentRunner:
         self._servers: dict[Node | None, _ForkServer] = {}
         self._starting = asyncio.Lock()
         self._own_log: IO[bytes] | None = None
+        self._num_late_failures = 0
 
     async def start(self) -> tuple[Endpoint, _ForkServer]:
         """Import the agent where that is not done, and return the server with the fewest agents. Raises UserError."""
@@ -144,6 +146,16 @@ class AgentRunner:
         error = AgentFailed(f"agent {self._config.name}: {why}{log}")
         error.fault_kind = kind
         return error
+
+    def note_late_failure(self, error: BaseException) -> None:
+        """Warn of the first, second, fourth and so on of the agents that fail after posting their reward."""
+        self._num_late_failures += 1
+        if self._num_late_failures.bit_count() == 1:
+            logging.getLogger(__name__).warning(
+                "warning: an agent failed after it posted its reward, which stands (%d so far): %s",
+                self._num_late_failures,
+                error,
+            )
 
     async def close(self) -> None:
         """End all agents and the endpoint."""

@@ -18,7 +18,7 @@ from executor.tasks._agents.endpoint import APIS, COUNTS, Handler, json_response
 from executor.tasks._agents.protocols import protocol
 from executor.tasks._agents.protocols.apis import Api, Json
 from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
-from executor.tasks._agents.runner import AgentRunner
+from executor.tasks._agents.runner import AgentFailed, AgentRunner
 from executor.tasks.environments._faults import INFRASTRUCTURE, UNKNOWN
 from executor.tasks.environments.base import Observation
 from libra.core._endings import Ending
@@ -60,6 +60,7 @@ class _Handler:
 
     handle: Handler
     on_too_large: Callable[[ApiError], None]
+    on_reward: Callable[[float], None]
 
     async def __call__(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
         return await self.handle(http, data)
@@ -71,7 +72,8 @@ class Session:
     count: returns the length of a request's prompt, for the routes that count tokens without a turn.
     undelivered: the calls whose answer no client has received. last_refusal: unless a call was accepted after it.
     last_limit: the limit behind the last call that was refused for one. open_limit: the same, of `last_refusal`.
-    ending: `time` or `no_verdict`, where that is why it gave no reward.
+    ending: `time` if the agent ran out of time, or `no_verdict` if it exited without a reward.
+    answers: the chat completions that the agent has received, in order.
     """
 
     def __init__(
@@ -97,8 +99,10 @@ class Session:
         self.undelivered: list[Call] = []
         self.last_refusal: ApiError | None = None
         self.num_retries = 0
+        self.answers: list[Json] = []
+        self._posted: float | None = None
         self._agent = asyncio.create_task(
-            runner.run(row, _Handler(self._handle, self._note_refusal)), name="agent"
+            runner.run(row, _Handler(self._handle, self._note_refusal, self._note_reward)), name="agent"
         )
         self._agent.add_done_callback(self._on_exit)
 
@@ -112,7 +116,11 @@ class Session:
         return call
 
     async def next_call(self) -> Call | None:
-        """Wait for the next call, or return None if the agent has ended. Raises EnvironmentFailed after its time."""
+        """Wait for the next call. Return None if the agent has ended, or ran out of time after posting a reward.
+
+        Raises:
+            EnvironmentFailed: If it runs out of time without a reward.
+        """
         began_s = self._loop.time()
         try:
             async with asyncio.timeout(self._left_s):
@@ -121,16 +129,40 @@ class Session:
                     await self._changed.wait()
         except TimeoutError:
             self.ending = Ending.TIME
+            if self.answers and self._posted is not None:
+                return None
             why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
-            # It may have spent the time on repeating a call that is refused.
-            raise self._runner.failure(why, UNKNOWN if self.open_limit else INFRASTRUCTURE) from None
+            # The model cannot have caused a hang before the agent has received any of its answers.
+            raise self._runner.failure(why, Ending.TIME.value if self.answers else INFRASTRUCTURE) from None
         self._left_s -= self._loop.time() - began_s
         if self._agent.cancelled():
             raise self._runner.failure("it was stopped")
         return self._queue.popleft() if self._queue else None
 
+    @property
+    def fault_kind(self) -> str:
+        """The kind of the failure with which the agent has exited, or "" if it has not or its reward stands."""
+        if not self._agent.done() or self._agent.cancelled() or self._posted is not None:
+            return ""
+        error = self._agent.exception()
+        return getattr(error, "fault_kind", INFRASTRUCTURE) if error else ""
+
+    def blame_model(self) -> None:
+        """Mark the agent's failure as damage that the model did."""
+        if isinstance(error := self._agent.exception(), AgentFailed):
+            error.fault_kind = Ending.BROKE_GRADER.value
+
     def returned(self) -> float | None:
-        """Return the reward that an ended agent returned or posted, if any. Raises EnvironmentFailed."""
+        """Return the reward that an ended agent returned or posted, if any.
+
+        Raises:
+            EnvironmentFailed: If the agent failed before it posted a reward.
+        """
+        if self._posted is not None and not self._agent.done():
+            return self._posted
+        if self._posted is not None and (error := self._agent.exception()):
+            self._runner.note_late_failure(error)
+            return self._posted
         return self._agent.result()
 
     def reward(self) -> float:
@@ -220,6 +252,9 @@ class Session:
         self._changed.set()
         return call
 
+    def _note_reward(self, reward: float) -> None:
+        self._posted = reward
+
     def _note_refusal(self, error: ApiError) -> None:
         self.last_refusal, self.open_limit = error, _LIMITS.get(error.code or "", "")
         self.last_limit = self.open_limit
@@ -255,6 +290,8 @@ class Session:
         if not call.is_delivered:
             call.is_delivered, self.last_delivered = True, call
             self.undelivered.remove(call)
+            if not isinstance(answer := call.answer.result(), ApiError):
+                self.answers.append(answer)
 
 
 def _to_count(chat: Json) -> ChatRequest:

@@ -271,7 +271,8 @@ class _Server:
             return failure if error.code else {}
         except BaseException as error:
             unparsed = self._faults["unparsed_text"](error).strip()[:_MAX_UNPARSED_CHARACTERS]
-            return {"error": _described(error), "kind": self._faults["kind_of"](error), "unparsed": unparsed}
+            kind = self._faults["kind_in_agent"](error)
+            return {"error": _described(error), "kind": kind, "unparsed": unparsed}
         return {} if value is None else self._rewarded(value)
 
 

@@ -12,6 +12,7 @@ from executor.tasks._prompts.tags import masked
 from executor.tasks._prompts.tool_calls import THOUGHT, call_patterns, is_closed
 
 ANSWER: Final = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.DOTALL)
+_PUNCTUATION: Final = re.compile(r"[^\w<]{0,4}")
 _BLANKS: Final = re.compile(r"\s*")
 
 
@@ -51,6 +52,11 @@ def action_end(
             return match.end()
         match = following
     return 0
+
+
+def is_punctuation(text: str) -> bool:
+    """Return whether the text after an action merely closes it, as a full stop or the end of a code fence does."""
+    return bool(_PUNCTUATION.fullmatch(text.strip()))
 
 
 def tokens_up_to(action: str, turn: Sequence[int], text_of: Callable[[Sequence[int]], str]) -> int:

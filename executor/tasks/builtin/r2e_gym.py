@@ -4,9 +4,8 @@ An episode has a copy of the repository to itself (`executor.tasks.repos`). Its 
 two sets (`_repair_tools`) until one submits, as the last turn does after its call. The reward is 1 where the
 hidden tests end as the data set says, 0 otherwise.
 
-Guarantees: whatever an agent runs is contained by the sandbox or the container, and what comes of it is a result. An
-episode whose repository cannot be had, or whose tests do not start on the untouched repository either, is dropped and
-disturbs no other.
+Whatever an agent runs is contained by the sandbox or the container. An agent that breaks its repository, its
+container or the hidden tests earns 0. An episode that fails for any other reason is dropped, and disturbs no other.
 """
 
 import asyncio
@@ -32,6 +31,7 @@ from executor.tasks._prompts.tool_calls import (
     tool_messages,
     unfinished_thought,
 )
+from executor.tasks.builtin._repair_grading import BrokenByAgentError, Grader, NoVerdictError
 from executor.tasks.builtin._repair_tools import TOOL_SETS
 from executor.tasks.builtin._repair_tools import TOOLS as TOOLS  # released under this module
 from executor.tasks.environments._endings import graded
@@ -49,9 +49,7 @@ from executor.tasks.repos._images.loading import load_with_images
 from executor.tasks.repos._nodes.pool import Pool
 from executor.tasks.repos._runtime.checking import check_containers
 from executor.tasks.repos._site import Site
-from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.containers import ContainerCommands
-from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask, load_tasks
 from executor.tasks.repos.tiny import TinyKind, tiny_tasks
@@ -226,6 +224,15 @@ class R2EGym:
         if self._pool is not None:
             self._pool.logs = folder
 
+    def report_nodes_to(self, warn: Callable[[str], None]) -> None:
+        """Call `warn` whenever a node is left out."""
+        if self._pool is not None:
+            self._pool.warn = warn
+
+    def left_out_nodes(self) -> list[str]:
+        """Return the names of the nodes that are left out at present."""
+        return [node.name for node in self._pool.left_out] if self._pool else []
+
     async def close(self) -> None:
         """See `Closing`: nothing of any episode is left."""
         pool, self._pool = self._pool, None
@@ -265,10 +272,6 @@ def _load_repairs(config: R2EGymConfig) -> tuple[tuple[RepairTask, ...], list[st
     return loaded.items, [loaded.summary, *notes]
 
 
-class _NoVerdictError(EnvironmentFailed):
-    """The hidden tests of a task cannot run."""
-
-
 class RepairEpisode(ActionReader):
     """One repair under way. Its place is made at the first call, unless it was started ahead."""
 
@@ -278,6 +281,13 @@ class RepairEpisode(ActionReader):
         self._repair = repair
         self._make_place = make_place
         self._place: Place | None = None
+        self._grader = Grader(
+            repair,
+            partial(_open, make_place),
+            time_limit_s=config.tests_time_limit_s,
+            partial_credit=config.partial_credit,
+        )
+        self._damage = ""
         self._num_turns = 0
         self._used_s = 0.0
         self._reward = 0.0
@@ -329,7 +339,7 @@ class RepairEpisode(ActionReader):
         if self._fault:
             raise EnvironmentFailed(self._fault)
         config = self._config
-        if self._submits or 0 < config.stop_reward <= self._reward:
+        if self._damage or self._submits or 0 < config.stop_reward <= self._reward:
             return End(score=self._score, reason=Ending.ANSWER)
         if self._used_s >= config.tool_time_limit_s:
             return End(score=self._score, reason=Ending.TIME)
@@ -345,7 +355,7 @@ class RepairEpisode(ActionReader):
 
     async def start_sandbox(self) -> None:
         """Make the container or folder, before the first turn."""
-        self._place = await self._open()
+        self._place = await _open(self._make_place)
 
     async def close(self) -> None:
         """Remove the container or folder of an episode that was not scored."""
@@ -356,75 +366,57 @@ class RepairEpisode(ActionReader):
     async def _call(self, call: Call) -> ToolResult:
         clock = asyncio.get_running_loop().time
         called_s, self._has_called = clock(), True
+        if self._damage:  # An earlier call of this turn did it.
+            return ToolResult(ToolStatus.FAILURE, self._damage, 0.0)
         try:
-            place = self._place = self._place or await self._open()
+            place = self._place = self._place or await _open(self._make_place)
             begun_s = clock()
             result = await self._carry_out(place, call)
             self._used_s += clock() - begun_s - result.waited_s
             if call.name == "test" and self._config.stop_reward > 0:
-                with contextlib.suppress(_NoVerdictError):  # The final grading reports it.
+                with contextlib.suppress(NoVerdictError):  # The final grading reports it.
                     self._reward = await self._judge(place)
+        except BrokenByAgentError as error:
+            self._damage = str(error)
+            result = ToolResult(ToolStatus.FAILURE, self._damage, 0.0)
         except asyncio.CancelledError:
             if self._place is None:
                 self._fault = "the repository was not ready within executor.tool_timeout_s; raise that"
             raise
         return replace(result, latency_s=clock() - called_s)
 
-    async def _open(self) -> Place:
-        place = self._make_place()
-        try:
-            if problem := await place.open():
-                raise EnvironmentFailed(problem)
-        except BaseException:
-            await asyncio.shield(asyncio.to_thread(place.close))
-            raise
-        return place
-
     async def _carry_out(self, place: Place, call: Call) -> ToolResult:
         left_s = max(1.0, self._config.tool_time_limit_s - self._used_s)
         limit_s = min(self._config.sandbox.time_limit_s, left_s)
         command = self._tools.command(call, self._repair)
-        return self._tools.shown(
-            call, await place.run(command.line, stdin=command.stdin, time_limit_s=limit_s)
-        )
+        return self._tools.shown(call, await self._grader.run(place, command.line, command.stdin, limit_s))
 
     async def _score(self) -> float:
         if self._place is None or not self._has_called:  # nothing was changed
             return 0.0
         place, self._place = self._place, None
         try:
-            enough = self._config.stop_reward > 0 and self._reward >= self._config.stop_reward
-            return self._reward if enough else await self._judge(place)
+            if not self._damage:
+                with contextlib.suppress(BrokenByAgentError):
+                    enough = 0 < self._config.stop_reward <= self._reward
+                    return self._reward if enough else await self._judge(place)
+            return graded(0.0, Ending.BROKE_GRADER)
         finally:
             await asyncio.shield(asyncio.to_thread(place.close))
 
     async def _judge(self, place: Place) -> float:
-        """Return the reward. Raises EnvironmentFailed if the hidden tests cannot run, whatever the agent did."""
-        result, expected = await self._test(place), self._repair.expected
+        reward, result = await self._grader.grade(place)
         self._used_s += result.latency_s - result.waited_s
-        reward = credit(read_outcomes(result.payload), expected, partial=self._config.partial_credit)
-        if result.status is ToolStatus.TIMEOUT:
-            return graded(reward, Ending.GRADER_TIMEOUT)
-        if have_started(result.payload, expected):
-            return reward
-        # This is tried anew each time, because the machine may have broken since the last episode.
-        untouched = await self._test_untouched()
-        if untouched.status is ToolStatus.TIMEOUT or have_started(untouched.payload, expected):
-            return graded(reward, Ending.BROKE_GRADER)
-        if wait_for_the_repair(untouched.payload):
-            return reward
-        raise _NoVerdictError(
-            "the hidden tests report none of the expected tests, even on the untouched repository, so check "
-            f"hidden_test_command and what it needs; they said: {last_words(untouched.payload)}"
-        )
+        return reward
 
-    async def _test(self, place: Place) -> ToolResult:
-        repair = self._repair
-        return await place.test(repair.tests, repair.hidden_test_command, self._config.tests_time_limit_s)
 
-    async def _test_untouched(self) -> ToolResult:
-        place = await self._open()
-        try:
-            return await self._test(place)
-        finally:
-            await asyncio.shield(asyncio.to_thread(place.close))
+async def _open(make_place: Callable[[], Place]) -> Place:
+    """Make and open a place. Raises EnvironmentFailed."""
+    place = make_place()
+    try:
+        if problem := await place.open():
+            raise EnvironmentFailed(problem)
+    except BaseException:
+        await asyncio.shield(asyncio.to_thread(place.close))
+        raise
+    return place

@@ -6,6 +6,7 @@ or framework has to be installed.
 
 import builtins
 import re
+import traceback
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +14,8 @@ INFRASTRUCTURE = "infrastructure"
 REFUSED = "refused"
 """A server refused a request for its content or size."""
 UNKNOWN = "unknown"
+FILES = "files"
+"""An agent found a file missing or locked. Only a replay shows whether the model's actions did that."""
 
 _FRAMEWORK_LIMITS = {
     "MaxTurnsExceeded": "turns",  # OpenAI Agents SDK
@@ -37,13 +40,41 @@ def kind_of(error: BaseException) -> str:
 
     The outermost exception of a chain or group that is of a known kind decides.
     """
+    return next((kind for each in _chain(error) if (kind := _own_kind(each)) != UNKNOWN), UNKNOWN)
+
+
+def fault_kind_of(error: BaseException) -> str:
+    """Return the kind that another process has attached to an error, or else `kind_of`."""
+    return getattr(error, "fault_kind", None) or kind_of(error)
+
+
+def _own_kind(error: BaseException) -> str:
+    if status := _http_status(error):
+        return REFUSED if status in (400, 413) else INFRASTRUCTURE
+    kinds = (kind_of_name(parent.__name__) for parent in type(error).__mro__)
+    return next((kind for kind in kinds if kind != UNKNOWN), UNKNOWN)
+
+
+def kind_in_agent(error: BaseException) -> str:
+    """Return the kind of an exception that ended an outside agent, which runs the model's commands itself.
+
+    That is `time` for a command that ran out of time, FILES for a missing or locked file, and otherwise `kind_of`.
+    """
     for each in _chain(error):
-        if status := _http_status(each):
-            return REFUSED if status in (400, 413) else INFRASTRUCTURE
-        for parent in type(each).__mro__:
-            if (kind := kind_of_name(parent.__name__)) != UNKNOWN:
-                return kind
-    return UNKNOWN
+        if type(each).__name__ == "TimeoutExpired":
+            return "time"
+        if isinstance(each, FileNotFoundError | PermissionError | NotADirectoryError | IsADirectoryError):
+            return INFRASTRUCTURE if _is_about_a_program(each) else FILES
+        if _own_kind(each) != UNKNOWN:
+            break
+    return kind_of(error)
+
+
+def _is_about_a_program(error: OSError) -> bool:
+    """Return whether `subprocess` could not run its program, as opposed to entering its working directory."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    is_start = bool(frames) and frames[-1].f_globals.get("__name__") == "subprocess"
+    return is_start and error.filename != frames[-1].f_locals.get("cwd")
 
 
 def kind_of_name(name: str) -> str:

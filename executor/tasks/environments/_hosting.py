@@ -1,5 +1,6 @@
 """What a run tells an environment that starts programs, as `agent` and `r2e_gym` do."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -27,3 +28,15 @@ class HostsPrograms(UsesNodes, Protocol):
 
     def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
         """Count tokens with the model's tokenizer during the checks before a run."""
+
+
+@runtime_checkable
+class LeavesOutNodes(Protocol):
+    """An environment that stops using a node on which its programs do not start."""
+
+    def report_nodes_to(self, warn: Callable[[str], None]) -> None:
+        """Call `warn` whenever a node is left out."""
+
+    def left_out_nodes(self) -> list[str]:
+        """Return the names of the nodes that are left out at present."""
+        ...

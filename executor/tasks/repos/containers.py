@@ -54,7 +54,9 @@ _FETCH_S: Final = 1800.0
 _MAX_FETCHES: Final = 4
 _PROBE_S: Final = 15.0
 _CGROUP_ERROR: Final = re.compile("cgroup|d-?bus|unknown flag", re.IGNORECASE)
-_START_WITHOUT_CGROUPS: Final = tuple(part for part in BUILT_IN["apptainer"].start if part not in CGROUP_LIMITS)
+_START_WITHOUT_CGROUPS: Final = tuple(
+    part for part in BUILT_IN["apptainer"].start if part not in CGROUP_LIMITS
+)
 _LOG: Final = logging.getLogger(__name__)
 
 

@@ -109,7 +109,10 @@ class LocalPlace:
         time_limit_s: float | None,
         output_limit_bytes: int | None,
     ) -> ToolResult:
-        self._workspace.path.chmod(0o700)  # An agent could lock the hidden tests out of its folder.
+        try:
+            self._workspace.path.chmod(0o700)  # An agent could lock the hidden tests out of its folder.
+        except FileNotFoundError:  # Without a mount namespace, it can even delete that folder.
+            raise EnvironmentFailed(f"{self._workspace.path}: the episode's folder is gone") from None
         return await self._sandbox.run(
             ("/bin/sh", "-c", script, "sh", command),
             stdin=stdin,

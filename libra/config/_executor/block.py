@@ -200,7 +200,7 @@ class ExecutorConfig:
     overlong: OverlongConfig = field(default_factory=OverlongConfig)
     limit_reward: float = 0.0
     """The reward of an episode that the policy drove into a limit, if its environment or agent then gives none.
-    Set it to the task's lowest reward."""
+    An evaluation counts a failed episode as at most this. Set it to the task's lowest reward."""
 
     def __post_init__(self) -> None:
         if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:

@@ -26,6 +26,8 @@ class Episode(Tokens, Protocol):
     """What is read of an `executor.tasks.episodes.Episode`."""
 
     ending: str
+    finished: bool
+    removed_tokens: dict[int, int]
     finish_reasons: list[str]
     turn_spans: list[tuple[int, int]]
     turn_limits: list[int]
@@ -45,12 +47,13 @@ class OverlongConfig:
     """Do not train on a sequence whose last turn was cut off or whose context ran out; its reward still counts
     for its group's mean."""
     penalty: float = 0.0
-    """Subtracted from the reward of a trajectory with a turn that reaches its token limit; 0 switches it off."""
+    """Subtracted from the reward of a trajectory with a turn that reaches its token limit, even if only with text
+    after its action; 0 switches it off."""
     buffer_fraction: float = 0.2
     """The penalty grows linearly from 0 over this last part of a turn's token limit."""
     mask_endings: tuple[str, ...] = ()
     """Do not train on episodes that ended for one of these reasons, such as `[turns, context]`; their rewards
-    still count for their groups' means."""
+    still count for their groups' means, except for a `reward_on_error`."""
 
     def __post_init__(self) -> None:
         trained = [each.value for each in Ending if each not in (Ending.FAILED, Ending.NODE_LOST)]
@@ -90,7 +93,14 @@ class OverlongConfig:
         return self.penalty * max(0.0, 1 - unused / self.buffer_fraction)
 
 
+def has_masked_placeholder(config: OverlongConfig, episode: Episode) -> bool:
+    """Return whether an episode is masked and only has `reward_on_error`, which must not affect its group."""
+    return episode.finished and episode.ending == Ending.NO_VERDICT and config.masks(episode)
+
+
 class _Turn(NamedTuple):
+    """A turn as the engine generated it, so `end` includes the text that was removed after its action."""
+
     sequence: object
     start: int
     end: int
@@ -100,7 +110,9 @@ class _Turn(NamedTuple):
 
 def _judged_turns(episode: Episode) -> list[_Turn]:
     """Leave out an agent's side calls, and the answers that it never received."""
-    spans = zip(episode.turn_spans, episode.finish_reasons or repeat("stop"), strict=False)
+    removed = episode.removed_tokens
+    whole = [(start, end + removed.get(turn, 0)) for turn, (start, end) in enumerate(episode.turn_spans)]
+    spans = zip(whole, episode.finish_reasons or repeat("stop"), strict=False)
     if not episode.turn_sequences:
         return [_Turn(episode, *span, 0, reason) for span, reason in spans]
     limits = episode.turn_limits

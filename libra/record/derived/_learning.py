@@ -43,6 +43,9 @@ REWARD: Final = Metric("row", "reward_mean", "reward", "Mean reward", ".3f")
 KL: Final = Metric("figures", "kl", "KL", "KL from the reference model")
 LENGTH: Final = Metric("row", "output_tokens_mean", "length", "Output tokens per trajectory", ",.1f")
 TRUNCATED: Final = Metric("row", "truncated_fraction", "truncated", "Truncated turns", ".0%")
+_AFTER_ACTION: Final = Metric(
+    "row", "after_action_tokens_mean", "after actions", "Untrained tokens after actions", ",.1f"
+)
 LEARNING_RATE: Final = Metric("row", "lr", "lr", "Learning rate")
 CLIPPED: Final = Metric("figures", "clip_fraction", "clipped", "Clipped tokens", ".1%")
 _AFTER_REWARD: Final = (
@@ -51,6 +54,7 @@ _AFTER_REWARD: Final = (
     Metric("figures", "grad_norm", "grad norm", "Gradient norm"),
     CLIPPED,
     LENGTH,
+    _AFTER_ACTION,
     TRUNCATED,
 )
 _OF_STALENESS: Final = (
@@ -64,7 +68,7 @@ _ENDINGS: Final = tuple(
     for each in Ending
     if each is not Ending.ANSWER
 )
-_ONLY_UNLESS_ZERO: Final = (CLIPPED, *_ENDINGS, *_OF_STALENESS)
+_ONLY_UNLESS_ZERO: Final = (_AFTER_ACTION, CLIPPED, *_ENDINGS, *_OF_STALENESS)
 """Under the default loss no token is ever clipped, and an on-policy run has no age and seldom a capped weight."""
 
 
@@ -108,8 +112,8 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
 
 
 def is_cut_off(row: Row) -> bool:
-    """Whether every turn of the step ended at a token limit."""
-    return TRUNCATED.of(row) == 1
+    """Whether every turn of the step reached a token limit, and none had completed an action before."""
+    return TRUNCATED.of(row) == 1 and not _AFTER_ACTION.of(row)
 
 
 def has_fixed_lengths(config: Row) -> bool:

@@ -4,10 +4,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from libra.record.derived._evaluations import counts_failures
+
 
 def left_out_of(evaluation: Mapping[str, Any]) -> str:
     """Describe what a row of `eval.jsonl` leaves out, or return "" if it covers everything."""
     names = {"num_failed": "failed episodes", "num_too_long": "too long tasks"}
+    if counts_failures(evaluation):
+        del names["num_failed"]
     return " and ".join(f"{evaluation[key]:,} {name}" for key, name in names.items() if evaluation.get(key))
 
 

@@ -134,6 +134,7 @@ _LIFE_INTS = [
     "version_last",
     "train_step",
     "forked_tokens",
+    "after_action_tokens",
 ]
 _ARRIVED_INTS = ["trajectory_id", "group_id", "prompt_id", "sample_index", "group_size", "prompt_tokens"]
 

@@ -275,6 +275,7 @@ class Deriver:
         life.finished_s = self.now_s
         life.reward = event.reward
         life.forked_tokens = event.forked_tokens
+        life.after_action_tokens = event.after_action_tokens
         life.ending = event.ending or None
         life.place = _FINISHED
         if not (self.training or event.awaits_reward):

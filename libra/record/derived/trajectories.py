@@ -57,6 +57,7 @@ class Life:
     """One trajectory. Times in seconds since the start of the run, nan until known."""
 
     __slots__ = (
+        "after_action_tokens",
         "arrival_s",
         "arrived",
         "asked_s",
@@ -136,7 +137,7 @@ class Life:
         self.served_by = NO_VERSION  # the replica whose cache has its context, `kv_tokens` of it
         self.kv_tokens = 0
         self.is_agent = False
-        self.forked_tokens = 0
+        self.forked_tokens = self.after_action_tokens = 0
         self.open_turn: OpenTurn | None = None
 
     def hold(self, number: int, seq: int, tp: int, event: TurnFinished) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 from libra.core._endings import Ending
 from libra.record.derived._agent_calls import describe_agent_calls
 from libra.record.derived._endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
-from libra.record.derived._evaluations import OTHER_CURVES, last_curve
+from libra.record.derived._evaluations import OTHER_CURVES, describe_sources, failures_of, last_curve
 from libra.record.derived._learning import (
     REWARD,
     Row,
@@ -54,6 +54,7 @@ class Learning:
             found["evaluation reward"] += OTHER_CURVES
         if self.evaluations and (baseline := self.evaluations[-1].get("baseline_reward")) is not None:
             found["evaluation reward"] += f"; ignoring the question earns {baseline:.3f}"
+        found["evaluation by source"] = describe_sources(curve[-1]) if curve else ""
         done, total = self.steps[-1]["version"] if self.steps else 0, setting(self.run, "total_steps", 0)
         found["progress"] = f"{done:,} of {total:,} steps"
         if (step_s := self.run.summary.get("step_s", 0.0)) > 0:
@@ -114,5 +115,9 @@ class Learning:
 
 
 def _ends(rows: Sequence[Row]) -> str:
-    ends = dict.fromkeys(f"{REWARD.text(row)} at step {row['version']}" for row in (*rows[:1], *rows[-1:]))
+    ends = dict.fromkeys(
+        f"{REWARD.text(row)} at step {row['version']}"
+        + (f" ({failures})" if (failures := failures_of(row)) else "")
+        for row in (*rows[:1], *rows[-1:])
+    )
     return ", ".join(ends)

@@ -21,6 +21,10 @@ _START_S: Final = 120.0
 _CLOSE_S: Final = 90.0
 
 
+class ServerEnded(EnvironmentFailed):
+    """The server of a live node has exited, which no command in a sandbox can cause."""
+
+
 class Link:
     """commands, starts: the node's slots for each. groups: how many places each group has open there."""
 
@@ -119,7 +123,5 @@ class Link:
         if self.node in self._launcher.nodes:
             await self._launcher.roll_call()
         if self.node in self._launcher.nodes:
-            return EnvironmentFailed(
-                f"{self.node.name}: the server of its repositories ended; see {self._log}"
-            )
+            return ServerEnded(f"{self.node.name}: the server of its repositories ended; see {self._log}")
         return NodeLost(f"node {self.node.name} was lost with the episode's repository")

@@ -2,16 +2,20 @@
 
 The episodes of a group share a node. So they share their image's download and cache, and a lost node costs whole
 groups, which can be sampled again, and nothing of any other.
+
+A node is left out if its server does not start, or if a place fails to open there and then opens on another node. Its
+groups are sampled again like those of a lost node, and it is retried in the background.
 """
 
 import asyncio
 import base64
 import contextlib
+import contextvars
 import itertools
 import logging
 import os
 import weakref
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -30,6 +34,8 @@ _FETCH_S: Final = 7200.0
 _OPEN_S: Final = 3600.0
 _BEYOND_ITS_LIMIT_S: Final = 300.0
 """A server enforces a command's time limit itself. This much later it counts as hung."""
+_FIRST_RETRY_S: Final = 5.0
+_LONGEST_RETRY_S: Final = 600.0
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -41,7 +47,17 @@ class Group:
 
 
 class Pool:
-    """settings: those of a server's `start`. num_slots: of each node, or 0. max_concurrent: of all, or 0."""
+    """The servers on a job's nodes.
+
+    Args:
+        settings: The arguments of a server's `start`.
+        num_slots: The commands that each node runs at once, or 0 to follow its cores.
+        max_concurrent: The commands that all nodes together run at once, or 0 for no limit.
+
+    Attributes:
+        left_out: The nodes that get no episodes at present, each with the reason.
+        warn: Receives a warning whenever a node is left out.
+    """
 
     def __init__(
         self, launcher: Launcher, settings: Mapping[str, Any], num_slots: int, max_concurrent: int
@@ -51,7 +67,11 @@ class Pool:
         self.time_limit_s: float = settings["sandbox"]["time_limit_s"]
         self._launcher, self._settings, self._num_slots = launcher, settings, num_slots
         self._links: dict[Node, Link] = {}
-        self._unusable: dict[Node, str] = {}
+        self.left_out: dict[Node, str] = {}
+        self.warn: Callable[[str], None] = _LOG.warning
+        self._last_opened: RepairTask | None = None
+        self._retries: dict[Node, asyncio.Task[None]] = {}
+        self._retry_delays_s: dict[Node, float] = {}
         self._starting: asyncio.Task[None] | None = None
         self._groups: weakref.WeakValueDictionary[Hashable, Group] = weakref.WeakValueDictionary()
         self._numbers = itertools.count()
@@ -64,35 +84,78 @@ class Pool:
         """Return a place that is still to be opened."""
         return RemotePlace(self, next(self._numbers), repair, group)
 
-    async def link_of(self, group: Group) -> Link:
-        """Return the group's node, or else the one with the fewest groups for its slots. Raises EnvironmentFailed."""
-        if group.link is None or not group.link.is_alive:
+    async def link_of(self, group: Group, avoid: Collection[Node] = ()) -> Link | None:
+        """Return the group's node, or else move the group to the node with the fewest groups for its slots.
+
+        Returns None if every usable node is in `avoid`.
+        """
+
+        def is_usable(link: Link | None) -> bool:
+            return (
+                link is not None and link.is_alive and not (link.node in self.left_out or link.node in avoid)
+            )
+
+        if not is_usable(group.link):
             await self._start_missing()
-        if (
-            group.link is None or not group.link.is_alive
-        ):  # Another of its episodes may have chosen meanwhile.
-            links = [link for link in self._links.values() if link.is_alive]
-            if not links:
-                why = next(iter(self._unusable.values()), "all are lost")
-                raise EnvironmentFailed(f"no node can run commands: {why}")
+        if not is_usable(group.link):  # Another of its episodes may have chosen meanwhile.
+            if not (links := list(filter(is_usable, self._links.values()))):
+                return None
             group.link = min(links, key=lambda link: (len(link.groups) + 1) / link.num_slots)
             # Nodes that tie take turns.
             self._links[group.link.node] = self._links.pop(group.link.node)
         return group.link
 
+    def note_opened(self, node: Node, repair: RepairTask, problems: Mapping[Node, str]) -> None:
+        """Record that `node` opened a task's place, and leave out the nodes that had `problems` with it."""
+        self._last_opened = repair
+        if node not in self.left_out:  # Two nodes that each lack an image must not rule each other out.
+            for other, problem in problems.items():
+                self._leave_out(other, problem)
+
+    def _leave_out(self, node: Node, reason: str) -> None:
+        if node not in self.left_out and node in self._launcher.nodes:
+            self.left_out[node] = reason
+            # In the caller's context, the retries' waits would count as those of its episode.
+            self._retries[node] = asyncio.create_task(self._retry(node), context=contextvars.Context())
+            self.warn(f"warning: {node.name} runs no episode's commands until a later try succeeds: {reason}")
+
     async def close(self) -> None:
         """End the servers."""
-        if self._starting is not None:
-            self._starting.cancel()
-            await asyncio.wait([self._starting])
+        if tasks := [*self._retries.values(), *filter(None, [self._starting])]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
         links, self._links = self._links, {}
         await asyncio.gather(*(link.close() for link in links.values()))
+
+    async def _retry(self, node: Node) -> None:
+        """Try a node with a spare place, which delays no episode. The delay keeps growing if a node fails again."""
+        while node in self._launcher.nodes:
+            delay_s = self._retry_delays_s.get(node, _FIRST_RETRY_S)
+            self._retry_delays_s[node] = min(2 * delay_s, _LONGEST_RETRY_S)
+            await asyncio.sleep(delay_s)
+            if await self._works(node):
+                _LOG.warning("note: %s runs episodes' commands again", node.name)
+                break
+        del self.left_out[node]
+
+    async def _works(self, node: Node) -> bool:
+        try:
+            link = self._links.get(node)
+            if link is None or not link.is_alive:
+                link = await self._start(node)
+            if self._last_opened is None:
+                return True
+            with contextlib.closing(self.place(self._last_opened, Group())) as place:
+                return not await place.open_on(link)
+        except (UserError, OSError):
+            return False
 
     async def _start_missing(self) -> None:
         """Start a server on each node that has none. An episode that is dropped meanwhile does not stop that."""
         if self._starting is None or self._starting.done():
             running = {node for node, link in self._links.items() if link.is_alive}
-            missing = [node for node in self._launcher.nodes if node not in {*running, *self._unusable}]
+            missing = [node for node in self._launcher.nodes if node not in {*running, *self.left_out}]
             if not missing:
                 return
             self._starting = asyncio.create_task(self._start_all(missing))
@@ -100,22 +163,27 @@ class Pool:
             await asyncio.shield(self._starting)
 
     async def _start_all(self, nodes: list[Node]) -> None:
-        await asyncio.gather(*map(self._start, nodes))
+        async def start(node: Node) -> None:
+            try:
+                await self._start(node)
+            except (UserError, OSError) as error:
+                self._leave_out(node, str(error))
 
-    async def _start(self, node: Node) -> None:
+        await asyncio.gather(*map(start, nodes))
+
+    async def _start(self, node: Node) -> Link:
         if (dead := self._links.pop(node, None)) is not None:
             await dead.close()
         name = f"repositories_{node.name.replace(' ', '_')}.log"
         log = self.logs / name if self.logs else Path(os.devnull)
-        try:
-            self._links[node] = await Link.start(self._launcher, node, log, self._settings, self._num_slots)
-        except (UserError, OSError) as error:
-            self._unusable[node] = str(error)
-            _LOG.warning("warning: %s runs no episode's commands: %s", node.name, error)
+        link = self._links[node] = await Link.start(
+            self._launcher, node, log, self._settings, self._num_slots
+        )
+        return link
 
 
 class RemotePlace:
-    """A `Place` on a node. Once it is open, its coroutines raise NodeLost if that node is lost."""
+    """A `Place` on a node. Once it is open, its coroutines raise NodeLost if that node is lost or left out."""
 
     def __init__(self, pool: Pool, number: int, repair: RepairTask, group: Group) -> None:
         self._pool, self._number, self._repair, self._group = pool, number, repair, group
@@ -123,23 +191,41 @@ class RemotePlace:
         self._leave: Callable[[], object] = lambda: None
 
     async def open(self) -> str:
-        """See `Place`. Nothing is lost with a node yet, so another takes its place."""
-        while True:
-            link = self._link = await self._pool.link_of(self._group)
-            link.groups[self._group] += 1
-            loop = asyncio.get_running_loop()
-            self._leave = weakref.finalize(self, _leave_soon, loop, link, self._group, self._number)
-            with contextlib.suppress(NodeLost):
-                return await self._open_on(link)
-            self._leave()
+        """Open the place on the first node that can, and leave out the nodes that could not.
 
-    async def _open_on(self, link: Link) -> str:
-        repair = self._repair
-        with queued():
-            await link.ask("fetch", _FETCH_S, image=repair.image)
+        If no node can, the image may be at fault, so none is left out and the first problem is returned.
+
+        Raises:
+            EnvironmentFailed: If no node is usable.
+        """
+        pool, problems = self._pool, dict[Node, str]()
+        while (link := await pool.link_of(self._group, problems)) is not None:
+            with contextlib.suppress(NodeLost):
+                if not (problem := await self.open_on(link)):
+                    pool.note_opened(link.node, self._repair, problems)
+                    return ""
+                problems[link.node] = problem
+            self._leave()
+        if not problems:
+            why = next(iter(pool.left_out.values()), "all are lost")
+            raise EnvironmentFailed(f"no node can run commands: {why}")
+        return next(iter(problems.values()))
+
+    async def open_on(self, link: Link) -> str:
+        """Open the place on one node, and return the problem or "". Raises NodeLost."""
+        self._link, repair = link, self._repair
+        link.groups[self._group] += 1
+        loop = asyncio.get_running_loop()
+        self._leave = weakref.finalize(self, _leave_soon, loop, link, self._group, self._number)
         files = {"repository": wire.plain_files(repair.repository), "tests": wire.plain_files(repair.tests)}
-        async with link.starts:
-            problem = await link.ask("open", _OPEN_S, place=self._number, image=repair.image, **files)
+        try:
+            # A start has its own deadline. One that hangs must leave the episode time for another node.
+            with queued():
+                await link.ask("fetch", _FETCH_S, image=repair.image)
+                async with link.starts:
+                    problem = await link.ask("open", _OPEN_S, place=self._number, image=repair.image, **files)
+        except EnvironmentFailed as error:
+            return str(error)
         return problem and f"{link.node.name}: {problem}"
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
@@ -159,13 +245,27 @@ class RemotePlace:
         link, clock = self._link, asyncio.get_running_loop().time
         assert link is not None
         called_s = clock()
-        # In this order, a busy node holds none of the whole job's slots while it waits for its own.
-        async with link.commands, self._pool.commands:
-            waited_s = clock() - called_s
-            arguments |= {"place": self._number, "time_limit_s": time_limit_s}
-            fields = await link.ask(method, time_limit_s + _BEYOND_ITS_LIMIT_S, **arguments)
+        self._raise_if_left_out(link.node)
+        try:
+            # In this order, a busy node holds none of the whole job's slots while it waits for its own.
+            async with link.commands, self._pool.commands:
+                waited_s = clock() - called_s
+                arguments |= {"place": self._number, "time_limit_s": time_limit_s}
+                fields = await link.ask(method, time_limit_s + _BEYOND_ITS_LIMIT_S, **arguments)
+        except EnvironmentFailed:
+            if link.is_alive:  # Opening a spare place shows whether the whole node has broken.
+                with contextlib.closing(self._pool.place(self._repair, Group(link))) as spare:
+                    await spare.open()
+            self._raise_if_left_out(link.node)
+            raise
+        self._raise_if_left_out(link.node)
         status, latency_s = ToolStatus(fields["status"]), clock() - called_s
         return ToolResult(status, fields["payload"], latency_s, fields["exit_code"], waited_s)
+
+    def _raise_if_left_out(self, node: Node) -> None:
+        """Whatever stops containers from starting, such as a full disk, may also make a right repair fail."""
+        if reason := self._pool.left_out.get(node):
+            raise NodeLost(f"node {node.name} was left out with the episode's repository: {reason}")
 
 
 def _leave_soon(loop: asyncio.AbstractEventLoop, link: Link, group: Group, place: int) -> None:

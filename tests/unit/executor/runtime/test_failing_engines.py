@@ -162,7 +162,7 @@ def test_a_prompt_that_every_engine_fails_costs_no_restart_and_no_evaluation(pla
     run = play(EVALUATION)
     assert (run.outcome.error, lost(run)) == (None, set())
     rows = read_curve(run.root / "eval.jsonl")
-    assert [(row["version"], row["num_tasks"], row["num_failed"]) for row in rows] == [(0, 3, 1), (4, 3, 1)]
+    assert [(row["version"], row["num_tasks"], row["num_failed"]) for row in rows] == [(0, 4, 1), (4, 4, 1)]
 
 
 def test_an_evaluation_continues_a_turn_at_its_time_limit(play):

@@ -125,14 +125,14 @@ def evaluation(**settings) -> str:
 
 
 @pytest.mark.parametrize(("episodes", "num_failed"), [([3], 0), ([2, 6, 7], 1)])
-def test_evaluation_repeats_a_failed_episode_and_then_leaves_it_out(tmp_path, episodes, num_failed):
+def test_evaluation_repeats_a_failed_episode_and_then_counts_it(tmp_path, episodes, num_failed):
     sets = evaluation(episodes=episodes, where="reset"), "max_concurrent_rollouts=2"
     run = run_fake(tmp_path, flaky(where=""), *sets)
     first = json.loads((run.root / "eval.jsonl").read_text().splitlines()[0])
-    assert (first["num_failed"], first["num_tasks"], first["num_too_long"]) == (num_failed, 4 - num_failed, 0)
+    assert (first["num_failed"], first["num_tasks"], first["num_too_long"]) == (num_failed, 4, 0)
 
 
-def test_an_evaluation_that_mostly_fails_has_no_result(tmp_path, capsys):
+def test_an_evaluation_in_which_the_machine_fails_every_episode_has_no_result(tmp_path, capsys):
     run = run_fake(tmp_path, flaky(where=""), evaluation(episodes=[], where="score"))
     assert "step 3 was saved but not evaluated" in str(run.outcome.error)
     assert "4 of 4 episodes failed, the first with: ConnectionResetError" in capsys.readouterr().err

@@ -296,7 +296,7 @@ def test_a_command_prints_or_posts_its_reward_and_a_bare_number_is_none(tmp_path
 FAULTS = {
     "crash": r"KeyError: 'no such thing' \(at .*outside_agents.py:\d+\)",
     "die": "ended with status 137",
-    "hang": "more than timeout_s, 10 s",
+    "hang_at_once": "more than timeout_s, 10 s",
     "forget": "neither returned nor posted a reward",
     "give_nan": "returned nan",
     "never_call": "without a call to the model",
@@ -317,7 +317,7 @@ def test_an_agent_that_fails_costs_its_trajectory_and_is_counted(tmp_path):
     assert {
         name: sum(bool(re.search(text, each)) for each in errors) for name, text in FAULTS.items()
     } == dict.fromkeys(FAULTS, 2)
-    assert "trajectories dropped in this attempt: 10 environment_failed, 2 start_failed" in run.said
+    assert "trajectories dropped in this attempt: 8 environment_failed, 4 start_failed" in run.said
 
 
 def is_alive(pid):

@@ -5,7 +5,9 @@ import pytest
 
 from executor.tasks._prompts.actions import action_end
 from executor.tasks.episodes import Episode, TurnTokens
-from tests.support.scripted import in_turns, repair_task, search_task, train, trained_text
+from libra.record.reader import Run
+from tests.support.fake_run import STOP
+from tests.support.scripted import in_turns, read_rows, repair_task, search_task, train, trained_text
 from tests.unit.executor.tasks.agents import test_agents
 
 SEARCH, ANSWER = "<search> tower </search>", "<answer> Eiffel </answer>"
@@ -78,3 +80,79 @@ def test_a_shortened_turn_keeps_the_experts_of_its_tokens():
     episode.shorten_turn(2)
     assert (episode.tokens, episode.versions) == ([1, 2, 7, 7], [-1, -1, 0, 0])
     assert np.concatenate(episode.routed_experts).tolist() == [0, 1, 2]
+
+
+RAMBLE = " and so on" * 100
+PENALTY = "executor.overlong={penalty: 1, mask: true}"
+
+
+def last_sample(run):
+    return run.trainer.batches[1].samples[-1]
+
+
+def test_text_after_an_action_is_counted_and_penalised_but_neither_trained_nor_masked(tmp_path, capsys):
+    sets = (PENALTY, "executor.evaluation.data_path=q.jsonl")
+    run = train(tmp_path, search_task(tmp_path), in_turns(ANSWER + RAMBLE), *sets)
+    (step,), evaluation = run.steps, read_rows(run.root / "eval.jsonl")[-1]
+    for row in (step, evaluation):
+        assert (row["output_tokens_mean"], row["after_action_tokens_mean"]) == (200, 200 - len(ANSWER))
+        assert (row["truncated_fraction"], row["reward_mean"], set(row["endings"])) == (1, 1, {"answer"})
+    assert (step["length_penalty_mean"], step["masked_fraction"]) == (1, 0)
+    assert (trained_text(run), last_sample(run).reward) == (ANSWER, 0)
+    recorded = Run.open(run.outcome.attempt).trajectories.query("place == 'trained'")
+    assert list(recorded.output_tokens - recorded.after_action_tokens) == [len(ANSWER)] * 2
+    printed = capsys.readouterr().err
+    assert "length 200.0 | after actions 175.0 | truncated 100%" in printed
+    assert "was cut off" not in printed
+
+
+def test_an_earlier_turns_text_after_its_call_is_penalised_in_proportion(tmp_path):
+    run = train(tmp_path, search_task(tmp_path), in_turns(SEARCH.ljust(179, "x"), ANSWER), PENALTY)
+    (step,) = run.steps
+    assert (step["truncated_fraction"], step["after_action_tokens_mean"]) == (0, 180 - len(SEARCH))
+    assert step["length_penalty_mean"] == pytest.approx(0.5)
+    assert ord("x") not in last_sample(run).tokens[-200:]
+
+
+@pytest.mark.parametrize(("rest", "trained"), [("", ""), ("\n", "\n"), (".", ""), ("\n```\n", "")])
+def test_a_turn_that_ends_properly_is_trained_on_its_end_of_turn_token(tmp_path, rest, trained):
+    run = train(tmp_path, search_task(tmp_path), in_turns(SEARCH + rest, ANSWER + rest))
+    sample = last_sample(run)
+    turns = [[*(action + trained).encode(), STOP] for action in (SEARCH, ANSWER)]
+    assert sample.tokens[sample.loss_mask].tolist() == turns[0] + turns[1]
+    assert sample.tokens[-len(rest) - 2 :].tolist() == [*f">{rest}".encode(), STOP]
+    assert (sample.reward, run.steps[0]["after_action_tokens_mean"]) == (1, 2 * len(rest) - 2 * len(trained))
+
+
+def in_plain_text(*turns):
+    """Return a script that continues each turn from where the engine was stopped."""
+
+    def script(prompt, turn):
+        whole = turns[prompt.count("</information>")]
+        return whole[max(n for n in range(len(whole) + 1) if prompt.endswith(whole[:n])) :]
+
+    return script
+
+
+@pytest.mark.parametrize("turn_start", ["", "<think>"])
+def test_in_plain_text_a_tag_inside_a_thought_is_no_action(tmp_path, turn_start):
+    thought = "<think>I write <answer> and </answer>, or <search>x</search></think>".removeprefix(turn_start)
+    task = search_task(tmp_path, dialogue={"chat": False, "turn_start": turn_start, "max_turns": 3})
+    script = in_plain_text(thought + SEARCH + RAMBLE, thought + ANSWER + RAMBLE)
+    run = train(tmp_path, task, script, "executor.evaluation.data_path=q.jsonl")
+    assert trained_text(run) == thought + SEARCH + thought + ANSWER
+    for row in (*run.steps, *read_rows(run.root / "eval.jsonl")):
+        assert (row["reward_mean"], row["after_action_tokens_mean"]) == (1, 0)
+
+
+def test_a_thought_that_quotes_a_tag_at_the_limit_is_cut_off(tmp_path):
+    thought = "<think></answer>"
+    task, limit = search_task(tmp_path, dialogue={"chat": False}), len(thought)
+    run = train(tmp_path, task, in_plain_text(thought + RAMBLE), f"executor.sampling.max_new_tokens={limit}")
+    assert (trained_text(run), run.steps[0]["endings"]) == (thought, {"tokens": 2})
+
+
+def test_the_users_own_stop_string_ends_a_thought_too(tmp_path):
+    task = search_task(tmp_path, dialogue={"chat": False})
+    run = train(tmp_path, task, in_plain_text("<think></answer> END more"), "executor.sampling.stop=[END]")
+    assert trained_text(run) == "<think></answer> END"

@@ -25,7 +25,7 @@ def repair(folder, shell, *sets, **task):
         ("echo '(' >> m.py", {}, 0, "broke_grader"),
         ("echo 'import os; os._exit(0)' > m.py", {}, 0, "broke_grader"),
         ("cd .. && rm -r repo && chmod 0 .", {}, 0, "broke_grader"),
-        (HANGS, {"tests_time_limit_s": 1}, 0, "grader_timeout"),
+        (HANGS, {"tests_time_limit_s": 5}, 0, "grader_timeout"),
         (WRONG, {"imports": "from m import added"}, 0, "answer"),
     ],
 )

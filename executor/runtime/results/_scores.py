@@ -1,0 +1,51 @@
+"""Computes an evaluation's mean reward over all of its tasks, and that of each data source."""
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Sequence
+from statistics import fmean, stdev
+from typing import Any
+
+from executor.tasks.environments._data_source import data_source_of
+from executor.tasks.episodes import Episode
+from libra.record._summary.sources import UNNAMED
+
+
+def scores_of(episodes: Sequence[Episode], lowest_reward: float) -> dict[str, Any]:
+    """Return the fields of an `eval.jsonl` row that state its result.
+
+    An episode that failed counts as unsolved. It gets `lowest_reward`, or the lowest reward of any other episode if
+    that is less, so that failing never beats a wrong answer. Prompts that were too long to play do not count.
+    """
+    played = [episode for episode in episodes if episode.finished or episode.error]
+    unsolved = min([lowest_reward, *(episode.reward for episode in played if episode.finished)])
+    scores = _scores(played, unsolved) | {"unsolved_reward": unsolved}
+    by_source = _grouped(played, lambda episode: data_source_of(episode.task) or UNNAMED)
+    if len(by_source) > 1:
+        scores["sources"] = {name: _scores(by_source[name], unsolved) for name in sorted(by_source)}
+    return scores
+
+
+def _scores(episodes: Sequence[Episode], unsolved_reward: float) -> dict[str, Any]:
+    def means_by(key: Callable[[Episode], Hashable]) -> list[float]:
+        return [
+            fmean(each.reward if each.finished else unsolved_reward for each in members)
+            for members in _grouped(episodes, key).values()
+        ]
+
+    tasks = means_by(lambda episode: episode.group_id)
+    questions = means_by(
+        lambda episode: id(episode.task)
+    )  # Repeated rows share a task, and are one question.
+    return {
+        "reward_mean": fmean(tasks),
+        "reward_stderr": stdev(questions) / len(questions) ** 0.5 if len(questions) > 1 else 0.0,
+        "num_tasks": len(tasks),
+        "num_failed": sum(not episode.finished for episode in episodes),
+    }
+
+
+def _grouped(episodes: Sequence[Episode], key: Callable[[Episode], Any]) -> dict[Any, list[Episode]]:
+    groups: defaultdict[Any, list[Episode]] = defaultdict(list)
+    for episode in episodes:
+        groups[key(episode)].append(episode)
+    return groups

@@ -1,0 +1,148 @@
+"""Grades one episode's repository, and tells the damage that its agent did from faults of the machine."""
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+from executor.tasks.environments._blame import is_caused_by_actions
+from executor.tasks.environments._endings import graded
+from executor.tasks.repos._nodes.link import ServerEnded
+from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
+from executor.tasks.repos.outcomes import credit, read_outcomes
+from executor.tasks.repos.places import Place
+from executor.tasks.repos.tasks import RepairTask
+from executor.tasks.tools.result import EnvironmentFailed, ToolResult
+from libra.core._endings import Ending
+from libra.core.ids import ToolStatus
+
+_Step: TypeAlias = Callable[[Place], Awaitable[ToolResult]]
+_KILLED: Final = 128 + signal.SIGKILL
+_SHUTDOWN_S: Final = 1.0
+"""The time that a container gets to exit after a replayed command has told it to."""
+
+
+class NoVerdictError(EnvironmentFailed):
+    """The hidden tests of a task cannot run."""
+
+
+class BrokenByAgentError(Exception):
+    """The agent's commands have left its container or folder unusable."""
+
+
+class Grader:
+    """Runs an episode's commands and hidden tests, and records them for a replay.
+
+    If a place stops working, `run` and `grade` raise BrokenByAgentError if the agent caused that, and
+    EnvironmentFailed otherwise.
+
+    Args:
+        open_place: Opens another place with the untouched repository.
+    """
+
+    def __init__(
+        self,
+        repair: RepairTask,
+        open_place: Callable[[], Awaitable[Place]],
+        *,
+        time_limit_s: float,
+        partial_credit: bool,
+    ) -> None:
+        self._repair, self._open_place = repair, open_place
+        self._time_limit_s, self._partial_credit = time_limit_s, partial_credit
+        self._steps: list[_Step] = []
+
+    async def run(self, place: Place, command: str, stdin: bytes, time_limit_s: float) -> ToolResult:
+        """Run one of the agent's commands."""
+        return await self._take(place, lambda on: on.run(command, stdin=stdin, time_limit_s=time_limit_s))
+
+    async def grade(self, place: Place) -> tuple[float, ToolResult]:
+        """Run the hidden tests, and return the reward and their result.
+
+        Raises:
+            NoVerdictError: If the tests report nothing, and do the same on the untouched repository.
+        """
+        result, expected = await self._take(place, self._test), self._repair.expected
+        reward = credit(read_outcomes(result.payload), expected, partial=self._partial_credit)
+        is_late = result.status is ToolStatus.TIMEOUT
+        if not is_late and have_started(result.payload, expected):
+            return reward, result
+        # This is tried anew each time, because the machine may have broken since the last episode.
+        async with self._spare_place() as spare:
+            untouched = await self._test(spare)
+        await self._take(place, _probe)  # The spare place may have shown that this one's node is broken.
+        # If tests report before they hang, an endless loop may be the very bug that the agent had to repair.
+        if (
+            is_late
+            and untouched.status is ToolStatus.TIMEOUT
+            and not have_started(untouched.payload, expected)
+        ):
+            raise NoVerdictError(
+                f"the hidden tests report nothing within tests_time_limit_s, {self._time_limit_s:g} s, even on "
+                "the untouched repository; raise that limit, or check hidden_test_command"
+            )
+        if is_late:
+            return graded(reward, Ending.GRADER_TIMEOUT), result
+        if untouched.status is ToolStatus.TIMEOUT or have_started(untouched.payload, expected):
+            return graded(reward, Ending.BROKE_GRADER), result
+        if wait_for_the_repair(untouched.payload):
+            return reward, result
+        raise NoVerdictError(
+            "the hidden tests report none of the expected tests, even on the untouched repository, so check "
+            f"hidden_test_command and what it needs; they said: {last_words(untouched.payload)}"
+        )
+
+    async def _test(self, place: Place) -> ToolResult:
+        """Run the hidden tests, and once more if they are killed, as when another process exhausts the memory."""
+        test = partial(place.test, self._repair.tests, self._repair.hidden_test_command, self._time_limit_s)
+        result = await test()
+        return await test() if result.exit_code == _KILLED else result
+
+    async def _take(self, place: Place, step: _Step) -> ToolResult:
+        self._steps.append(step)
+        try:
+            return await step(place)
+        except ServerEnded:
+            raise
+        except EnvironmentFailed as error:
+            await asyncio.shield(asyncio.to_thread(place.close))  # It may hold all of the disk.
+            if await self._is_agents_fault():
+                raise BrokenByAgentError(str(error)) from error
+            raise
+
+    async def _is_agents_fault(self) -> bool:
+        only_tests = [self._test] if self._test in self._steps else []
+        try:
+            return await is_caused_by_actions(
+                fails_without=partial(self._breaks, only_tests), fails_with=partial(self._breaks, self._steps)
+            )
+        except EnvironmentFailed:  # The machine cannot even run the trial.
+            return False
+
+    async def _breaks(self, steps: Sequence[_Step]) -> bool:
+        """Return whether these steps leave a new place unusable. Raises EnvironmentFailed if none opens."""
+        async with self._spare_place() as place:
+            try:
+                for step in steps:
+                    await step(place)
+                await asyncio.sleep(_SHUTDOWN_S if steps else 0)
+                await _probe(place)
+            except ServerEnded:
+                raise
+            except EnvironmentFailed:
+                return True
+        return False
+
+    @contextlib.asynccontextmanager
+    async def _spare_place(self) -> AsyncIterator[Place]:
+        place = await self._open_place()
+        try:
+            yield place
+        finally:
+            await asyncio.shield(asyncio.to_thread(place.close))
+
+
+async def _probe(place: Place) -> ToolResult:
+    return await place.run("true")
