@@ -15,6 +15,7 @@ Phases, in this order; each writes its table into DIR row by row:
     speculation  speculation.json: decode steps with and without speculative decoding, beside their costs
     admission  admission.json: kv_aware against the default admission on a small KV cache, beside the prediction
     policy  policy.json: over_provision against the default admission on long-tailed lengths, beside the prediction
+    choices choices.json: an agent job as given, with start_ahead, and working ahead, beside the prediction
     chunks  chunks.json: rollouts whose turns go on in chunks of 64, 512 and 4,096 tokens, beside the prediction
     learn   learn.json: pretrained SmolLM2 on the task `compare`, killed once and resumed
     fleet   fleet.json: two tool-using pipelines on one GPU against one after the other, beside the prediction
@@ -51,6 +52,7 @@ from benchmarks.gpu.shapes import MAX_MODEL_LEN, SHAPES
 from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
 from benchmarks.gpu.train import add_train_options, run_train
 from benchmarks.gpu.trainer.verify import run_verify
+from benchmarks.gpu.whole_run._choices import run_choices
 from benchmarks.gpu.whole_run._chunks import run_chunks
 from benchmarks.gpu.whole_run._emulation import check_emulation
 from benchmarks.gpu.whole_run._host import run_host
@@ -68,7 +70,7 @@ from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.serving.fit import TRACE_COLUMNS
 
 Play = tuple[Path, list[Trajectory], int, float]
-_WITH_EXPERIMENT: Final = ("e2e", "admission", "policy", "chunks", "learn", "fleet", "multi")
+_WITH_EXPERIMENT: Final = ("e2e", "admission", "policy", "choices", "chunks", "learn", "fleet", "multi")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -201,6 +203,7 @@ def _run_phases(
         "speculation": partial(run_speculation, args, is_small),
         "admission": partial(run_admission, args, plan.job),
         "policy": partial(run_policy, args, is_small),
+        "choices": partial(run_choices, args, is_small),
         "chunks": partial(run_chunks, args, is_small),
         "learn": partial(run_learn, args),
         "fleet": partial(run_fleet, args, is_small),

@@ -10,7 +10,8 @@
 set -u
 unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
 JOBS=(kernels ablation gradients cp moerank e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy
-  spec selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
+  choices spec selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4
+  fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -90,14 +91,15 @@ job_trltiny() { phase 130 trltiny trl --long-tail --trl-micro-batch-size 1 4; }
 
 # The goal is the ratio in benchmarks/data/h200/whole_run/policy_prediction.json, within 15 %.
 job_policy() { phase 400 policy policy --model-shape qwen3-4b; }
+job_choices() { TAIL=12 phase 780 choices choices --model-shape qwen3-4b; }  # The goal is each ratio within 15 %.
 job_chunks() { phase 400 chunks chunks --model-shape qwen3-4b; }  # The goal is each slowdown within 15 %.
 job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "$OUT/selftest"; }
 
 # Each trl job is compared with the e2e job before it. The goal is 1.5 times TRL's throughput.
 job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b; }
 job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 8 16; }
-job_e2eagent() { phase 330 agent e2e --agent --model-shape qwen3-4b; }  # The goal is the predicted step within 15 %.
-job_trlagent() { TAIL=12 phase 500 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
+job_e2eagent() { phase 420 agent e2e --agent --model-shape qwen3-4b; }  # The goal is the predicted step within 15 %.
+job_trlagent() { TAIL=12 phase 555 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
 job_trltail() { TAIL=12 phase 420 tail trl --long-tail --model-shape qwen3-4b --trl-sleep --trl-micro-batch-size 1 4; }
 job_e2elora() { phase 240 lora4 e2e --model-shape qwen3-4b "${LORA[@]}"; }

@@ -19,6 +19,7 @@ PHASES: Final = (
     "speculation",
     "admission",
     "policy",
+    "choices",
     "chunks",
     "learn",
     "fleet",

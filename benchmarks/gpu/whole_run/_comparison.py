@@ -4,7 +4,7 @@ import argparse
 import asyncio
 import dataclasses
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -46,8 +46,13 @@ def compare(
     progress: Progress,
     arms: Arms,
     figures: Figures,
+    steps: Mapping[str, int] | None = None,
 ) -> None:
-    """Write PHASE.json, and the runs below PHASE/. Raises UserError."""
+    """Write PHASE.json, and the runs below PHASE/. Raises UserError.
+
+    Args:
+        steps: The steps to run by arm, if they are not the job's.
+    """
     require_one_gpu(args, phase)
     folder, file = new_folder(out / phase), out / f"{phase}.json"
     with tempfile.TemporaryDirectory(dir=out, prefix="model-") as weights:
@@ -59,7 +64,9 @@ def compare(
         write_json(file, result)
         progress.row(phase, f"predicted: {result['predicted']}")
         runs = {
-            name: asyncio.run(run_steps(plan, folder / name, job.steps, progress, phase))
+            name: asyncio.run(
+                run_steps(plan, folder / name, steps[name] if steps else job.steps, progress, phase)
+            )
             for name, plan in plans.items()
         }
     result["measured"] = figures(runs, job)

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.gpu import __main__ as benchmark
 from benchmarks.gpu.plan import FULL
 from benchmarks.gpu.shapes import write_model
-from benchmarks.gpu.whole_run import _chunks
+from benchmarks.gpu.whole_run import _choices, _chunks
 from benchmarks.gpu.whole_run._comparison import simulated
 from benchmarks.gpu.whole_run._policy import prediction
 from benchmarks.gpu.whole_run.e2e import write_experiment
@@ -62,7 +62,18 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
             continue
         apply_sets(document := load_document(path), sets)
         assert resolve_for_executor(document).experiment.colocate
-    assert set(phases) == {"multi", "e2e", "trl", "speculation", "fleet", "bare", "learn", "policy", "chunks"}
+    assert set(phases) == {
+        "multi",
+        "e2e",
+        "trl",
+        "speculation",
+        "fleet",
+        "bare",
+        "learn",
+        "policy",
+        "choices",
+        "chunks",
+    }
 
 
 def test_an_unknown_job_is_refused_before_any_runs(tmp_path):
@@ -91,6 +102,13 @@ def test_no_engine_that_sleeps_shares_the_gpu(tmp_path):
     parsed = [benchmark.parser().parse_args(call[2:]) for call in calls]
     assert {args.phases for args in parsed} == {"multi"}
     assert {name for args in parsed for name in args.checks} == {"dp2", "pp2", "fsdp2", "sync", "swap"}
+
+
+def test_each_choice_of_the_agent_job_is_predicted_to_gain_more_than_the_error_that_is_allowed():
+    arms = _choices.prediction()
+    assert [arm["age"] > 0.5 for arm in arms.values()] == [False, False, True, True]
+    assert 1.3 < arms["start_ahead"]["ratio"] < arms["ahead_1"]["ratio"] / 1.15
+    assert arms["ahead_2"]["slot_wait_s"] > arms["as_given"]["slot_wait_s"]
 
 
 def test_the_stored_prediction_is_for_the_job_policy_and_agrees_with_the_measurement():
