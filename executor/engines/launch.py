@@ -7,7 +7,7 @@ left and its port is free again.
 import asyncio
 import re
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -176,6 +176,11 @@ class VllmLauncher:
         self._secret = secret
         self._lendable = lendable
         self._launcher = launcher
+        self._free_memory: Callable[[], Awaitable[None]] | None = None
+
+    def free_memory_first(self, free_memory: Callable[[], Awaitable[None]]) -> None:
+        """From now on, await `free_memory` before launching an engine on the trainer's GPUs."""
+        self._free_memory = free_memory
 
     def set_memory_share(self, share: float) -> None:
         """Give this share of each GPU to the engines that are launched from now on, except the dedicated ones."""
@@ -203,6 +208,8 @@ class VllmLauncher:
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> LaunchedEngine:
         """See `EngineLauncher`."""
+        if self._free_memory is not None and plan.replica_id not in self._dedicated:
+            await self._free_memory()
         node = self._launcher.node(plan.node_id)
         port = await node.take_port()
         command = self.command(plan, model_path, node.address, port)

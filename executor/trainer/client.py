@@ -227,6 +227,10 @@ class TrainerClient:
         """A command of the hybrid pool (`executor.sharing.lending`), whose arguments and answer are JSON."""
         return json.loads(await self._call(name, arguments))
 
+    async def empty_cache(self) -> None:
+        """Make colocated ranks empty torch's cache, after any step in flight, so that an engine can start."""
+        await self._call("empty_cache", {})
+
     async def stop(self) -> None:
         """Let all ranks end; returns when they have been told."""
         await self._call("stop", {})

@@ -113,7 +113,9 @@ class Packer:
             (prompt - prompt % self._rounded(1), [self._rounded(len(samples[row].tokens)) for row in members])
             for prompt, members in families
         ]
-        bundles = bundles_of(groups, self.budget_tokens, self.dp_size, self.pp_size, self.attention_tokens)
+        bundles = bundles_of(
+            groups, self.budget_tokens, self.dp_size, self.pp_size, self.attention_tokens, self.cp_size
+        )
         costs = [bundle.work(self.attention_tokens) for bundle in bundles]
         micro_batches: list[list[_Run]] = []
         for chosen in self._dealt([bundle.held_tokens for bundle in bundles], costs)[dp_rank]:

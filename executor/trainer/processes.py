@@ -55,12 +55,13 @@ class TrainerProcesses:
         joiner: bool = False,
         cpu_threads: int = 1,
         keeps_memory: bool = False,
+        engine_gib: float = 0.0,
     ) -> Self:
         """Start the ranks, with specification and logs in `folder`; they are not ready yet. Raises UserError.
 
         config: with train_dp_size filled in. nodes: how many ranks each has, in their order. gpus: theirs on each
         node, by default its first. secret: what commands must carry; empty admits all. writable, joiner,
-        keeps_memory: see `TrainerSpec`. cpu_threads: of each rank that has no GPU.
+        keeps_memory, engine_gib: see `TrainerSpec`. cpu_threads: of each rank that has no GPU.
         """
         if config.train_dp_size < 1:
             raise ValueError("train_dp_size must be filled in; see TrainerConfig.with_dp")
@@ -80,6 +81,7 @@ class TrainerProcesses:
             joiner=joiner,
             on_gpus=on_gpus,
             keeps_memory=keeps_memory,
+            engine_gib=engine_gib,
         )
         path = folder.resolve() / "trainer_spec.json"
         spec.write(path)

@@ -33,7 +33,7 @@ class TrainerSpec:
     colocated: engines use its GPUs between steps. writable: folders below which it may write; empty for anywhere.
     joiner: the ranks are a copy of the model that trains for another trainer (`executor.sharing.hybrid`).
     on_gpus: a rank refuses to start without a working GPU. keeps_memory: colocated engines only pause, so it frees
-    nothing for them.
+    nothing for them. engine_gib: what a colocated engine keeps on each GPU during a train step.
     """
 
     config: TrainerConfig
@@ -49,6 +49,7 @@ class TrainerSpec:
     joiner: bool = False
     on_gpus: bool = False
     keeps_memory: bool = False
+    engine_gib: float = 0.0
 
     def check_writable(self, folder: str) -> None:
         """Raises UserError unless `folder`, which is about to be replaced, lies below one of `writable`."""

@@ -65,6 +65,13 @@ def test_a_whole_step_takes_the_gpu_branches(found, name):
         assert joiner["operators"]["broadcast_"] > 0 < joiner["operators"]["_flash_attention_backward"]
 
 
+def test_the_warm_up_of_a_pipeline_peaks_within_a_gib_of_a_step(found):
+    peaks = found["14b-pp2-0"]
+    assert "error" not in peaks, peaks["error"]
+    assert peaks["step"] > 20
+    assert peaks["warm_up"] == pytest.approx(peaks["step"], abs=1.0)
+
+
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_fault_is_found(found, name):
     wanted = "has tensors on two devices" if name.startswith("host") else "uses freed memory"

@@ -53,7 +53,7 @@ class Device(TorchDispatchMode):
         self.storages, self.peak_bytes = None, 0
 
     def track_memory(self):
-        self.storages = weakref.WeakKeyDictionary()
+        self.storages, self.peak_bytes = weakref.WeakKeyDictionary(), 0
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         if DTensor in types:  # It repeats the operator on its shards, which are then checked.
@@ -175,6 +175,7 @@ def install():
     cuda.mem_get_info = lambda: (60 * 2**30, 80 * 2**30)
     cuda.get_device_capability = lambda *_: (9, 0)
     cuda.init = cuda.set_device = cuda.synchronize = cuda.manual_seed = cuda.empty_cache = nothing
+    cuda.set_per_process_memory_fraction = nothing
     cuda.check_error = cuda.nvtx.range_push = cuda.nvtx.range_pop = nothing
     shared = mock.Mock()
     cuda.Stream = cuda.current_stream = cuda.cudart = lambda *_, **__: shared

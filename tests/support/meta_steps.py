@@ -71,7 +71,9 @@ PLANTED = {
     "host-routes": case(MOE, "host-routes", routing_replay=True),
     "unrestored-gradients": case(DENSE, "colocated", "unrestored-gradients"),
 }
-ALL = CASES | PLANTED
+QWEN3_14B = ModelShape(40, 5120, 40, 8, 128, 17408, 151936, False, 0, 0, False, 1e6, 1e-6, 32768)
+FULL_SIZE = {"14b-pp2": case(QWEN3_14B, tp=2, sp=True, pp=2, recompute="none", logits_chunk_tokens=1024)}
+ALL = CASES | PLANTED | FULL_SIZE
 
 
 def batch_of(shape, prompt_tokens=1):
@@ -173,6 +175,28 @@ def run_core(name, rank, port):
     return {"result": dataclasses.asdict(result), "reads": reads}
 
 
+def run_peaks(name, rank, port):
+    """The peak GiB of the warm-up, and of a step with twice as many full micro-batches as the pipeline has stages."""
+    from executor.trainer._loop.training import Trainer
+
+    shape, config, _, _ = ALL[name]
+    trainer = Trainer(TrainerSpec(config, "", port, 0, on_gpus=True), enter_world(name, config, rank), shape)
+    length = config.max_seq_length_tokens
+    tokens, mask, logprobs = np.zeros(length, np.int32), np.arange(length) > 0, np.zeros(length, np.float32)
+    samples = [Sample(n, n // 2, tokens, mask, logprobs, n % 2) for n in range(2 * config.train_pp_size)]
+    # The warm-up has no update, and the optimizer's state exists from the start.
+    trainer.optimizer.step = lambda: (True, 1.0, None)
+    found = {}
+    for phase, run in (
+        ("warm_up", trainer.warm_up),
+        ("step", lambda: trainer.step(TrainBatch(tuple(samples)), 1)),
+    ):
+        DEVICE.track_memory()
+        run()
+        found[phase] = DEVICE.peak_bytes / 2**30
+    return found
+
+
 def run_joiner(name, rank, port):
     from executor.sharing.hybrid import joiner
     from executor.sharing.hybrid.link import Address
@@ -240,7 +264,8 @@ if __name__ == "__main__":
         began_s, own = time.monotonic(), ALL[chosen]
         for number in own.ranks:
             given = (chosen, number, reserve_port("127.0.0.1"))
-            both = {f"{chosen}-{number}": (run_core, *given), f"{chosen}-joiner": (run_joiner, *given)}
+            run = run_peaks if chosen in FULL_SIZE else run_core
+            both = {f"{chosen}-{number}": (run, *given), f"{chosen}-joiner": (run_joiner, *given)}
             run_together(folder, dict(list(both.items())[: 1 + ("joiner" in own.flags)]))
         print(f"{chosen}: {time.monotonic() - began_s:.1f} s", flush=True)
     run_together(folder, {"logits": (run_logits, "TORCH_COMPILE_DISABLE")})

@@ -21,6 +21,7 @@ from typing import Any
 
 from executor.system.access import SECRET_VARIABLE
 from executor.system.importing import lasting_imports
+from executor.trainer._memory_errors import says_out_of_memory
 from executor.trainer._models.fast_kernels import missing_kernels
 from executor.trainer.batch import TrainBatch, pack_arrays
 from executor.trainer.spec import TrainerSpec
@@ -40,8 +41,11 @@ def main(argv: list[str]) -> int:
     except UserError as error:
         sys.stderr.write(f"{error}\n")
         return 2
-    except Exception:
+    except Exception as error:
         traceback.print_exc()
+        # The driver reads only the last line, and CUDA's and NCCL's messages end in general advice.
+        if line := next(filter(says_out_of_memory, str(error).splitlines()), ""):
+            sys.stderr.write(f"{type(error).__name__}: {line}\n")
         return 1
     return 0
 
@@ -208,6 +212,8 @@ def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
         trainer.write_weights(given["folder"], publisher.kept(given["version"]))
     elif command.name == "unshare":
         trainer.unshare(given["ranks"])
+    elif command.name == "empty_cache":
+        trainer.vacate(for_engine_start=True)
     return {}
 
 

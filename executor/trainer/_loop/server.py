@@ -25,6 +25,7 @@ COLLECTIVE = (
     "publish",
     "share",
     "unshare",
+    "empty_cache",
     "open_handover",
     "hand_over",
     "write_kept",

@@ -7,8 +7,9 @@ UserError it is refused on all ranks, so that they stay in step.
 import math
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
@@ -46,6 +47,7 @@ from executor.trainer.spec import GrpoConfig, TrainerSpec
 from libra.config.job._algorithm import ESTIMATORS, LOSSES
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
+from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 
 _ENGINE_ROOM_GIB = 4.0
 """Beside an engine that only pauses, torch keeps its cache while this much stays free for the engine's own peaks."""
@@ -94,33 +96,44 @@ class Trainer:
         if self.place.rank in ranks:
             snapshot.release()
 
-    def vacate(self) -> None:
-        """If colocated, wait until every rank has returned the temporary memory that its engine needs."""
+    def vacate(self, for_engine_start: bool = False) -> None:
+        """If colocated, wait until every rank has returned the temporary memory that its engine needs.
+
+        Args:
+            for_engine_start: Always empty torch's cache, because a starting engine needs its whole share free.
+        """
         if not self.spec.colocated:
             return
         if torch.cuda.is_available():
             torch.cuda.synchronize()
             has_room = self.spec.keeps_memory and torch.cuda.mem_get_info()[0] >= _ENGINE_ROOM_GIB * GIB
-            if not has_room:
+            if for_engine_start or not has_room:
                 torch.cuda.empty_cache()
         dist.barrier(group=self.place.control)
 
     def warm_up(self) -> tuple[float, float] | None:
-        """Make a step of one full micro-batch without its update, so that all that a real step keeps is there now.
+        """Run the largest forward and backward passes of a step, so that a plan that does not fit fails now.
 
-        No weight, optimizer state or random state changes. Returns the free and total GiB of the fullest GPU.
+        Each pipeline stage gets a full micro-batch, since the first stage of a real step holds that many at once.
+        No weight, optimizer state or random state changes.
+
+        Returns:
+            The free and the total GiB of the fullest GPU afterwards, or None on CPUs.
         """
         config, on_gpu = self._config, torch.cuda.is_available()
         length = config.max_seq_length_tokens
-        count = self.place.dp_size * max(1, config.budget_tokens // length)
-        with torch.random.fork_rng([torch.cuda.current_device()] if on_gpu else []):
+        count = self.place.dp_size * self.place.pp_size * max(1, config.budget_tokens // length)
+        with (
+            torch.random.fork_rng([torch.cuda.current_device()] if on_gpu else []),
+            _leaving_room(self.spec.engine_gib if on_gpu else 0.0),
+        ):
             self._take_device()
             self._backend.warm_up(Work.weightless(count, length, self._shape.vocab_size))
         dist.all_reduce(torch.zeros(1, device=self._backend.weights[0].device))  # as for the gradient's norm
         self.discard()
         if self.spec.colocated:
             deque(self.weights.pieces(_WARM_UP_PIECE_BYTES), maxlen=0)
-        self.vacate()
+        self.vacate(for_engine_start=True)
         if not on_gpu:
             return None
         free, total = min(all_gather_json(torch.cuda.mem_get_info(), self.place.control))
@@ -393,6 +406,24 @@ def _load_plugins(config: GrpoConfig) -> None:
         load_estimator(config.advantage)
     if config.loss not in LOSSES:
         losses.load_loss(config.loss)
+
+
+@contextmanager
+def _leaving_room(engine_gib: float) -> Generator[None]:
+    """Keep torch's allocator out of the memory that a colocated engine holds during a step.
+
+    The engine may not have started yet, or may be starting at this moment.
+    """
+    if not engine_gib:
+        yield
+        return
+    total_gib = torch.cuda.mem_get_info()[1] / GIB
+    # The workspace, which holds CUDA's context and NCCL's buffers, lies outside the allocator.
+    torch.cuda.set_per_process_memory_fraction(max(0.0, 1 - (engine_gib + TRAIN_WORKSPACE_GIB) / total_gib))
+    try:
+        yield
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)
 
 
 def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None) -> Backend:

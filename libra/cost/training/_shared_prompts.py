@@ -51,9 +51,17 @@ def attention_tokens_of(model: Model) -> float:
 
 
 def bundles_of(
-    groups: Sequence[Group], budget_tokens: int, num_ranks: int, num_stages: int, attention_tokens: float
+    groups: Sequence[Group],
+    budget_tokens: int,
+    num_ranks: int,
+    num_stages: int,
+    attention_tokens: float,
+    cp_size: int = 1,
 ) -> list[Bundle]:
     """Return the bundles under which the busiest rank ends soonest, which may be one for each trajectory."""
+    # Under CP, a rank has two chunks of each member, and the plain attention copies the whole prompt's keys for both.
+    # The budget is that of all CP ranks together.
+    num_copies = 2 * cp_size if cp_size > 1 else 1
 
     def duration(bundles: list[Bundle]) -> float:
         works = [bundle.work(attention_tokens) for bundle in bundles]
@@ -62,7 +70,8 @@ def bundles_of(
 
     share = -(-sum(prompt + sum(lengths) - prompt * len(lengths) for prompt, lengths in groups) // num_ranks)
     limits = {0, budget_tokens, *(min(budget_tokens, 3 * share // parts) for parts in (2, 3, 4, 6, 12))}
-    return min((_bundled(groups, limit, attention_tokens) for limit in sorted(limits)), key=duration)
+    tried = (_bundled(groups, limit, attention_tokens, num_copies) for limit in sorted(limits))
+    return min(tried, key=duration)
 
 
 def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) -> tuple[float, float]:
@@ -88,15 +97,24 @@ def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) ->
     if not any(lengths for _, lengths in groups):
         return 1.0, 1.0
     plain = busiest(_bundled(groups, 0, attention_tokens))
-    shared = busiest(bundles_of(groups, layout.micro_batch_tokens, num_ranks, layout.pp, attention_tokens))
+    cp_size = layout.cp if layout.memory_plan_version > 1 else 1
+    shared = busiest(
+        bundles_of(groups, layout.micro_batch_tokens, num_ranks, layout.pp, attention_tokens, cp_size)
+    )
     once = forward_time(cost.gpu, cost.model, layout, cost.config.compute, layout.micro_batch_tokens, 0.0)
     computed = shared[0] / plain[0]
     fewer = computed + (1.0 - computed) * once.logits_s / once.forward_s
     return fewer, shared[1] / plain[1] * computed / fewer
 
 
-def _bundled(groups: Sequence[Group], limit_tokens: int, attention_tokens: float) -> list[Bundle]:
-    """Fill bundles of at most `limit_tokens` first-fit, longest first, and undo those that save nothing."""
+def _bundled(
+    groups: Sequence[Group], limit_tokens: int, attention_tokens: float, num_copies: int = 1
+) -> list[Bundle]:
+    """Fill bundles of at most `limit_tokens` first-fit, longest first, and undo those that save nothing.
+
+    Args:
+        num_copies: How often each further member copies the prompt's keys and values, over all CP ranks.
+    """
     found: list[Bundle] = []
     first = 0
     for prompt, lengths in groups:
@@ -104,7 +122,7 @@ def _bundled(groups: Sequence[Group], limit_tokens: int, attention_tokens: float
         alone = {first + i: Bundle(0, (first + i,), n, n, n * n) for i, n in enumerate(lengths)}
         for single in sorted(alone.values(), key=lambda each: -each.tokens):
             rest = single.tokens - prompt
-            held = rest + -(-prompt // _KEYS_SHARE)
+            held = rest + -(-num_copies * prompt // _KEYS_SHARE)
             for place, bundle in enumerate(bundles if prompt else ()):
                 if bundle.held_tokens + held <= limit_tokens:
                     bundles[place] = Bundle(

@@ -38,7 +38,7 @@ class TrainLayout:
     logits_chunk_tokens: logits are made and used up for so many tokens at a time; 0 for all of a micro-batch.
     implementation: the executor's trainer (`libra`), or Megatron-Core as published (`generic`); the manual
     compares them. mini_batches: optimizer steps of a train step. fp8, fsdp, grad_reduce_in_fp32, reference_offload:
-    as in `TrainerLayoutConfig`; of these, the executor's trainer has only fsdp.
+    as in `TrainerLayoutConfig`; of these, the executor's trainer has only fsdp. memory_plan_version: as there too.
     """
 
     tp: int = 1
@@ -65,6 +65,7 @@ class TrainLayout:
     fsdp: bool = False
     grad_reduce_in_fp32: bool = True
     reference_offload: bool = False
+    memory_plan_version: int = 1
 
     def __post_init__(self) -> None:
         if min(self.tp, self.pp, self.cp, self.dp, self.ep, self.etp, self.micro_batch_tokens) < 1:
