@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from executor.runtime._changes import _EVALUATION_KEYS, _TRAINING_KEYS
-from executor.runtime.store.run_folder import _OPERATIONAL
+from executor.runtime.store._identity import CHANGEABLE
 from libra.config._findings.key_effects import UNPRICED
 from libra.config.job._aliases import ALIASES, MIRRORED
 from tools.config_tables import listed, table
@@ -23,14 +23,14 @@ def resume_keys() -> Iterator[str]:
     """Yield the keys that may change at a resume, by what a change leads to."""
     # A mirrored key is also stored under its other spelling, where it may not change.
     fixed = set(MIRRORED.values())
-    permitted = {".".join(path) for path in _OPERATIONAL} - ALIASES.keys() - fixed
+    permitted = set(CHANGEABLE) - ALIASES.keys() - fixed
     warned = {*_TRAINING_KEYS, *_EVALUATION_KEYS}
     in_trainer = sorted(key.removeprefix("trainer.") for key in fixed if key.startswith("trainer."))
     yield "These keys may change. A block, such as `slurm`, stands for all its keys that this section does not name."
     yield f"Under `trainer`, these may not change: {listed(in_trainer)}."
     yield ""
     yield from _by_block(permitted - warned)
-    yield "These may change too, but give a warning. Except for LoRA's dropout, they start a new `curve`."
+    yield "These may change too, but give a warning. All but `dropout` and `extra_args` start a new `curve`."
     yield ""
     yield from _by_block(warned)
 

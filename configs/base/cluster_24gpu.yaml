@@ -3,7 +3,7 @@
 # MODEL_PATH names the model; docs/reference/environment.md lists the other variables that override this file.
 cluster: {num_nodes: 3, gpus_per_node: 8}
 train_gpus: {at_least: 8} # more beside fewer engines
-trainer: {recompute: auto, logits_chunk_tokens: 4096}
+trainer: {logits_chunk_tokens: 4096}
 total_steps: 100
 batch_size: 192
 n_samples: 8

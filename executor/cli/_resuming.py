@@ -1,10 +1,27 @@
-"""Checks that a job may start or resume in a folder."""
+"""Checks that a job may start or resume in a folder, and opens that folder."""
 
+import json
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any, Final
 
 from executor.runtime._changes import changed_since_finished, check_resume
-from executor.runtime.store.run_folder import RunFinished, RunFolder, run_finished
+from executor.runtime.store.run_folder import (
+    RunFinished,
+    RunFolder,
+    run_finished,
+    stored_config,
+    with_new_defaults,
+)
 from executor.startup.plan import RunPlan
+from libra.config._completion.resuming import recorded_choices
+from libra.config._key_tree import dotted, leaves
+from libra.config.job._origins import is_chosen
+from libra.config.resolve import Resolved
+
+_DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
+"""Libra derives these keys from others, so a change is reported only if the user gives the key."""
+_MAX_CHANGES_SHOWN: Final = 12
 
 
 def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
@@ -18,3 +35,35 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
         raise
     if not fresh:
         check_resume(plan, root)
+
+
+def open_folder(resolved: Resolved, root: Path, say: Callable[[str], None], *, fresh: bool) -> RunFolder:
+    """Open the run's folder and store the job in it. If the run resumes, print the keys that have changed.
+
+    Raises:
+        UserError: If the folder is in use, or holds another run.
+    """
+    stored = None if fresh else stored_config(root)
+    choices = recorded_choices(resolved.document)
+    folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh, choices=choices)
+    if stored is not None and (changes := _changes(stored, resolved)):
+        more = len(changes) - _MAX_CHANGES_SHOWN
+        shown = [*changes[:_MAX_CHANGES_SHOWN], *([f"and {more} more"] if more > 0 else [])]
+        say(f"note: the run resumes with other settings: {'; '.join(shown)}")
+    return folder
+
+
+def _changes(stored: Mapping[str, Any], resolved: Resolved) -> list[str]:
+    """Describe each key whose value differs from the stored one, beginning with those that the user gives."""
+
+    def values(config: Mapping[str, Any]) -> dict[str, Any]:
+        return {dotted(path): value for path, value in leaves(config)}
+
+    now = values(resolved.tree())
+    before = now if values(stored) == now else values(with_new_defaults(stored))
+    changed = [key for key, value in now.items() if before.get(key) != value]
+    own = [key for key in changed if not is_chosen(resolved.document, key)]
+    followed = [key for key in changed if key not in own and key in before and not key.startswith(_DERIVED)]
+    return [
+        f"{key} from {json.dumps(before.get(key))} to {json.dumps(now[key])}" for key in (*own, *followed)
+    ]

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 from executor.cli._control import find_run, stop_run
-from executor.cli._resuming import check_folder
+from executor.cli._resuming import check_folder, open_folder
 from executor.cli.checking import notes_of, run_root, say, versions
 from executor.cli.loading import load, show_config
 from executor.fleet.status import fleet_status
@@ -70,7 +70,7 @@ def submit(args: argparse.Namespace) -> int:
         say(f"warning: the job will be refused if this holds on its nodes too: {error}")
     for note in notes_of(plan, [check_disk(plan, root), *fits]):
         say(note)
-    folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
+    folder = open_folder(resolved, root, say, fresh=args.fresh)
     with closing(folder):
         if has_other_hosts(hosts):
             with_shared_model(plan, root, say)

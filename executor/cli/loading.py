@@ -9,6 +9,7 @@ from executor.runtime._roots import default_root
 from executor.runtime.store.run_folder import stored_config
 from libra.config._completion.job import job_of
 from libra.config._completion.model import name_of
+from libra.config._completion.resuming import keep_uninherited
 from libra.config._launchers import abilities_of
 from libra.config._reading.examples import find_experiment
 from libra.config._shipped import manual_page
@@ -34,8 +35,8 @@ def load(args: argparse.Namespace) -> Resolved:
         args.experiment, args.cell = file, None
     args.experiment = find_experiment(args.experiment)  # a batch script names the file
     document = load_document(args.experiment)
-    if (cell := getattr(args, "cell", None)) is not None:
-        select_cell(document, cell)
+    cell = getattr(args, "cell", None)
+    inherited = [] if cell is None else select_cell(document, cell)
     launcher = [f"executor.launcher={args.launcher}"] if args.launcher else []
     # A launcher that starts engines has no use for those that a file or variable names for `static`.
     own_engines = [f"{_ENDPOINTS}=[]"] if launcher and abilities_of(args.launcher).starts_engines else []
@@ -52,7 +53,10 @@ def load(args: argparse.Namespace) -> Resolved:
             f"warning: {args.experiment}: the sweep over {', '.join(axes)} is ignored, and its base setup is used; "
             "choose a cell with --cell, or add --set sweep=null"
         )
-    job = job_of(document, REAL_RUN, stored=_resumed(document, args))
+    stored = _resumed(document, args)
+    if stored is not None:
+        keep_uninherited(document, inherited, stored)
+    job = job_of(document, REAL_RUN, stored=stored)
     for line in (*notes, *job.notes, *_without_data(job.document)):
         print(line, file=sys.stderr)
     return job.resolved

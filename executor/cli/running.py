@@ -6,15 +6,18 @@ import os
 import resource
 import signal
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 from executor.cli._handover import report
-from executor.cli._resuming import check_folder
+from executor.cli._resuming import check_folder, open_folder
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
+from executor.runtime._out_of_memory import MemoryFallback
 from executor.runtime._requeues import requeues_without_progress
+from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.attempt import Host, execute
 from executor.runtime.batch_job import refusals_kept, refuse_if_taken, requeue, time_left_s
 from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
@@ -152,7 +155,7 @@ async def _supervised(
             *notes_of(plan, verdicts),
         ):
             say(str(line))
-        with closing(RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)) as folder:
+        with closing(open_folder(resolved, root, say, fresh=fresh)) as folder:
             for warning in folder.warnings:
                 say(f"warning: {warning}")
             if len(launcher.nodes) > 1:
@@ -161,11 +164,13 @@ async def _supervised(
             state = RunState.read(root)
             job_id, log = (allocation.job.job_id, allocation.job.log) if allocation else ("", "")
             state.begin(root, "starting", job_id, resolved.experiment.total_steps, log)
-            return await supervisor.run(
-                lambda on_world: execute(plan, folder, launcher, host_of(plan, folder), say, on_world),
-                launcher,
-                state,
-            )
+            facts = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
+            fallback = MemoryFallback(plan, folder, min(each["memory_gib"] for each in facts))
+
+            def attempt(on_world: Callable[[RealWorld], None]) -> Awaitable[Outcome]:
+                return execute(fallback.plan, folder, launcher, host_of(fallback.plan, folder), say, on_world)
+
+            return await supervisor.run(attempt, launcher, state, fallback.save_memory)
 
 
 def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:

@@ -17,6 +17,7 @@ from executor.runtime._roots import default_root as default_root  # released her
 from executor.runtime._roots import fleet_root as fleet_root  # released here
 from executor.runtime._roots import is_fleet_file as is_fleet_file  # released here
 from executor.runtime.store.run_folder import RunFinished, RunFolder, stored_config, write_json
+from libra.config._completion.resuming import recorded_choices
 from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
 
@@ -59,7 +60,11 @@ def open_folders(
     for name in names:
         resolved = plan.pipelines[name].resolved
         folder = RunFolder.open(
-            root / PIPELINES / name, resolved.tree(), resolved.policy_hashes(), fresh=fresh
+            root / PIPELINES / name,
+            resolved.tree(),
+            resolved.policy_hashes(),
+            fresh=fresh,
+            choices=recorded_choices(resolved.document),
         )
         folders[name] = stack.enter_context(closing(folder))
     return own, folders

@@ -48,7 +48,7 @@ _EPISODE_KEYS: Final = (
     *(_ENVIRONMENT + key for key in ("interpreter_path", "anthropic_variables")),
 )
 """These may change, and alter what an episode earns or whether it counts."""
-_TRAINING_KEYS: Final = (*_EPISODE_KEYS, "trainer.lora.dropout")
+_TRAINING_KEYS: Final = (*_EPISODE_KEYS, "trainer.lora.dropout", "executor.engines.extra_args")
 _TASK_KEYS: Final = (f"{_EVALUATION}data_path", f"{_EVALUATION}max_tasks")
 """These count only where the tasks themselves were not recorded."""
 _EVALUATION_KEYS: Final = (

@@ -231,6 +231,9 @@ class RealWorld:
             except BaseExceptionGroup as group:
                 raise _for_a_person(group) from group
             probe = ready.result()
+        if layout.pauses and layout.on_gpus and isinstance(self._engine_launcher, VllmLauncher):
+            # Beside paused engines the trainer keeps torch's cache, but a restarted engine needs its share free.
+            self._engine_launcher.free_memory_first(self._trainer.empty_cache)
         # One replica of each TP size stands for the others.
         for replica_id in {each.tp: each.replica_id for each in self._plan.replicas}.values():
             if probe and (client := self.engines.client(replica_id)):

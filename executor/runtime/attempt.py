@@ -28,6 +28,7 @@ from executor.runtime.store.plan_file import PlanFile
 from executor.runtime.store.run_folder import CHECKPOINTS, START_MODEL, RunFolder
 from executor.runtime.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
+from executor.startup._checks.memory import engine_gib_in_a_step
 from executor.startup._checks.preflight import close_environment
 from executor.startup._start_adapter import start_folder
 from executor.startup._threads import cpu_threads
@@ -73,6 +74,7 @@ async def launched_trainer(
             gpus=ranks.gpus,
             cpu_threads=cpu_threads(plan),
             keeps_memory=plan.layout.pauses,
+            engine_gib=engine_gib_in_a_step(plan),
         )
 
     nodes = {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()}

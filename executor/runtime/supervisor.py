@@ -3,6 +3,7 @@
     what happens                     what follows
     an engine or its node is lost    nothing here: policies place its turns anew and restart it
     a trainer rank is lost           another attempt from the last checkpoint, `max_trainer_restarts` times in a row
+    the trainer runs out of memory   another attempt with the leanest plan; if that ran out too, the run fails
     nodes are lost, and no spare     the run is cut off, which asks for another allocation
     the disk is full                 the run fails, and its newest checkpoint is whole
     SIGUSR1 (the time limit nears)   the train step under way ends, a checkpoint is written, the run is cut off
@@ -30,6 +31,7 @@ from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.runtime.store.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
 from executor.system import _progress, liveness
 from executor.system.launchers.base import Launcher, NodeLost
+from executor.trainer._memory_errors import says_out_of_memory
 from executor.trainer.client import TrainerLost
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
@@ -103,6 +105,7 @@ class Supervisor:
         self._began_at = self._charged_until = began_at
         self._num_gpus, self._max_restarts = num_gpus, max_restarts
         self._time_left_s = time_left_s
+        self._save_memory: Callable[[], str] | None = None
         self._world: RealWorld | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
         self._asked: EndReason | None = None
@@ -118,9 +121,20 @@ class Supervisor:
             self._say(trouble)
             self._keep(trouble)
 
-    async def run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
-        """Until nothing more can be done in this process. The caller holds the folder's lock."""
-        self.state = state
+    async def run(
+        self,
+        attempt: Attempt,
+        launcher: Launcher,
+        state: RunState,
+        save_memory: Callable[[], str] | None = None,
+    ) -> Ending:
+        """Make attempts until nothing more can be done in this process. The caller holds the folder's lock.
+
+        Args:
+            save_memory: Gives later attempts the leanest memory plan, and returns a line that says so. It raises
+                UserError, with the keys to change, if there is no leaner plan.
+        """
+        self.state, self._save_memory = state, save_memory
         with _progress.reporting(self._show, logs=self._root / "logs") as self._reporter:
             return await self._run(attempt, launcher, state)
 
@@ -166,10 +180,24 @@ class Supervisor:
         if len(launcher.nodes) < num_alive and _may_be_a_node(outcome):
             self.report(ending.why)
             return None  # bounded, as nodes become fewer
+        if self._save_memory is not None and _ran_out_of_memory(error):
+            return self._with_less_memory(ending, self._save_memory)
         if outcome is None or not isinstance(error, TrainerLost) or self._num_restarts >= self._max_restarts:
             return ending
         self._num_restarts += 1
         self.report(ending.why)
+        return None
+
+    def _with_less_memory(self, ending: Ending, save_memory: Callable[[], str]) -> Ending | None:
+        """Prepare an attempt with the leanest plan and return None, or end the run if there is no leaner one."""
+        self.report(ending.why)
+        try:
+            self.report(save_memory())
+        except UserError as error:
+            self.state.first_error = str(
+                error
+            )  # `status` should show the keys to change, and not torch's words.
+            return Ending(Exit.FAILED, str(error), ending.outcome, error=error)
         return None
 
     async def _until_over(self, attempt: Attempt) -> tuple[Ending, BaseException | None]:
@@ -299,6 +327,12 @@ def _disk_full(root: Path, error: OSError) -> str:
     step = version_reached(root / CHECKPOINTS)
     then = f"resumes from the checkpoint of step {step}" if step else "starts again"
     return f"{error.filename or root}: {error.strerror}; free space, then the same command {then}"
+
+
+def _ran_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether the trainer failed to allocate memory. A reward model's or an engine's error does not count."""
+    is_the_trainers = isinstance(error, TrainerLost) or str(error).startswith("trainer: ")
+    return is_the_trainers and says_out_of_memory(str(error))
 
 
 def _may_be_a_node(outcome: Outcome | None) -> bool:

@@ -35,6 +35,7 @@ from executor.system.access import new_secret
 from executor.tasks.environments.base import Environment
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import MemoryEstimate, TrainerConfig, estimate_memory, running_layout
+from libra.config._completion.resuming import placement_change
 from libra.config._executor.engines import EnginesConfig
 from libra.config._launchers import LauncherAbilities, abilities_of
 from libra.config._runnable.caches import check_caches
@@ -416,7 +417,9 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
         splits=splits,
         memory_plan=memory_plan,
     )
-    plan = plan if resumes is None else plan.as_in_force(resumes)
+    # The planner's last plan applies only while the job has the GPUs and the configured split that it had then.
+    if resumes is not None and not placement_change(stored_config(resumes) or {}, resolved.tree()):
+        plan = plan.as_in_force(resumes)
     for each in filter(None, (plan, plan.as_forced())):
         each.check_caches()
     return plan
@@ -431,8 +434,9 @@ def _find_engines(
     installed = None
     if abilities.starts_engines:
         installed = vllm_on_paper(resolved) if on_paper else installed_vllm(resolved, find_vllm)
-    # A run that has begun only gets a warning, since its hardware_config cannot change.
-    if abilities.needs_allocation and not (resumes and stored_config(resumes)):
+    # A run that has already begun on this kind of GPU only gets a warning.
+    stored = (resumes and stored_config(resumes)) or {}
+    if abilities.needs_allocation and stored.get("hardware_config") != experiment.hardware_config:
         check_device(resolved, installed)
     if installed is not None:
         check_engines(config.engines, rollout.engine, installed.device, colocated=experiment.colocate)

@@ -18,6 +18,7 @@ from executor.config import with_plans_as_applied as with_plans_as_applied  # re
 from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
+from libra.config._completion.resuming import pool_change
 from libra.config._findings.bucket_cost import bucket_warnings
 from libra.config._findings.unmodelled import unmodelled_warnings
 from libra.config._launchers import abilities_of
@@ -87,12 +88,14 @@ _SIZES: Final = (*(f"train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep
 def with_initial_split(resolved: Resolved, resumes: Path | None) -> Resolved:
     """Apply `initial_allocation_strategy: grp`: plan the first split, or keep that of the run in `resumes`.
 
+    A run that moves to other GPUs is planned again.
     Where no plan can be made, the default strategy starts as configured and a stated one raises UserError.
     """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
         return resolved
-    if resumes is not None and (stored := stored_config(resumes)) is not None:
+    stored = None if resumes is None else stored_config(resumes)
+    if stored is not None and not pool_change(stored, resolved.tree()):
         return _with_stored_split(resolved, Document(stored))
     if obstacle := _why_no_initial_plan(resolved):
         if value_at(resolved.document, _STRATEGY) is None:

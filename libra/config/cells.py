@@ -66,10 +66,11 @@ def value_name(value: Any) -> str:
     return str(value) if isinstance(value, (int, float, str, bool)) else repr(value)
 
 
-def select_cell(document: Document, cell: str) -> None:
+def select_cell(document: Document, cell: str) -> list[str]:
     """Apply the points that `cell` names, and its seed if it has one. Raises UserError.
 
-    cell: `axis=point,...,seed=0`, percent-encoded, or the path of a folder of that name.
+    cell: `axis=point,...,seed=0`, percent-encoded, or the path of a folder of that name. Returns the keys that the
+    cell's policies inherit from the experiment's.
     """
     place, axes = f"--cell {cell}", document.section(("sweep", "axes")).tree
     if not axes:
@@ -87,9 +88,10 @@ def select_cell(document: Document, cell: str) -> None:
         if name not in points:
             raise UserError(f"{place}: {name} is not a point of {axis}{nearest_hint(name, list(points))}")
         apply_overrides(document, points[name], point_origin(document, axis, name))
-    inherit_settings(document, base)
+    inherited = inherit_settings(document, base)
     sample_trace(document)
     if (seed := chosen.get("seed")) is not None:
         if not seed.isdecimal():
             raise UserError(f"{place}: the seed must be a whole number of at least 0, not {seed!r}")
         document.replace("seed", int(seed), "--cell")
+    return inherited

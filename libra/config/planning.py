@@ -13,6 +13,7 @@ from libra.config._workload_facts import (
 )
 from libra.config.document import Tree, apply_overrides
 from libra.config.job._origins import PLANNED as PLANNED
+from libra.config.job._origins import RESUMED_PLAN
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
@@ -96,7 +97,11 @@ def _is_own(name: str, resolved: Resolved) -> bool:
     """Whether the experiment itself gives this setting of the trainer, and does not leave it open."""
     trainer = resolved.experiment.trainer
     is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)
-    return is_given and resolved.document.origin(("trainer", name)) not in (PLANNED, PLANNED_BEFORE)
+    return is_given and resolved.document.origin(("trainer", name)) not in (
+        PLANNED,
+        PLANNED_BEFORE,
+        RESUMED_PLAN,
+    )
 
 
 def _evaluation(experiment: ExperimentConfig, evaluate: Evaluator | None) -> Evaluation | None:

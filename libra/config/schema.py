@@ -24,7 +24,7 @@ from libra.cost._memory_plan import (
     MemoryPlan,
     SharedEngines,
     Sizing,
-    degrees_of,
+    choose_degrees,
     plan_memory,
     with_offloaded_optimizer,
 )
@@ -38,7 +38,7 @@ from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.cost.training.layout import TrainLayout
-from libra.cost.training.layout_search import TrainerLayoutConfig, TrainerPool, choose_layout, nearest_layout
+from libra.cost.training.layout_search import TrainerLayoutConfig, TrainerPool, choose_layout
 from libra.cost.transitions import TransitionCost
 from libra.planner.config import PlannerConfig
 from libra.planner.placement import first_fit
@@ -657,16 +657,15 @@ class ExperimentConfig:
     ) -> MemoryPlan:
         """How the job uses the memory of the trainer's GPUs. The arguments replace its own. Raises UserError."""
         trainer, model, pool = trainer or self.trainer, model or self.model, pool or self.trainer_pool
-        choose = nearest_layout if trainer.implementation == "libra" else choose_layout
         place = "train_gpus" if trainer == TrainerLayoutConfig() else "trainer"
-        layout = choose(with_offloaded_optimizer(trainer) if self.colocate else trainer, model, pool, place)
         if trainer.implementation != "libra":
-            return MemoryPlan(layout)
+            return MemoryPlan(choose_layout(trainer, model, pool, place))
         engines = None
         if self.colocate:
             per_gpu = self.max_concurrent_rollouts / sum(self.heterogeneous_rollout.tp_list())
             engines = SharedEngines(self.engine_memory, self._shared_sizes, per_gpu)
-        return plan_memory(trainer, degrees_of(layout), Sizing(model, pool, self.batch_size, engines))
+        degrees = choose_degrees(trainer, model, pool, place, engines.memory if engines else None)
+        return plan_memory(trainer, degrees, Sizing(model, pool, self.batch_size, engines))
 
     @property
     def engine_memory(self) -> EngineMemory:
@@ -678,6 +677,7 @@ class ExperimentConfig:
             block_tokens=self.block_tokens,
             cache_bytes=self.cost.rollout.kv_cache_bytes,
             cache_blocks=rollout.engine.num_gpu_blocks_override,
+            sleeping_gib=self.cost.rollout.sleeping_gib,
         )
 
     def require_trainer_fits(self) -> None:

@@ -4,10 +4,14 @@ It decides what a job leaves open: the micro-batch, the recomputed layers, where
 whether colocated engines sleep or only pause. Of the choices that fit with a margin, it takes the one with the
 shortest predicted step.
 
+A key that saves memory must lower the peak, so the plan may not spend what it frees. The choices are therefore made
+for a reference job without such keys, and then applied to the job as it is.
+
 The prediction uses neither the job's lengths nor its `cost` section. A real run does not know the former, and a
 calibration must not change what runs. Every trajectory counts as half of the context instead.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import ceil
@@ -19,7 +23,13 @@ from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.hardware import GIB, Gpu, Model
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
-from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, TrainerPool, layout_with
+from libra.cost.training.layout_search import (
+    Degrees,
+    TrainerLayoutConfig,
+    TrainerPool,
+    layout_with,
+    nearest_layout,
+)
 from libra.cost.training.memory import AUTO_MEMORY_SHARE, TrainMemory, feasibility, fit_recompute
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 from libra.cost.transitions import TransitionCost
@@ -27,8 +37,8 @@ from libra.cost.transitions import TransitionCost
 EngineMode: TypeAlias = Literal["auto", "sleep", "pause"]
 
 _SHARE_WITH_ENGINE: Final = 0.95
-"""Share of a GPU that a trainer and a paused engine fill together. Most of both is weights, optimizer state and a
-cache of fixed size, which are known exactly, so the margin is smaller than that of a trainer alone."""
+"""The fraction of a GPU that a trainer and a paused or sleeping engine may fill together. Most of both is weights,
+optimizer state and a cache of fixed size, which are known exactly, so the margin is smaller than a lone trainer's."""
 _ASSUMED_LENGTH: Final = 0.5
 """Share of the context that a trajectory is taken to have."""
 _GROWTH: Final = (1.25, 1.5, 1.75, 2.0)
@@ -42,7 +52,10 @@ _COSTS: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 class EngineMemory:
     """What a job says about the memory of its colocated engines.
 
-    cache_bytes: of each GPU's KV cache, if the job fixes it. cache_blocks: the same in blocks.
+    Attributes:
+        cache_bytes: The size of each GPU's KV cache, if the job fixes it.
+        cache_blocks: The same in blocks.
+        sleeping_gib: The memory that a sleeping engine keeps on each GPU.
     """
 
     mode: EngineMode = "auto"
@@ -50,6 +63,7 @@ class EngineMemory:
     block_tokens: int = 16
     cache_bytes: int | None = None
     cache_blocks: int | None = None
+    sleeping_gib: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +108,10 @@ class MemoryPlan:
         return self.cache_bytes is not None
 
 
+class _NoRoomToPause(UserError):
+    """The engines are told to pause, but do not fit beside the trainer."""
+
+
 def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
     """Return a colocated trainer's settings with its optimizer on the host, by which open sizes are chosen."""
     optimizer = config.optimizer
@@ -108,16 +126,155 @@ def degrees_of(layout: TrainLayout) -> Degrees:
     return Degrees(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
 
 
+def choose_degrees(
+    config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: EngineMemory | None
+) -> Degrees:
+    """Choose the parallel sizes that `config` leaves open: the smallest that fit without its memory savings.
+
+    Args:
+        place: The key that an error names if no setting is to blame.
+        engines: The memory settings of colocated engines, or None if the trainer has its own GPUs.
+
+    Raises:
+        UserError: If no layout with the given sizes can be built.
+    """
+    leanest = config if engines is None else with_offloaded_optimizer(config)
+    if config.memory_plan_version == 1:
+        return degrees_of(nearest_layout(leanest, model, pool, place))
+    reference = _without_switches(config)
+    reference = reference if engines is None else with_offloaded_optimizer(reference)
+    room_gib = max(0.0, _room_gib(pool.gpu, engines.sleeping_gib if engines else 0.0))
+    within_margin = replace(pool, gpu=replace(pool.gpu, memory_gib=room_gib))
+
+    def nearest(settings: TrainerLayoutConfig) -> Degrees:
+        if settings.recompute == "auto":  # `nearest_layout` would subtract the margin a second time.
+            settings = replace(settings, recompute="full")
+        return degrees_of(nearest_layout(settings, model, within_margin, place))
+
+    degrees, longest = nearest(reference), pool.longest_sequence_tokens
+    layout = layout_with(leanest, degrees, longest)
+    memory = feasibility(pool.gpu, model, layout, longest_sequence_tokens=longest).memory
+    return degrees if memory.total_gib <= room_gib else nearest(leanest)
+
+
 @lru_cache(maxsize=4096)  # Every resolved variant of a job asks again.
 def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
     """Decide what `config` leaves open for a trainer of these sizes.
 
-    If nothing fits, the plan is the one that needs the least, and the caller's own check refuses it. Raises UserError
-    for sizes that cannot be built, and for engines that are told to pause but have no room.
+    If nothing fits, the plan is the one that needs the least memory, and the caller's own check rejects it.
+
+    Raises:
+        UserError: If the sizes cannot be built, or if the engines are told to pause but do not fit.
     """
+    has_choices = config.plan_memory or config.recompute == "auto"
+    if config.memory_plan_version == 1 or not has_choices:
+        return _fastest(config, degrees, job)
+    return _following(_reference_plan(config, degrees, job), config, degrees, job)
+
+
+@lru_cache(maxsize=4096)
+def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
+    """Return the plan with the shortest step among those that fit."""
     if job.engines is not None and config.implementation == "libra":
         return _colocated(config, degrees, job, job.engines)
     return MemoryPlan(_with_micro_batch(config, degrees, job, job.pool.gpu))
+
+
+# -- keys that save memory ------------------------------------------------------------------------------------
+
+
+def _without_switches(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
+    """Undo the settings that can only save memory, whatever the plan would choose."""
+    optimizer = replace(config.optimizer, use_precision_aware_optimizer=False)
+    if optimizer.optimizer_cpu_offload:
+        optimizer = replace(optimizer, optimizer_cpu_offload=None, optimizer_offload_fraction=1.0)
+    return replace(config, optimizer=optimizer, logits_chunk_tokens=0)
+
+
+def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan | None:
+    """Return the fastest plan of the job without its memory savings, or None if its engines could not pause then.
+
+    A size such as the micro-batch is a saving only if it is below the plan's own choice. A larger one is put back
+    into the reference job, which is planned again to make room for it.
+    """
+    # Version 1 is the plain search, which may spend all that fits.
+    reference = replace(
+        _without_switches(config),
+        plan_memory=True,
+        memory_plan_version=1,
+        micro_batch_tokens=0,
+        recompute="none" if config.recompute == "none" else "auto",
+        recompute_layers=0,
+    )
+    given = job.engines.memory if job.engines else EngineMemory()
+    memory = replace(
+        given,
+        mode="pause" if given.mode == "pause" else "auto",
+        utilization=max(given.utilization, EngineMemory().utilization),
+        cache_bytes=None,
+        cache_blocks=None,
+    )
+    wanted = layout_with(config, degrees, job.pool.longest_sequence_tokens)
+    cache_bytes = job.engines and _given_cache_bytes(job, job.engines)
+    while True:
+        try:
+            plan = _fastest(reference, degrees, _with_engine_memory(job, memory))
+        except _NoRoomToPause:
+            return None
+        layout, before = fit_recompute(job.pool.gpu, job.model, plan.layout), (reference, memory)
+        if config.micro_batch_tokens > layout.micro_batch_tokens:
+            reference = replace(reference, micro_batch_tokens=config.micro_batch_tokens)
+        if config.recompute != "auto" and wanted.recomputed_share(job.model) < layout.recomputed_share(
+            job.model
+        ):
+            reference = replace(
+                reference, recompute=config.recompute, recompute_layers=config.recompute_layers
+            )
+        if 0 < wanted.optimizer_offload_fraction < layout.optimizer_offload_fraction:
+            optimizer = replace(config.optimizer, use_precision_aware_optimizer=False)
+            reference = replace(reference, optimizer=optimizer)
+        if cache_bytes and plan.cache_bytes and cache_bytes > plan.cache_bytes:
+            memory = replace(memory, cache_bytes=given.cache_bytes, cache_blocks=given.cache_blocks)
+        if (reference, memory) == before:
+            return replace(plan, layout=layout)
+
+
+def _following(
+    reference: MemoryPlan | None, config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
+) -> MemoryPlan:
+    """Return the job's plan, in which each open choice is the reference's, or the leanest if there is none."""
+    fixed = replace(config, plan_memory=False)
+    if config.recompute == "auto":
+        chosen = reference.layout if reference else TrainLayout(recompute="full")
+        fixed = replace(fixed, recompute=chosen.recompute, recompute_layers=chosen.recompute_layers)
+    if reference is None or not config.plan_memory:
+        return _fastest(fixed, degrees, job)
+    fixed = replace(
+        fixed, micro_batch_tokens=config.micro_batch_tokens or reference.layout.micro_batch_tokens
+    )
+    if job.engines is None:
+        # `auto` is kept if it gives the same layers, because a later plan may give the trainer other sizes.
+        plan, still_open = (
+            _fastest(each, degrees, job)
+            for each in (fixed, replace(config, micro_batch_tokens=fixed.micro_batch_tokens))
+        )
+        is_same = fit_recompute(job.pool.gpu, job.model, still_open.layout) == plan.layout
+        return still_open if is_same else plan
+    asked = config.optimizer.optimizer_cpu_offload
+    if asked is None and not reference.layout.optimizer_offload_fraction:
+        fixed = replace(fixed, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
+    plan = None
+    if job.engines.memory.mode == "auto" and reference.pauses:
+        with suppress(_NoRoomToPause):  # The job's own `gpu_memory_utilization` leaves too small a cache.
+            plan = _fastest(
+                fixed, degrees, _with_engine_memory(job, replace(job.engines.memory, mode="pause"))
+            )
+    plan = plan or _fastest(fixed, degrees, job)
+    return plan if asked is False else replace(plan, warning="")
+
+
+def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
+    return replace(job, engines=replace(job.engines, memory=memory)) if job.engines else job
 
 
 # -- the micro-batch ------------------------------------------------------------------------------------------
@@ -173,7 +330,7 @@ def _colocated(
     asked = config.optimizer.optimizer_cpu_offload
     offloaded = with_offloaded_optimizer(config)
     resident = replace(config, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
-    leanest = _sleeping(offloaded, degrees, job)
+    leanest = _sleeping(offloaded, degrees, job, engines)
     if asked is None:
         settings = [offloaded, resident] if config.plan_memory else [offloaded]
     else:
@@ -198,10 +355,10 @@ def _fitting_plans(
     leanest: MemoryPlan,
 ) -> list[MemoryPlan]:
     """Return the plans for these settings of the trainer that the engines' mode allows, and that fit."""
-    mode, gpu = engines.memory.mode, job.pool.gpu
+    mode, gpu = engines.memory.mode, _beside_engine(job.pool.gpu, engines.memory.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
-        sleeping = [_sleeping(each, degrees, job) for each in settings]
+        sleeping = [_sleeping(each, degrees, job, engines) for each in settings]
         plans += [
             each for each in sleeping if _fits(each.layout, job, gpu) and _has_cache(each, job, engines)
         ]
@@ -212,9 +369,22 @@ def _fitting_plans(
     return plans
 
 
-def _sleeping(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
-    """Return the plan in which the trainer has the whole GPU during its step."""
-    gpu = job.pool.gpu
+def _room_gib(gpu: Gpu, engine_gib: float) -> float:
+    """Return the memory that a trainer may fill while an engine keeps `engine_gib` of its GPU."""
+    return min(AUTO_MEMORY_SHARE * gpu.memory_gib, _SHARE_WITH_ENGINE * gpu.memory_gib - engine_gib)
+
+
+def _beside_engine(gpu: Gpu, engine_gib: float) -> Gpu:
+    """Return a smaller GPU, whose usual margin leaves the trainer just its room beside the engine."""
+    room_gib = _room_gib(gpu, engine_gib)
+    return replace(gpu, memory_gib=min(gpu.memory_gib, room_gib / AUTO_MEMORY_SHARE))
+
+
+def _sleeping(
+    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
+) -> MemoryPlan:
+    """Return the plan in which the engines sleep during a train step."""
+    gpu = _beside_engine(job.pool.gpu, engines.memory.sleeping_gib)
     return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, job, gpu)))
 
 
@@ -222,12 +392,10 @@ def _pausing(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
 ) -> MemoryPlan | None:
     """Return the plan in which the trainer has what its engine leaves, or None if that is too little."""
-    gpu, engine_gib = job.pool.gpu, _engine_gib(job, engines, cache_bytes)
-    room_gib = min(AUTO_MEMORY_SHARE * gpu.memory_gib, _SHARE_WITH_ENGINE * gpu.memory_gib - engine_gib)
-    if room_gib <= 0 or cache_bytes < _sequence_bytes(job, engines):
+    engine_gib = _engine_gib(job, engines, cache_bytes)
+    if _room_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _sequence_bytes(job, engines):
         return None
-    # The trainer is fitted as to a smaller GPU, whose usual margin leaves just that room.
-    smaller = replace(gpu, memory_gib=room_gib / AUTO_MEMORY_SHARE)
+    smaller = _beside_engine(job.pool.gpu, engine_gib)
     layout = _with_micro_batch(config, degrees, job, smaller)
     if not _fits(layout, job, smaller):
         return None
@@ -326,10 +494,10 @@ def _offloads_anyway(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizin
     )
 
 
-def _no_room_to_pause(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> UserError:
+def _no_room_to_pause(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> _NoRoomToPause:
     gpu = job.pool.gpu
     cache_bytes = max(_paused_cache_bytes(leanest, job, engines), _sequence_bytes(job, engines))
-    return UserError(
+    return _NoRoomToPause(
         f"pause, but an engine keeps {_engine_gib(job, engines, cache_bytes):.1f} GiB, of which "
         f"{cache_bytes / GIB:.1f} are KV cache, and a trainer rank needs "
         f"{_memory(leanest.layout, job).total_gib:.1f} beside it, of each {gpu.name}'s {gpu.memory_gib:g}",

@@ -1,6 +1,7 @@
 """The folder of a real run, across all its attempts.
 
-    run.json            what is run: configuration, its hash, hashes of the sources, warnings; whether it is done
+    run.json            the configuration and its hash, the keys that Libra chose, hashes of the sources, warnings,
+                        and whether the run is done
     attempts/001/       the record of the first attempt, a run directory as the simulator writes them
     checkpoints/        `executor.runtime.store.checkpoints`
     weights/v000012/    published weights (weight_sync.mode disk)
@@ -13,8 +14,8 @@
     steps.jsonl         a line per train step: prompts, reward, loss, times; the steps that led to the weights of now
 
 One driver uses a folder at a time, and files that Libra did not write are never touched. Only the same experiment may
-resume a run. Its `identity` includes whatever affects learning, and excludes addresses, time limits, save intervals
-and the number of steps. `executor.runtime._changes` compares the files' contents, and announces the permitted changes
+resume a run. Its `identity` includes whatever affects learning, and excludes what changes only where or how fast it
+runs. `executor.runtime._changes` compares the files' contents, and announces the permitted changes
 that alter what a figure means.
 """
 
@@ -27,13 +28,14 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from executor.config import resolve_for_executor
+from executor.runtime.store._identity import identity as identity  # released under this module
 from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
 from executor.runtime.store.journal import recover
+from libra.config._completion.resuming import Kind, StoredJob, placement_change
 from libra.config.document import Document
-from libra.config.job.trainer_spec import ALIASES
 from libra.config.policies._earlier_rules import with_stored_rules
 from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.router_files import EVIDENCE_FOLDER
@@ -50,102 +52,6 @@ from libra.system._usercode.snapshot import is_saved
 from libra.system.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
 from libra.system.attempts import LOCK_FILE as LOCK_FILE  # released under this module
 from libra.system.locks import HeldLock, take_lock
-
-_OPERATIONAL: Final = (
-    ("total_steps",),
-    ("slurm",),
-    ("start_ahead",),
-    ("workload", "simulated"),
-    *(("workload", key) for key in ("limits", "slots", "evaluation")),
-    ("workload", "environment", "sandbox", "max_concurrent"),
-    *(("workload", "environment", "searxng", key) for key in ("max_requests_per_s", "outage_limit_s")),
-    *(("workload", "environment", f"reward_{key}") for key in ("on_error", "timeout_s", "concurrency")),
-    *(("workload", "environment", key) for key in ("timeout_s", "max_body_bytes", "interpreter_path")),
-    *(("workload", "environment", key) for key in ("anthropic_variables", "all_nodes", "slots_per_node")),
-    ("workload", "environment", "images_path"),
-    *(("workload", "environment", "container", key) for key in ("variables", "folders")),
-    *(("executor", key) for key in ("evaluation", "logging", "limit_reward")),
-    # What is changed to get a failed run going again: patience, and memory traded for time.
-    *(("executor", "weight_sync", key) for key in ("deadline_s", "keep_versions")),
-    *(("policies", "recovery", key) for key in ("max_restarts", "restart_delay_s")),
-    *(("policies", "recovery", key) for key in ("max_failure_rate", "failure_window")),
-    ("policies", "training", "max_filtered_groups"),
-    ("global_resource_planner", "runtime_dynamic_reconfiguration_enabled"),
-    ("global_resource_planner", "correct_by_measured_steps"),
-    # A checkpoint loads under any layout. What in `trainer` affects learning is stored under `executor` too.
-    ("trainer",),
-    *(tuple(alias.split(".")) for alias in ALIASES),
-    *(("executor", "trainer", key) for key in ("micro_batch_size", "max_seq_length_tokens", "seed")),
-    ("colocated_engines",),
-    ("executor", "trainer", "custom_kernels"),
-    ("cost", "sync", "mode"),
-    ("cost", "rollout", "dispersed_kv"),
-    ("cost", "rollout", "kv_cache_bytes"),
-    ("cost", "rollout", "api_server_per_token_s"),
-    ("cost", "train", "compute", "launch_s"),
-    ("cost", "transition", "start_warm_s"),
-    ("cost", "train", "recompute_logprobs"),
-    ("cost", "train", "skip_equal_rewards"),
-    ("executor", "trainer", "grpo", "max_empty_batches"),
-    ("executor", "trainer", "optimizer", "lr_decay_steps"),
-    ("heterogeneous_rollout", "gpu_memory_utilization"),
-    *(("heterogeneous_rollout", "engine", key) for key in ("speculation", "max_num_seqs")),
-    *(("heterogeneous_rollout", "engine", key) for key in ("quantization", "kv_cache_dtype")),
-    ("cost", "rollout", "verification_s"),
-    *(("executor", key) for key in ("trainer_python", "max_trainer_restarts", "heartbeat_timeout_s")),
-    *(("executor", f"{key}_timeout_s") for key in ("hang", "trainer", "collective", "score")),
-    *(
-        ("executor", key)
-        for key in ("max_run_s", "metrics_period_s", "debug", "tool_timeout_s", "checkpoint", "rank")
-    ),
-    *(
-        ("executor", "engines", key)
-        for key in (
-            "ports",
-            "host",
-            "python",
-            "api_key_variable",
-            "startup_timeout_s",
-            "health_period_s",
-            "request_timeout_s",
-            "silence_timeout_s",
-            "stop_grace_s",
-            "lost_after_failures",
-            "omp_threads",
-            "sleeping_gib",
-            "transport",
-            "endpoints",
-        )
-    ),
-    *(
-        ("heterogeneous_rollout", "scheduling", f"cmlfq_shared_load_{key}")
-        for key in ("dir", "ttl_s", "heartbeat_s")
-    ),
-)
-_BEYOND_THE_RUN: Final = (("sync_interval",), ("max_head_offpolicyness",), ("max_batches_ahead",))
-"""Without weight sync these follow from `total_steps` (`libra.config.resolve`)."""
-
-
-def identity(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The resolved configuration without what may change while a run is continued."""
-    kept = copy.deepcopy(dict(config))
-    sync = _at(kept, ("executor", "weight_sync"))
-    syncs = not (isinstance(sync, dict) and sync.get("mode") == "none")
-    for path in _OPERATIONAL if syncs else (*_OPERATIONAL, *_BEYOND_THE_RUN):
-        holder = _at(kept, path[:-1])
-        if isinstance(holder, dict):
-            holder.pop(path[-1], None)
-    if _at(config, ("trainer", "fsdp")) and not _at(config, ("global_resource_planner", "enabled")):
-        kept.pop("train_gpus", None)  # With a planner, the stored plan in force decides that.
-    environment = _at(kept, ("workload", "environment"))
-    for block in (
-        "sandbox",
-        "searxng",
-        "container",
-    ):  # stored as written, so an empty block must equal an absent one
-        if _at(environment, (block,)) == {}:
-            del environment[block]
-    return kept
 
 
 def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
@@ -186,7 +92,11 @@ def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
 def stored_config(root: Path) -> dict[str, Any] | None:
     """The configuration of the run in this folder; None if there is no run. Raises UserError for a damaged one."""
     known = _refuse_foreign(root) if (root / RUN_FILE).exists() else None
-    return None if known is None else known["config"]
+    if known is None:
+        return None
+    stored = StoredJob(known["config"])
+    stored.choices = known.get(_CHOICES)
+    return stored
 
 
 def first_difference(known: Any, wanted: Any, place: str = "") -> str:
@@ -222,6 +132,7 @@ In version 1, each trajectory has a random stream, evaluation shares those, and 
 """
 EVALUATES_REPEATS = "evaluates_repeats"
 """A key of `run.json`. A run that began without it goes on evaluating each repeated question once."""
+_CHOICES = "choices"
 SOURCES = WORLD_PACKAGES["executor"]
 PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
@@ -265,12 +176,19 @@ class RunFolder:
 
     @classmethod
     def open(
-        cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
+        cls,
+        root: Path,
+        config: Mapping[str, Any],
+        policies: Mapping[str, str],
+        *,
+        fresh: bool,
+        choices: Mapping[str, Kind] | None = None,
     ) -> "RunFolder":
         """A new folder, or the one of an unfinished run of the same experiment. Raises UserError.
 
         fresh: remove what is there first, if it is a run and nobody is at work on it. The configuration of a run
-        that goes on is stored anew: what is no part of its identity may have changed.
+        that goes on is stored anew: what is no part of its identity may have changed. choices: the keys of `config`
+        that Libra chose, which a resume keeps.
         """
         folder = cls._locked(root)
         try:
@@ -281,6 +199,10 @@ class RunFolder:
                 folder._check_identity(known, config)
                 folder.warnings = [*known.get("warnings", ()), *folder._code_changes(known, policies, code)]
                 folder.is_version_1 = stored_version(known, root / RUN_FILE, newest=RUN_VERSION) == 1
+                if placement_change(
+                    known["config"], config
+                ):  # The planner's last plan was for the earlier GPUs.
+                    (root / PLANS_FILE).unlink(missing_ok=True)
             write_json(
                 root / RUN_FILE,
                 {
@@ -292,6 +214,7 @@ class RunFolder:
                     "code_hash": code,
                     "warnings": folder.warnings,
                     **_remembered({} if known is None or fresh else known, folder.is_version_1),
+                    _CHOICES: choices and dict(choices),
                     "config": dict(config),
                 },
             )
@@ -423,6 +346,11 @@ class RunFolder:
         path = self.root / RUN_FILE
         self.warnings += warnings
         write_json(path, {**json.loads(path.read_bytes()), **values, "warnings": self.warnings})
+
+    def store_job(self, config: Mapping[str, Any], choices: Mapping[str, Kind], warning: str) -> None:
+        """Replace the stored configuration and Libra's choices in it, with a warning that says why."""
+        values = {"config_sha256": config_sha256(config), _CHOICES: dict(choices), "config": dict(config)}
+        self.store(values, [warning])
 
     def next_attempt(self) -> Path:
         """Directory for the record of this attempt."""

@@ -42,6 +42,13 @@ class Verdict(NamedTuple):
         return f"{self.subject:<12s} {self.word}: {self.found}"
 
 
+def engine_gib_in_a_step(plan: RunPlan) -> float:
+    """Return the memory that an engine keeps on each of the trainer's GPUs during a train step."""
+    if plan.layout.pauses:
+        return plan.memory_plan.engine_gib
+    return plan.config.engines.sleeping_gib if plan.layout.colocated else 0.0
+
+
 def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
     """Whether a rank fits on a GPU of so much memory; 0 for the catalogue's. Raises UserError.
 
@@ -54,20 +61,19 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         return Verdict("memory fit", "ok", found)
     gpu_gib = gpu_gib or named.memory_gib
     found += f" of a GPU's {gpu_gib:.1f}"
-    room_gib = gpu_gib
+    engine_gib = engine_gib_in_a_step(plan)
+    room_gib = gpu_gib - engine_gib
     if plan.layout.pauses:
-        room_gib -= plan.memory_plan.engine_gib
-        found += f", of which a paused engine keeps {plan.memory_plan.engine_gib:.1f}"
+        found += f", of which a paused engine keeps {engine_gib:.1f}"
     elif plan.layout.colocated:
-        room_gib -= plan.config.engines.sleeping_gib
-        found += f", of which a sleeping engine keeps {plan.config.engines.sleeping_gib:g}"
+        found += f", of which a sleeping engine keeps {engine_gib:g}"
     doubt_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
-    if memory.total_gib - doubt_gib <= gpu_gib:
+    if memory.total_gib - doubt_gib <= room_gib:
         return Verdict("memory fit", "ok" if memory.total_gib <= room_gib else "warning", found)
     if gpu_gib < OTHER_GPU * named.memory_gib:
         fix = f"hardware_config is {named.name} with {named.memory_gib:g} GiB, so name the GPU in use there"
     else:
-        fix = _advice(plan, gpu_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
+        fix = _advice(plan, room_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
     raise UserError(f"{found} at {_layout(plan)} ({memory.parts()}); {fix}", key="trainer")
 
 

@@ -9,31 +9,26 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from libra.config._completion.candidates import SEQUENCES
 from libra.config._completion.context import short_context_warnings
-from libra.config._completion.forms import DEFAULTS, Form, fill_defaults, form_of
+from libra.config._completion.forms import fill_defaults, form_of
 from libra.config._completion.lengths import fill_lengths
 from libra.config._completion.model import fill_name, fill_priced_model
 from libra.config._completion.placement import fill_placement, placement_note
-from libra.config._completion.real_job import CONTEXT, IN_FLIGHT, INSTANCES, QUEUE
+from libra.config._completion.real_job import INSTANCES
 from libra.config._completion.recorded_job import fill_from_record, sample_long_record
-from libra.config._completion.remedies import REMEDIES
-from libra.config._completion.table import TABLE_KEYS, has_table
+from libra.config._completion.resuming import Resume
 from libra.config._completion.tokenizer import fill_tokenizer
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
 from libra.config.job._asynchrony import read_age_limit
 from libra.config.job._max_count import expand_max_counts
-from libra.config.job._memory import kept_memory_choices
-from libra.config.job._origins import RESUMED, fill, two_files_warnings
+from libra.config.job._origins import two_files_warnings
 from libra.config.job.priced_model import require_trained_model
-from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved, resolve
-from libra.config.unchecked import router_defaults, value_at
+from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 
-_PLACEMENT: Final = ("colocate", "train_gpus", INSTANCES, SEQUENCES)
 _SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
 """Where a job is refused for the shape of its model."""
 
@@ -104,15 +99,18 @@ def complete(
     sample_long_record(document)
     fill_name(document)
     warnings = [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
+    # A run that trains keeps a trainer, even if the job now names only its replicas.
+    frees_trainer = frees_trainer or bool(stored and stored.get("train_gpus"))
     is_placed = _is_placed(document, frees_trainer)
     form = form_of(document, is_placed=is_placed)
     notes = [] if runs else fill_tokenizer(document)
-    if stored is not None:
-        notes += _keep_choices(document, stored, form, is_placed=is_placed)
+    resume = None if stored is None else Resume(document, stored, is_placed=is_placed)
+    notes += resume.keep_job() if resume else []
     notes += fill_defaults(document, form, is_placed=is_placed)
     plays_lengths = not (runs or has_lengths) or value_at(document, "executor.playback") is True
     plans_replicas = not is_placed and value_at(document, INSTANCES) is None
     assumed = choose_lengths(document) if plays_lengths or plans_replicas else []
+    notes += resume.keep_placement() if resume else []
     if not _is_placed(document, frees_trainer):
         fill_placement(document)
     if not is_placed:
@@ -127,19 +125,3 @@ def _is_placed(document: Document, frees_trainer: bool) -> bool:
         return True
     wants_trainer = frees_trainer or value_at(document, "colocate") is True
     return value_at(document, INSTANCES) is not None and (train_gpus is not None or not wants_trainer)
-
-
-def _keep_choices(document: Document, stored: Mapping[str, Any], form: Form, *, is_placed: bool) -> list[str]:
-    """Take from a resumed run what would otherwise be chosen again, perhaps by other rules. Returns notes."""
-    keys: list[str] = [] if is_placed else [*_PLACEMENT]
-    if DEFAULTS[form].local_gpus:
-        keys += ["hardware_config", "cluster", CONTEXT]
-    elif has_table(document):
-        keys += [*TABLE_KEYS, IN_FLIGHT]
-        keys += [QUEUE] if "max_queue_length" in router_defaults(document) else []
-    fill(document, kept_memory_choices(document, stored), RESUMED)
-    before = Document(dict(stored))
-    if not is_placed:
-        keys += [key for key, value in REMEDIES.items() if value_at(before, key) == value]
-    fill(document, {key: value_at(before, key) for key in keys if value_at(before, key) is not None}, RESUMED)
-    return [f"note: {KEPT_RULES}"] if keep_earlier_rules(document, stored) else []

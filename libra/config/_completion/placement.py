@@ -1,5 +1,6 @@
 """Places the trainer and the replicas of a job that leaves them open, as the planner finds best."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
@@ -17,7 +18,8 @@ from libra.config._completion.remedies import REMEDIES, with_remedies
 from libra.config._sampling import keep_file_order
 from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document
-from libra.config.job._origins import PLANNED, RESUMED, fill
+from libra.config.job._memory import without_savings
+from libra.config.job._origins import PLANNED, RESUMED, RESUMED_PLAN, fill
 from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.config.resolve import resolve
 from libra.config.schema import EngineConfig, ExperimentConfig
@@ -35,12 +37,18 @@ def fill_placement(document: Document) -> None:
     within, across = replica_sizes(cluster)
     first = with_remedies(document, list(candidates(document, cluster, [*within, *across])))
     is_open = value_at(document, INSTANCES) is None
-    plans = _planned(document, first) if is_open and cluster.num_gpus > 1 else []
-    for settings in plans:
+    for settings in _plans(document, first) if is_open and cluster.num_gpus > 1 else ():
         with suppress(UserError):  # The planner's memory model is coarser, so its plan may not fit.
             fill(document, fitting(document, settings), PLANNED)
             return
     fill(document, fitting(document, first), PLANNED)
+
+
+def _plans(document: Document, first: Settings) -> Iterator[Settings]:
+    """Yield the planner's placements. They use the job's memory savings only if nothing fits without them."""
+    if (reference := without_savings(document, tried(document, first).experiment)) is not None:
+        yield from _planned(reference, first)
+    yield from _planned(document, first)
 
 
 def _planned(document: Document, first: Settings) -> list[Settings]:
@@ -82,7 +90,9 @@ def placement_note(document: Document) -> str:
     if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
         engines += f" of {rollout.engine.max_num_seqs} sequences"
     chosen = [
-        key for key in REMEDIES if value_at(document, key) and origin_at(document, key) in (PLANNED, RESUMED)
+        key
+        for key in REMEDIES
+        if value_at(document, key) and origin_at(document, key) in (PLANNED, RESUMED, RESUMED_PLAN)
     ]
     saving = [key.rpartition(".")[2] for key in chosen]
     remedies = f" with {' and '.join(saving)}" if saving else ""

@@ -1,6 +1,5 @@
 """The defaults of Libra's own trainer: a memory plan and shared prompts. Earlier runs keep what they ran with."""
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from libra.config._executor.block import ExecutorConfig
@@ -9,19 +8,38 @@ from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document
 from libra.config.job._aliases import remove, set_default
 from libra.config.job._executor_block import executor_settings
+from libra.config.job._origins import is_chosen
 from libra.config.job.trainer_spec import IMPLEMENTATION
+from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.cost._memory_plan import EngineMemory
 
 PLANS_MEMORY: Final = "trainer.plan_memory"
+_VERSION: Final = "trainer.memory_plan_version"
 _RECOMPUTE: Final = "trainer.recompute"
 _LAYERS: Final = "trainer.recompute_layers"
+_CHUNK: Final = "trainer.logits_chunk_tokens"
 _SHARES: Final = "trainer.share_prompts"
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _FRACTION: Final = "trainer.optimizer.optimizer_offload_fraction"
 _ENGINES: Final = "colocated_engines"
 _DISPERSED: Final = "cost.rollout.dispersed_kv"
 _LAUNCH: Final = "cost.train.compute.launch_s"
-_DEFAULTED: Final = (PLANS_MEMORY, _RECOMPUTE, _SHARES, _OFFLOAD, _ENGINES, _DISPERSED, _LAUNCH)
+_SLEEPING: Final = "cost.rollout.sleeping_gib"
+_REAL_SLEEPING: Final = "executor.engines.sleeping_gib"
+_DEFAULTED: Final = (
+    PLANS_MEMORY,
+    _VERSION,
+    _RECOMPUTE,
+    _SHARES,
+    _OFFLOAD,
+    _ENGINES,
+    _SLEEPING,
+    _DISPERSED,
+    _LAUNCH,
+)
+_LEAST_CHUNK_TOKENS: Final = 1024
 _MEGATRON_LAUNCH_S: Final = 2.75e-3
 """The least time of a layer in a micro-batch. It is fitted to passes of Qwen3-4B in micro-batches of 1,024 tokens,
 which took 17.8 s on an H200 (benchmarks/data/h200/at_88f2e5fa/ladder.txt)."""
@@ -40,6 +58,9 @@ def with_memory_defaults(document: Document) -> Document:
     executor = executor_settings(document)
     # A CPU's memory is the host's, which all ranks and engines share, so `hardware_config` does not tell its size.
     set_default(document, PLANS_MEMORY, value_at(document, "hardware_config") != "CPU", DEFAULT)
+    set_default(document, _VERSION, 1 if value_at(document, "hardware_config") == "CPU" else 2, DEFAULT)
+    if value_at(document, _VERSION) == 2:
+        _follow_sleeping_engines(document, executor)
     if value_at(document, PLANS_MEMORY) is True and not value_at(document, _LAYERS):
         set_default(document, _RECOMPUTE, "auto", DEFAULT)
     set_default(document, _OFFLOAD, None, DEFAULT)
@@ -50,6 +71,18 @@ def with_memory_defaults(document: Document) -> Document:
     if value_at(document, "hardware_config") != "CPU" and not value_at(document, "trainer.fsdp"):
         set_default(document, _LAUNCH, _MEGATRON_LAUNCH_S, DEFAULT)
     return document
+
+
+def _follow_sleeping_engines(document: Document, executor: ExecutorConfig) -> None:
+    """Give the memory plan what the executor reserves for a sleeping engine. Raises UserError."""
+    kept_gib = executor.engines.sleeping_gib
+    set_default(document, _SLEEPING, kept_gib, DEFAULT)
+    if (given := value_at(document, _SLEEPING)) not in (None, kept_gib):
+        raise UserError(
+            f"{given}, but in a real job it follows from {_REAL_SLEEPING}, which is {kept_gib:g}; set that instead",
+            place=origin_at(document, _SLEEPING),
+            key=_SLEEPING,
+        )
 
 
 def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
@@ -79,27 +112,65 @@ def _as_it_ran(document: Document) -> Document:
     return document
 
 
-def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings with which a resumed run began, as far as its experiment leaves them open.
+def without_savings(document: Document, experiment: ExperimentConfig) -> Document | None:
+    """Return a copy of a job without the keys that can only save memory, or None if it has none to leave out."""
+    trainer, rollout = experiment.trainer, experiment.heterogeneous_rollout
+    saves = {
+        PLANS_MEMORY: not trainer.plan_memory,
+        _RECOMPUTE: trainer.recompute == "full" and not trainer.recompute_layers,
+        _OFFLOAD: trainer.optimizer.optimizer_cpu_offload,
+        _FRACTION: trainer.optimizer.optimizer_cpu_offload,
+        _CHUNK: trainer.logits_chunk_tokens,
+        "trainer.optimizer.use_precision_aware_optimizer": trainer.optimizer.use_precision_aware_optimizer,
+        _ENGINES: experiment.colocated_engines == "sleep",
+        "heterogeneous_rollout.gpu_memory_utilization": rollout.gpu_memory_utilization
+        < EngineMemory().utilization,
+    }
+    keys = [key for key, is_saving in saves.items() if is_saving and not is_chosen(document, key)]
+    if trainer.memory_plan_version == 1 or not keys:
+        return None
+    document = document.copy()
+    for key in keys:
+        remove(document, key)
+    return document
+
+
+def leanest_settings(experiment: ExperimentConfig) -> dict[str, Any]:
+    """Return the settings with which the trainer needs the least GPU memory. None of them changes what is learned."""
+    settings: dict[str, Any] = {
+        _RECOMPUTE: "full",
+        _LAYERS: 0,
+        "trainer.micro_batch_tokens": experiment.heterogeneous_rollout.max_model_len,
+        _CHUNK: _LEAST_CHUNK_TOKENS,
+        _OFFLOAD: True,
+    }
+    return settings | ({_ENGINES: "sleep"} if experiment.colocate else {})
+
+
+def is_left_to_plan(document: Document, key: str) -> bool:
+    """Return whether the user leaves a memory key to Libra, by omitting it or by giving `auto` or 0."""
+    value = value_at(document, key)
+    return is_chosen(document, key) or value == "auto" or (type(value) is int and value == 0)
+
+
+def earlier_memory_settings(document: Document, before: Document) -> dict[str, Any]:
+    """Return the memory settings of a run that did not record its choices, as far as the job leaves them open.
 
     The plan itself is not stored. It follows from these keys and the job's sizes, so it comes out the same.
     """
-    before = Document(dict(stored))
     had_plan = bool(value_at(before, PLANS_MEMORY))
     if value_at(document, PLANS_MEMORY) not in (None, had_plan):
         return {}
-    kept: dict[str, Any] = {PLANS_MEMORY: had_plan}
+    kept: dict[str, Any] = {PLANS_MEMORY: had_plan, _VERSION: value_at(before, _VERSION) or 1}
     if not value_at(before, _SHARES):
         kept[_SHARES] = False
     # The keys of a group only make sense together, so the experiment replaces all of them or none.
-    groups: list[tuple[str, ...]] = [(_RECOMPUTE, _LAYERS)]
+    groups: list[tuple[str, ...]] = [(_RECOMPUTE, _LAYERS), (_ENGINES,)]
     if value_at(before, _OFFLOAD):
         groups.append((_OFFLOAD, _FRACTION))
     elif value_at(before, PLANS_MEMORY) is not None:  # Without that key, a stored false was only the default.
         groups.append((_OFFLOAD,))
-    if not value_at(before, "global_resource_planner.enabled"):  # A planner chooses it anew with each layout.
-        groups.append(("trainer.micro_batch_tokens",))
-    for keys in (*groups, (_ENGINES,)):
+    for keys in groups:
         if all(value_at(document, key) is None for key in keys):
             kept |= {key: value_at(before, key) for key in keys}
     return {key: value for key, value in kept.items() if value is not None}

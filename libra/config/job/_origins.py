@@ -17,6 +17,8 @@ PLANNED: Final = Origin("planned", Rank.CHOSEN)
 FROM_TABLE: Final = Origin("chosen from the table", Rank.CHOSEN)
 FROM_RECORD: Final = Origin("the recorded job", Rank.CHOSEN)
 RESUMED: Final = Origin("the resumed run", Rank.CHOSEN)
+RESUMED_PLAN: Final = Origin("the plan of the resumed run", Rank.CHOSEN)
+OUT_OF_MEMORY: Final = Origin("chosen after running out of memory", Rank.CHOSEN)
 _UNSET: Final = "if an earlier job exported it, unset"
 _HOW: Final = {
     CHOSEN: "for the job",
@@ -24,6 +26,8 @@ _HOW: Final = {
     FROM_TABLE: "for the table",
     FROM_RECORD: "as in the recorded job",
     RESUMED: "as in the resumed run",
+    RESUMED_PLAN: "as in the resumed run",
+    OUT_OF_MEMORY: "after running out of memory",
 }
 
 

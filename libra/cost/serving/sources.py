@@ -93,6 +93,9 @@ class RolloutCostConfig:
     resubmission_wait_s: float = 0.058
     """What a request that continues a turn waits on a GPU, beyond its admission and prefill. The default is fitted to
     chunks of 64 tokens on an H200; old records have 0."""
+    sleeping_gib: float = 0.0
+    """Memory that a sleeping engine keeps on each GPU of a colocated trainer. A real job takes it from
+    `executor.engines.sleeping_gib`."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -112,6 +115,8 @@ class RolloutCostConfig:
                 "expert_parallel is priced only by the fitted model; leave it out, or remove calibrations and "
                 "estimates: tables"
             )
+        if self.sleeping_gib < 0:
+            raise ValueError(f"sleeping_gib must not be negative, got {self.sleeping_gib:g}")
         if self.kv_cache_bytes is not None and self.kv_cache_bytes < 1:
             raise ValueError(f"kv_cache_bytes must be at least 1, got {self.kv_cache_bytes}")
         if not 0 <= (self.api_server_per_token_s or 0.0) <= 0.01:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model
@@ -83,6 +83,9 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
     plan_memory: bool = False
     """Choose recomputation, the micro-batch, a colocated optimizer's place and `colocated_engines` for the shortest
     step that fits, where the job leaves them open. It is on in a real job on GPUs; false takes the least memory."""
+    memory_plan_version: Literal[1, 2] = 1
+    """The rules of the memory plan. Version 2, the default of a real job on GPUs, never spends the memory that
+    another key has freed, and leaves room for sleeping engines. Version 1 reproduces earlier runs."""
 
     def __post_init__(self) -> None:
         self._check_implementation()
@@ -342,6 +345,7 @@ def layout_with(config: TrainerLayoutConfig, degrees: Degrees, longest_sequence_
         fsdp=config.fsdp,
         grad_reduce_in_fp32=config.grad_reduce_in_fp32,
         reference_offload=config.reference_offload,
+        memory_plan_version=config.memory_plan_version,
     )
 
 

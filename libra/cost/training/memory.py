@@ -338,7 +338,11 @@ def _gathered_bytes(model: Model, layout: TrainLayout, number_bytes: int) -> flo
 def fit_recompute(gpu: Gpu, model: Model, layout: TrainLayout) -> TrainLayout:
     """Resolve `recompute: auto` to the fewest recomputed layers that keep within `AUTO_MEMORY_SHARE` of the GPU.
 
-    All layers are recomputed where even that exceeds the share. Raises UserError as `train_memory` does.
+    All layers are recomputed if even that exceeds the share. Version 2 of the memory plan counts the layers as if
+    the layout had no offloading, precision-aware optimizer or logit chunks, so that these lower the peak.
+
+    Raises:
+        UserError: If the layout cannot be built.
     """
     if layout.recompute != "auto":
         return layout
@@ -349,9 +353,15 @@ def fit_recompute(gpu: Gpu, model: Model, layout: TrainLayout) -> TrainLayout:
         return dataclasses.replace(layout, recompute=mode, recompute_layers=some, max_sequence_tokens=0)
 
     def fits(count: int) -> bool:
-        memory = feasibility(
-            gpu, model, recomputing(count), longest_sequence_tokens=layout.max_sequence_tokens
-        ).memory
+        tried = recomputing(count)
+        if layout.memory_plan_version > 1:
+            tried = dataclasses.replace(
+                tried,
+                optimizer_offload_fraction=0.0,
+                use_precision_aware_optimizer=False,
+                logits_chunk_tokens=0,
+            )
+        memory = feasibility(gpu, model, tried, longest_sequence_tokens=layout.max_sequence_tokens).memory
         return memory.total_gib <= AUTO_MEMORY_SHARE * gpu.memory_gib
 
     # Recomputing the first layer saves nothing, because it is rebuilt beside all that the others keep.

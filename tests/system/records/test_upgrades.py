@@ -133,8 +133,8 @@ def test_a_key_that_the_stored_configuration_lacks_must_keep_its_default(release
 def test_a_stored_configuration_that_no_longer_resolves_names_the_value_that_differs(released):
     config = json.loads(Path("killed/run.json").read_text())["config"]
     del config["name"]
-    edit("killed/run.json", config=config | {"model_arch_config": "gone/model/config.json"})
-    with pytest.raises(UserError, match="model_arch_config was 'gone/model"):
+    edit("killed/run.json", config=config | {"model_arch_config": "gone/model/config.json", "seed": 77})
+    with pytest.raises(UserError, match="seed was 77"):
         check_resume()
 
 

@@ -81,7 +81,10 @@ def test_rows_that_an_earlier_section_has_become_a_link():
 
 def test_the_keys_of_a_resume_are_listed_by_their_result():
     silent, _, warned = "\n".join(resume_keys()).partition("give a warning")
-    assert "| `heterogeneous_rollout` | `gpu_memory_utilization` |" in silent
+    assert (
+        "| `heterogeneous_rollout` | `enabled`, `gpu_memory_utilization`, `instances`, `scheduling` |"
+        in silent
+    )
     assert "`limit_reward`" not in silent
     assert "`limit_reward`" in warned
     assert "`cost.sync`" not in silent + warned

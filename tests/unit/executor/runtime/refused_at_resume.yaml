@@ -1,68 +1,19 @@
 # Keys whose change refuses a resume, by block. test_resume_changes.py tries each, and classifies all other keys.
-"": batch_size colocate description hardware_config max_concurrent_rollouts max_batches_ahead max_head_offpolicyness model_arch_config
-  n_samples name partial_rollout rollout_weight_reload_strategy seed stream_training streaming_rule sync_interval
-  train_gpus
-cluster: gpus_per_node num_nodes
-cost: fitted_sizes profile
-cost.migration: latency_s network_share node_share
-cost.rollout: allow_mixed async_scheduling bounded calibrations eager_factor estimates expert_parallel
-  host_per_token_s max_graph_tokens step_time_factors slow_kernels network_latency resubmission_wait_s
-cost.sync: d2h_gib_per_s h2d_gib_per_s handover_fixed_s load_fixed_s network_gib_per_s nic_gib_per_s publish_fixed_s
-  sharded storage_read_gib_per_s storage_write_gib_per_s stream_gib_per_s tensor_s
-cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s collectives.floor_s collectives.hop_s
-  collectives.latency_s collectives.network_efficiency collectives.network_hop_s collectives.nvlink_copy_efficiency
-  collectives.nvlink_reduce_efficiency collectives.pcie_efficiency compute.attention_efficiency compute.bounded
-  compute.fused_kernels compute.gemm_efficiency compute.moe_factor compute.moe_launch_s
-  compute.scales_by_gpu compute.trainer_efficiency cp_overlap dp_overlap fixed_s host_adam_bytes_per_s
-  pinned_copy_efficiency time_factor weighted_attention compute.fitted_to_ranks
-cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s pause_s resume_s sleep_per_gpu_s
-  sleep_weights_s_per_gib start_cold_s start_tp_extra_s wake_fixed_s
-executor: chat_template_kwargs launcher model_path playback
-executor.engines: dtype extra_args kv_cache_memory_bytes stream_interval_tokens tool_call_parser
+"": batch_size max_batches_ahead max_head_offpolicyness n_samples partial_rollout seed sync_interval
+executor: chat_template_kwargs model_path playback
+executor.engines: dtype tool_call_parser
 executor.overlong: buffer_fraction mask mask_endings penalty
 executor.sampling: max_new_tokens seeded stop temperature top_k top_p
 executor.trainer: dtype routing_replay trust_remote_code
 executor.trainer.grpo: advantage clip clip_high convention fixed_length_tokens importance_cap kl_coef
   kl_importance_weight loss loss_aggregation mini_batches normalize_advantage_std recompute_logprobs
 executor.trainer.optimizer: beta1 beta2 clip_grad eps lr lr_schedule lr_warmup_steps min_lr weight_decay
-executor.weight_sync: mode required verify_after_sync
-global_resource_planner: allocation_granularity_gpus allowed_rollout_tp allowed_train_cp allowed_train_pp
-  allowed_train_tp decouple_communication_domains elastic_hybrid_borrow_train_rollout_ratio
-  elastic_hybrid_join_timeout_s elastic_hybrid_max_rollout_pressure elastic_hybrid_max_workers
-  elastic_hybrid_min_gain_ratio elastic_hybrid_min_rollout_gpus elastic_hybrid_planning_enabled
-  elastic_hybrid_release_train_rollout_ratio elastic_hybrid_replica_size_gpus elastic_hybrid_rule
-  elastic_hybrid_signal_ttl_steps enabled evaluate_min_gain_ratio evaluate_turns fixed_train_gpus
-  force_rollout_tp_list force_runtime_reconfigure force_train_gpus initial_allocation_strategy max_history
-  micro_batch_tokens min_gain_ratio min_history_size min_rollout_gpus min_train_gpus plan_interval
-  reconfiguration_cost_s require_heterogeneous_rollout_tp rollout_node_tp_pattern
-  runtime_active_rollout_pressure_threshold runtime_cluster_swap_enabled runtime_drain_before_reconfigure
-  runtime_drain_timeout_s runtime_drift_threshold runtime_manage_rollout_processes runtime_online_replanning
-  runtime_prewarm_no_spare_fallback_strategy runtime_queue_pressure_threshold runtime_reconfigure_training
-  runtime_rejected_rollout_delta_threshold runtime_replan_cooldown_steps runtime_rollout_reconfigure_strategy
-  runtime_rollout_train_imbalance_threshold runtime_training_pool_plan_only runtime_training_pool_target_gpus
-  counts_all_work undo_losing_changes length_trend plain_gain_ratio spread_after_change warmup_steps
-heterogeneous_rollout: enabled instances max_model_len
-heterogeneous_rollout.engine: block_size enable_prefix_caching enforce_eager keep_prefix_cache_on_load kv_transfer
-  kv_watermark_fraction max_num_batched_tokens num_gpu_blocks_override num_redundant_experts scheduling_policy
-heterogeneous_rollout.scheduling: backlog_power care cmlfq_ageing_s cmlfq_buckets cmlfq_cost_care
-  cmlfq_cost_constant_tokens cmlfq_cost_min_gain cmlfq_cost_quantile cmlfq_cost_turn_min_gain cmlfq_cost_turn_moves
-  cmlfq_cost_use_unfinished cmlfq_default_bucket cmlfq_level_tokens cmlfq_min_support cmlfq_payload_large_chars
-  cmlfq_payload_large_tokens cmlfq_payload_small_chars cmlfq_payload_small_tokens cmlfq_rebuild_interval
-  cmlfq_spill_ratio cmlfq_tree_path cmlfq_use_outcome cmlfq_use_payload cmlfq_use_prompt_id cmlfq_use_tool
-  cmlfq_buckets_follow_plan cmlfq_count_tool_tokens cmlfq_predict_start la_mlfq_rule rotate_ties
-  cmlfq_use_turn cmlfq_warm_start_tree enable_fallback id_turn_buckets la_mlfq_buckets la_mlfq_history_ttl
-  la_mlfq_migration_threshold la_mlfq_scout_timeout_s length_thresholds.long length_thresholds.medium
-  length_thresholds.short load_balance_strategy max_queue_length min_gain order power rebalance_ratio reroute
-  routing_rules.extra_long.fallback_tp routing_rules.extra_long.preferred_tp routing_rules.long.fallback_tp
-  routing_rules.long.preferred_tp routing_rules.medium.fallback_tp routing_rules.medium.preferred_tp
-  routing_rules.short.fallback_tp routing_rules.short.preferred_tp rule scheduler_type sticky turn_min_gain turn_moves
-  weights
-policies: seed
-policies.admission: beyond_last_step kept_groups kind kv_budget_fraction over_provision_factor prefetch_trajectories surplus
-  tail_quantile
-policies.planning: kind
+executor.weight_sync: mode
+heterogeneous_rollout: max_model_len
+heterogeneous_rollout.engine: keep_prefix_cache_on_load
+policies.admission: kept_groups kind over_provision_factor surplus tail_quantile
 policies.recovery: batch_collection_max_retries batch_collection_timeout_s kind max_turn_failures
-policies.training: dynamic_sampling kind min_group_size on_stale sync_retry_s
+policies.training: dynamic_sampling kind min_group_size on_stale
 workload: block_tokens columns failure_lengthens group_correlation kind length_scale limit max_context_tokens
   max_new_tokens max_prompts num_epochs num_prompts order path preset rate_scale rebase_times regroup repeat tidy
   details reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
@@ -73,11 +24,10 @@ workload.environment: allowed_characters answer_length answer_share backend bare
   complete_starter container.call container.end container.fetch container.probe container.start corpus_path cwd_path
   data_path dialogue.allowed_characters dialogue.chat dialogue.instructions dialogue.loose_calls
   dialogue.max_turn_tokens dialogue.max_turns dialogue.system_prompt dialogue.turn_start elsewhere_credit function
-  function_kwargs grader.max_programs grader.time_limit_s key_repeats kind made max_calls max_hit_characters
-  max_number max_operand max_prompt_characters max_prompt_tokens max_turn_tokens max_turns min_number num_facts
-  num_hits num_keys num_operands num_tasks num_test_tasks operators partial_credit python_packages question reward
-  reward_function reward_kwargs rewards sandbox.cpu_limit_s sandbox.flood_limit_bytes sandbox.max_processes
-  sandbox.memory_limit_bytes sandbox.network sandbox.output_limit_bytes sandbox.time_limit_s search_limit_s
-  searxng.engines searxng.num_tries searxng.retry_wait_s searxng.time_limit_s searxng.url skip_bad_rows slow_call_s
-  describe_tools skip_unsolvable tools user_prompt
+  function_kwargs grader.time_limit_s key_repeats kind made max_calls max_hit_characters max_number max_operand
+  max_prompt_characters max_prompt_tokens max_turn_tokens max_turns min_number num_facts num_hits num_keys
+  num_operands num_tasks num_test_tasks operators partial_credit python_packages question reward reward_function
+  reward_kwargs rewards sandbox.cpu_limit_s sandbox.flood_limit_bytes sandbox.max_processes sandbox.memory_limit_bytes
+  sandbox.network sandbox.output_limit_bytes sandbox.time_limit_s search_limit_s searxng.engines searxng.num_tries
+  searxng.retry_wait_s searxng.time_limit_s skip_bad_rows slow_call_s describe_tools skip_unsolvable tools user_prompt
   slow_call_share split stop_reward system_prompt task_seed tests_time_limit_s tool tool_time_limit_s

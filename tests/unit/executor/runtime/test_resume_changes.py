@@ -293,10 +293,30 @@ NEUTRAL = {
         **values("trainer.optimizer", optimizer_offload_fraction=0.5),
         **values("executor.trainer", micro_batch_size=2, max_seq_length_tokens=128, custom_kernels=False),
     },
+    "placement": {
+        **{
+            "name": "another",
+            "description": "Moved.",
+            "hardware_config": "H200",
+            "model_arch_config": "Qwen3-0.6B",
+        },
+        **{"train_gpus": 1, "cluster.gpus_per_node": 6, "cluster.num_nodes": 2, "max_concurrent_rollouts": 4},
+        **{"heterogeneous_rollout.instances": [{"tp": 2, "count": 2}], "stream_training": True},
+        **{
+            "rollout_weight_reload_strategy": "serial",
+            "policies.seed": 5,
+            "policies.training.sync_retry_s": 9,
+        },
+        **values("policies.admission", prefetch_trajectories=4, beyond_last_step=False),
+        **values(ENGINE, enforce_eager=True, max_num_batched_tokens=256, enable_prefix_caching=False),
+        **values(ENGINE, block_size=64, kv_watermark_fraction=0.1),
+        **values("executor.engines", stream_interval_tokens=3),
+        **values("executor.weight_sync", verify_after_sync=True),
+    },
     "pipeline": values(
         "trainer", train_pp_size=2, recompute="none", micro_batch_tokens=256, share_prompts=False
     ),
-    "context": values("trainer", train_cp_size=2, plan_memory=True),
+    "context": values("trainer", train_cp_size=2, plan_memory=True, memory_plan_version=2),
     "dataset": values(ENV, reward_concurrency=1),
     "agent": values(ENV, all_nodes=True),
     "sandbox": values(f"{ENV}.sandbox", max_concurrent=1),
@@ -322,6 +342,7 @@ ANNOUNCED = [
     ("groups", "total_steps", 9),
     ("cosine", "executor.trainer.optimizer.lr_decay_steps", 9),
     ("lora", "trainer.lora.dropout", 0.1),
+    ("launched", "executor.engines.extra_args", ["--disable-custom-all-reduce"]),
 ]
 NEW_CURVE = [
     *(("plain", f"executor.{name}", 9) for name in ("limit_reward", "tool_timeout_s", "score_timeout_s")),
@@ -348,7 +369,6 @@ REFUSED_WITH_ANOTHER = {
     "trainer.grad_reduce_in_fp32": False,
     "trainer.reference_offload": True,
     "executor.trainer.seed": 5,
-    "cost.sync.mode": "direct",
     "cost.train.recompute_logprobs": True,
 }
 """No real job has these values, or they change a key that is refused."""
@@ -380,17 +400,34 @@ ON_REAL_ENGINES = {
 vLLM, but none varies `prompt_lookup_min`, `prompt_lookup_max` or `draft_model`, which only choose what is drafted."""
 
 
-OF_THE_SITE = under(ENV, "images_path slots_per_node container.variables container.folders")
+OF_THE_SITE = under(ENV, "images_path slots_per_node container.variables container.folders searxng.url")
 """These say where containers come from and run, which a resume on another cluster has to change."""
 
+NOT_ON_MOCKS = [
+    *under("", "colocate streaming_rule heterogeneous_rollout.enabled policies.admission.kv_budget_fraction"),
+    *under("executor", "launcher weight_sync.required engines.kv_cache_memory_bytes"),
+    *under(ENGINE, "kv_transfer scheduling_policy num_gpu_blocks_override num_redundant_experts"),
+    f"{ENV}.grader.max_programs",
+]
+"""These change only how engines start and where work runs, which the mocks of `NEUTRAL` cannot vary."""
 
-def test_a_resume_may_change_the_keys_of_the_site(tmp_path):
+WHOLE_BLOCKS = ("cost.", "global_resource_planner.", "policies.planning.", f"{ROUTER}.")
+"""Every key of these blocks only predicts times or places work."""
+
+
+def test_a_resume_may_change_the_keys_of_the_site_and_of_scheduling(tmp_path):
     job = Job(tmp_path, "plain")
     job.begin()
     config = json.loads((job.root / "run.json").read_text())["config"]
-    for key in OF_THE_SITE:
+    for key in (*OF_THE_SITE, *NOT_ON_MOCKS, *(key for key in schema() if key.startswith(WHOLE_BLOCKS))):
         *blocks, name = key.split(".")
-        reduce(lambda tree, block: tree.setdefault(block, {}), blocks, config)[name] = "another value"
+        holder = config
+        for block in blocks:
+            holder[block] = holder = holder.get(block) or {}
+        holder[name] = "another value"
+    config["executor"]["weight_sync"]["mode"] = "direct"
+    config["policies"]["admission"]["kind"] = "kv_aware"
+    config["policies"]["training"]["kind"] = "libra.methods.pace:PaceTraining"
     RunFolder.check(job.root, config, {}, fresh=False)
     config["workload"]["environment"]["backend"] = "docker"
     with pytest.raises(UserError, match="backend"):
@@ -398,7 +435,12 @@ def test_a_resume_may_change_the_keys_of_the_site(tmp_path):
 
 
 def test_every_key_is_classified():
-    elsewhere = [*ON_REAL_TRAINERS, *OF_THE_SITE, *(key for _, key, _, _ in REFUSED_BY_THE_CHECKPOINT)]
+    elsewhere = [
+        *ON_REAL_TRAINERS,
+        *OF_THE_SITE,
+        *NOT_ON_MOCKS,
+        *(key for _, key, _, _ in REFUSED_BY_THE_CHECKPOINT),
+    ]
     changeable = {key for changes in NEUTRAL.values() for key in changes}
     changeable |= {key for _, key, _ in ANNOUNCED + NEW_CURVE}
     classified = [*REFUSED, *changeable, *REFUSED_WITH_ANOTHER, *elsewhere]
@@ -406,7 +448,8 @@ def test_every_key_is_classified():
     # No part of a job that trains reads the simulated workload, or the limits that Libra derives for it.
     simulated = ("workload.simulated.", "workload.limits", "workload.slots", "workload.evaluation")
     keys = {"workload.simulated" if key.startswith(simulated) else key for key in schema()}
-    assert sorted(keys - set(classified)) == [], "classify these keys"
+    unclassified = [key for key in keys - set(classified) if not key.startswith(WHOLE_BLOCKS)]
+    assert sorted(unclassified) == [], "classify these keys"
     assert sorted(set(classified) - keys) == [], "these keys are gone"
 
 

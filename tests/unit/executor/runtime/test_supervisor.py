@@ -52,7 +52,7 @@ class Scene:
 
         return attempt
 
-    def play(self, *attempts):
+    def play(self, *attempts, save_memory=None):
         """All attempts are made, and no more. It began half an hour ago."""
         left = list(attempts)
         supervisor = Supervisor(
@@ -64,7 +64,7 @@ class Scene:
             time_left_s=lambda: self.time_left_s,
         )
         ending = asyncio.run(
-            supervisor.run(lambda on_world: left.pop(0)(on_world), self, RunState(gpu_hours=1.0))
+            supervisor.run(lambda on_world: left.pop(0)(on_world), self, RunState(gpu_hours=1.0), save_memory)
         )
         assert not left
         state = RunState.read(self.root)
@@ -93,6 +93,38 @@ def test_a_trainer_that_gets_no_further_ends_the_run_with_its_first_error(scene)
         scene.reaches(3, TrainerLost("first")), scene.reaches(3, TrainerLost("second"))
     )
     assert (ending.status, ending.why, state.first_error) == (Exit.FAILED, "second", "first")
+
+
+@pytest.mark.parametrize(
+    ("step", "error"),
+    [
+        (3, TrainerLost("trainer rank 1 ended with status 1: OutOfMemoryError: CUDA out of memory.")),
+        (
+            None,
+            TrainerLost(
+                "trainer rank 0 ended with status 1: DistBackendError: Cuda failure 2 'out of memory'"
+            ),
+        ),
+        (3, UserError("trainer: step failed: RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED")),
+    ],
+)
+def test_running_out_of_memory_gets_one_leaner_attempt_and_then_names_the_keys(scene, step, error):
+    plans = ["warning: the leanest plan"]
+
+    def save_memory():
+        if not plans:
+            raise UserError("ran out of memory", key="trainer", fix="raise train_gpus")
+        return plans.pop()
+
+    ending, state = scene.play(*[scene.reaches(step, error)] * 2, save_memory=save_memory)
+    assert ending.status == Exit.FAILED
+    assert ending.why == state.first_error == "trainer: ran out of memory; raise train_gpus"
+
+
+def test_a_reward_model_that_runs_out_of_memory_does_not_change_the_trainers_plan(scene):
+    error = UserError("the reward score raised OutOfMemoryError: CUDA out of memory")
+    ending, _ = scene.play(scene.reaches(3, error), save_memory=lambda: pytest.fail("the plan changed"))
+    assert ending.error is error
 
 
 def test_a_warning_is_an_incident_but_never_the_first_error(scene):

@@ -3,6 +3,8 @@
 import asyncio
 import json
 from dataclasses import dataclass, field
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -215,13 +217,27 @@ def test_an_engine_that_pauses_is_started_with_its_cache_and_its_own_share(tmp_p
     assert "--kv-cache-memory-bytes" not in alone
 
 
+def test_the_trainer_empties_its_cache_before_an_engine_restarts_on_its_gpus(tmp_path, monkeypatch):
+    monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
+    dedicated = ("hardware_config=A800", "train_gpus=1", "trainer.train_tp_size=1", "trainer.train_dp_size=1")
+    plan, calls = plan_of(tmp_path, *LOCAL, *dedicated), mock.AsyncMock(address="host")
+    calls.take_port.return_value = 1
+    launcher = vllm_launcher(plan, plan.installed, SimpleNamespace(node=lambda _: calls), tmp_path)
+    launcher.free_memory_first(calls.empty_cache)
+    for replica in plan.replicas:
+        asyncio.run(launcher.launch(replica, "model"))
+    assert [call[0] for call in calls.mock_calls] == ["empty_cache", *["take_port", "start"] * 2]
+
+
 def test_a_trainer_that_fits_only_without_the_sleeping_engine_gets_a_warning(tmp_path, monkeypatch):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
-    for kept_gib, word in ((2, "ok"), (4, "warning")):
+    for kept_gib, word in ((2, "ok"), (3.5, "warning")):
         plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800", f"executor.engines.sleeping_gib={kept_gib}")
         verdict = trainer_fit(plan, plan.memory.total_gib + 3)
         assert verdict.word == word
         assert verdict.found.endswith(f"a sleeping engine keeps {kept_gib}")
+    with pytest.raises(UserError, match=r"a sleeping engine keeps 3\.5"):
+        trainer_fit(plan, plan.memory.total_gib + 2)
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,8 @@ def test_both_worlds_resolve_a_shipped_config_to_the_same_job(file, variables, t
     trainer = resolve_trainer(config.trainer, real.experiment, read_shape(write_full_model(tmp_path, name)))
     priced = fit_recompute(find_gpu(simulated.hardware_config), find_model(name), simulated.train_layout())
     priced = replace(priced, sequence_parallel=priced.sequence_parallel and priced.tp > 1)
-    assert running_layout(trainer, colocated=simulated.colocate) == priced
+    running = running_layout(trainer, colocated=simulated.colocate)
+    assert replace(running, memory_plan_version=priced.memory_plan_version) == priced
     assert simulated.cost.train.recompute_logprobs == (trainer.grpo.mini_batches > 1)
 
 
@@ -159,7 +160,10 @@ def test_micro_batch_size_is_a_token_budget_and_a_fraction_turns_offloading_on(w
             ["trainer.micro_batch_tokens=512", "executor.trainer.micro_batch_size=2"],
             "make 65536, but .* is 512",
         ),
-        (["trainer.recompute_layers=2"], "recompute_layers is 2, but recompute is auto"),
+        (
+            ["trainer.recompute=auto", "trainer.recompute_layers=2"],
+            "recompute_layers is 2, but recompute is auto",
+        ),
         (["trainer.recompute=full", "trainer.recompute_layers=41"], "41 exceed the 40 layers of a stage"),
         (["trainer.mini_batches=25"], "25 exceed the 24 groups"),
         (
@@ -215,7 +219,12 @@ def test_a_study_keeps_the_generic_trainer_whatever_a_shell_exports_for_real_job
 
 def test_a_configuration_from_before_the_merge_replays_as_stored_and_resumes_as_it_ran():
     as_then = "trainer={plan_memory: false, share_prompts: false, optimizer: {optimizer_cpu_offload: false}}"
-    now = for_executor(MOE, as_then, "executor.trainer={train_pp_size: 8, grpo: {kl_coef: 0.1}}").tree()
+    now = for_executor(
+        MOE,
+        as_then,
+        "trainer.memory_plan_version=1",
+        "executor.trainer={train_pp_size: 8, grpo: {kl_coef: 0.1}}",
+    ).tree()
     stored = copy.deepcopy(now)
     stored["trainer"] = to_plain(TrainerLayoutConfig())
     del stored["trainer"]["implementation"]

@@ -47,7 +47,9 @@ def test_what_is_adjusted_between_attempts_is_stored_and_the_run_goes_on(tmp_pat
     assert json.loads((tmp_path / "run.json").read_text())["config"] == with_value(path, 12)
 
 
-@pytest.mark.parametrize("path", ["sync_interval", "executor.engines.extra_args", "executor.engines.dtype"])
+@pytest.mark.parametrize(
+    "path", ["sync_interval", "executor.engines.tool_call_parser", "executor.engines.dtype"]
+)
 def test_what_changes_the_result_is_another_experiment(tmp_path, path):
     opened(tmp_path, with_value(path, 11)).close()
     with pytest.raises(UserError, match=rf"another configuration \({path} was 11, is 12\)"):

@@ -1,0 +1,105 @@
+"""Moves a run to the leanest memory plan after its trainer has run out of memory."""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from executor.config import resolve_for_executor
+from executor.runtime.store.run_folder import RunFolder
+from executor.startup._checks.memory import check_host_memory, engine_gib_in_a_step
+from executor.startup.plan import RunPlan, train_layout
+from executor.startup.planning import real_solver
+from executor.startup.trainer import plan_trainer
+from libra.config._completion.resuming import recorded_choices
+from libra.config._reading.origin import SET
+from libra.config.job._aliases import shown
+from libra.config.job._memory import is_left_to_plan, leanest_settings
+from libra.config.job._origins import OUT_OF_MEMORY
+from libra.core.errors import UserError
+
+
+class MemoryFallback:
+    """Holds the plan of a run's next attempt.
+
+    Args:
+        host_gib: The available host memory of the smallest node, which limits offloading.
+
+    Attributes:
+        plan: The plan that the run began with, or the leanest one after `save_memory`.
+    """
+
+    def __init__(self, plan: RunPlan, folder: RunFolder, host_gib: float) -> None:
+        self.plan, self._folder, self._host_gib = plan, folder, host_gib
+
+    def save_memory(self) -> str:
+        """Switch to the leanest plan that the job's own keys allow, store it for resumes, and describe it.
+
+        Raises:
+            UserError: If the plan cannot get any leaner. The error names the keys that would free memory.
+        """
+        before = lean = self.plan.as_in_force(self._folder.root)
+        changes: list[str] = []
+        for key, value in leanest_settings(before.resolved.experiment).items():
+            if is_left_to_plan(lean.resolved.document, key):
+                with suppress(UserError):  # The backend lacks this setting, or the host has no memory for it.
+                    changed = self._with(lean, key, value)
+                    changes += [] if _runs_alike(changed, lean) else [f"{key}={shown(value)}"]
+                    lean = changed
+        if _runs_alike(lean, before):
+            raise self._no_leaner_plan(before)
+        self.plan, resolved = lean, lean.resolved
+        line = (
+            "warning: the trainer ran out of memory, so the run continues with the leanest plan that its keys allow "
+            f"({', '.join(changes)}); a step is planned at {_peak_gib(lean):.1f} GiB instead of "
+            f"{_peak_gib(before):.1f}, and later resumes keep this plan"
+        )
+        self._folder.store_job(
+            resolved.tree(), recorded_choices(resolved.document), line.removeprefix("warning: ")
+        )
+        return line
+
+    def _with(self, plan: RunPlan, key: str, value: Any) -> RunPlan:
+        """Return the plan with one more setting. Raises UserError if the run cannot have it."""
+        document = plan.resolved.document.copy()
+        document.replace(key, value, OUT_OF_MEMORY if is_left_to_plan(document, key) else SET)
+        resolved = resolve_for_executor(document)
+        experiment = resolved.experiment
+        trainer, memory_plan = plan_trainer(plan.trainer, experiment, plan.shape, gpu_gib=plan.gpu_gib)
+        solve = real_solver(resolved, train_layout(trainer).numbers, plan.shape, plan.installed)
+        changed = replace(
+            plan, resolved=resolved, config=resolved.private["executor"], memory_plan=memory_plan, solve=solve
+        )
+        changed = changed.with_split(trainer, experiment.heterogeneous_rollout.tp_list())
+        changed = changed.as_in_force(self._folder.root)
+        changed.check_caches()
+        for node_id in changed.layout.used_nodes:
+            check_host_memory(changed, node_id, f"node {node_id}", self._host_gib)
+        return changed
+
+    def _no_leaner_plan(self, plan: RunPlan) -> UserError:
+        """Return the error that names the user's own keys that would free memory, and the sizes to raise."""
+        own: list[str] = []
+        for key, value in leanest_settings(plan.resolved.experiment).items():
+            with suppress(UserError):
+                if _peak_gib(self._with(plan, key, value)) < _peak_gib(plan):
+                    own.append(f"{key}={shown(value)}")
+        sizes = (
+            "train_gpus"
+            if plan.trainer.fsdp
+            else "trainer.train_tp_size, trainer.train_cp_size or train_gpus"
+        )
+        leaner_keys = f"set {' '.join(own)}, or " if own else ""
+        return UserError(
+            f"ran out of memory with the leanest plan that the job's keys allow: {train_layout(plan.trainer)}, "
+            f"planned at {plan.memory.total_gib:.1f} GiB a rank",
+            key="trainer",
+            fix=f"{leaner_keys}raise {sizes}; the run then resumes from its checkpoint",
+        )
+
+
+def _runs_alike(one: RunPlan, other: RunPlan) -> bool:
+    return (one.trainer, one.layout) == (other.trainer, other.layout)
+
+
+def _peak_gib(plan: RunPlan) -> float:
+    return plan.memory.total_gib + engine_gib_in_a_step(plan)

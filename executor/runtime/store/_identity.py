@@ -1,0 +1,103 @@
+"""Decides which keys a resume may change: all those that affect only where or how fast a job runs.
+
+The other keys make up the run's identity. A new key belongs to it until it is listed here.
+"""
+
+import copy
+from collections.abc import Mapping
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.job._aliases import ALIASES, remove
+from libra.config.unchecked import value_at
+
+
+def _under(block: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{block}.{name}" for name in names.split())
+
+
+_ENGINE: Final = "heterogeneous_rollout.engine"
+_TASK: Final = "workload.environment"
+
+_PLACEMENT: Final = (
+    *("hardware_config", "cluster", "colocate", "colocated_engines", "train_gpus", "slurm"),
+    *_under("heterogeneous_rollout", "enabled instances gpu_memory_utilization"),
+    *_under("executor", "launcher trainer_python rank"),
+    *_under("executor.engines", "python host ports endpoints api_key_variable omp_threads sleeping_gib"),
+    *_under(_TASK, "all_nodes slots_per_node images_path container.variables container.folders searxng.url"),
+    # A checkpoint loads under any layout. The keys of `trainer` that affect learning are stored under `executor` too.
+    "trainer",
+    *ALIASES,
+    *_under("executor.trainer", "micro_batch_size max_seq_length_tokens seed custom_kernels"),
+)
+_SCHEDULING: Final = (
+    *("max_concurrent_rollouts", "start_ahead", "stream_training", "streaming_rule"),
+    *("rollout_weight_reload_strategy", "heterogeneous_rollout.scheduling", "global_resource_planner"),
+    *_under("policies", "seed planning"),
+    *_under("policies.admission", "prefetch_trajectories kv_budget_fraction beyond_last_step"),
+    *_under(
+        _TASK, "sandbox.max_concurrent grader.max_programs reward_concurrency searxng.max_requests_per_s"
+    ),
+)
+_ENGINES: Final = (
+    *_under(_ENGINE, "enforce_eager max_num_seqs max_num_batched_tokens scheduling_policy speculation"),
+    *_under(_ENGINE, "block_size enable_prefix_caching kv_transfer kv_watermark_fraction"),
+    *_under(_ENGINE, "num_gpu_blocks_override num_redundant_experts"),
+    *_under("executor.engines", "kv_cache_memory_bytes stream_interval_tokens transport"),
+    *_under("executor.weight_sync", "required verify_after_sync keep_versions"),
+)
+_PATIENCE: Final = (
+    *_under(
+        "executor", "max_run_s max_trainer_restarts weight_sync.deadline_s trainer.grpo.max_empty_batches"
+    ),
+    *_under("executor", "heartbeat_timeout_s hang_timeout_s trainer_timeout_s collective_timeout_s"),
+    *_under("executor.engines", "startup_timeout_s request_timeout_s silence_timeout_s health_period_s"),
+    *_under("executor.engines", "stop_grace_s lost_after_failures"),
+    *_under("policies.recovery", "max_restarts restart_delay_s max_failure_rate failure_window"),
+    *_under("policies.training", "max_filtered_groups sync_retry_s"),
+    f"{_TASK}.searxng.outage_limit_s",
+)
+_REPORTS_AND_PREDICTIONS: Final = (
+    *("name", "description", "model_arch_config", "cost"),
+    *_under("workload", "simulated limits slots evaluation"),
+    *_under("executor", "evaluation logging checkpoint metrics_period_s debug"),
+)
+_ANNOUNCED: Final = (
+    *("total_steps", "executor.trainer.optimizer.lr_decay_steps", "executor.engines.extra_args"),
+    *_under("executor", "limit_reward tool_timeout_s score_timeout_s"),
+    *_under(_ENGINE, "quantization kv_cache_dtype"),
+    *_under(
+        _TASK,
+        "reward_on_error reward_timeout_s timeout_s max_body_bytes interpreter_path anthropic_variables",
+    ),
+)
+"""These keys can affect learning, but a failed run may need them. `executor.runtime._changes` warns of a change."""
+
+CHANGEABLE: Final = (*_PLACEMENT, *_SCHEDULING, *_ENGINES, *_PATIENCE, *_REPORTS_AND_PREDICTIONS, *_ANNOUNCED)
+"""The keys and blocks that a resume may change."""
+
+_WITHOUT_SYNC: Final = ("sync_interval", "max_head_offpolicyness", "max_batches_ahead")
+"""Without weight sync, these keys follow from `total_steps`."""
+_SYNC_MODE: Final = "executor.weight_sync.mode"
+_EQUIVALENT: Final = {
+    _SYNC_MODE: ("disk", "direct"),
+    "policies.admission.kind": ("concurrency_and_staleness", "kv_aware"),
+    "policies.training.kind": ("async_grpo", "libra.methods.pace:PaceTraining"),
+}
+"""A resume may switch between these values, which differ only in speed. Others change the samples."""
+
+
+def identity(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a resolved configuration without the keys that a resume may change."""
+    kept = Document(copy.deepcopy(dict(config)))
+    syncs = value_at(kept, _SYNC_MODE) != "none"
+    for key in CHANGEABLE if syncs else (*CHANGEABLE, *_WITHOUT_SYNC):
+        remove(kept, key)
+    for key, values in _EQUIVALENT.items():
+        if value_at(kept, key) in values:
+            kept.replace(key, " or ".join(values), "")
+    # A task's blocks are stored as they were written, so an empty one must equal an absent one.
+    for block in _under(_TASK, "sandbox searxng container grader"):
+        if value_at(kept, block) == {}:
+            remove(kept, block)
+    return kept.tree
