@@ -176,4 +176,6 @@ def _unrecorded_choices(document: Document, before: Document, is_placed: bool) -
     kinds: dict[str, Kind] = dict.fromkeys(job, "job")
     if not value_at(before, "global_resource_planner.enabled"):  # A planner chooses it anew with each layout.
         kinds["trainer.micro_batch_tokens"] = "placement"
-    return kinds | dict.fromkeys(() if is_placed else placement, "placement")
+    for key in () if is_placed else placement:
+        kinds[key] = "placement"
+    return kinds
