@@ -23,7 +23,7 @@ from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.event_loop import EventLoop, SimClockPort
 from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
-from sim.model.world._group_reward import GroupReward
+from sim.model.world._group_reward import GroupReward, score_group
 from sim.model.world._prompts import GroupPrompts
 from sim.model.world._slots import SlotQueues
 from sim.model.world.engines import SimEngines
@@ -95,10 +95,15 @@ class World:
 
 
 def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | None:
-    def environment(episodes: dict[int, Episode], emit: Emit) -> SimEnvironment:
-        return SimEnvironment(clock, episodes, config.tool_timeout_s, emit, world.slot_queues(clock))
+    if world.evaluation is None:
+        return None
+    queues = world.slot_queues(clock)
 
-    return None if world.evaluation is None else SimEvaluator(clock, world.evaluation, environment)
+    def environment(episodes: dict[int, Episode], emit: Emit) -> SimEnvironment:
+        return SimEnvironment(clock, episodes, config.tool_timeout_s, emit, queues)
+
+    judge = partial(score_group, clock, queues, to_ticks(config.group_reward_s))
+    return SimEvaluator(clock, world.evaluation, environment, judge if config.group_reward_s > 0 else None)
 
 
 def _evaluation_alone_s(world: World, config: SimConfig) -> float:

@@ -17,6 +17,7 @@ from libra.core.ids import NO_ACTION, DropReason, FailureKind, ReplicaId, Trajec
 from libra.workloads._real_job import EvaluationLoad
 from libra.workloads.table import WorkloadSource
 from sim.model.clock import Clock, to_seconds
+from sim.model.world._slots import Ended
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import ChunkLists, Episode, path_of
@@ -86,6 +87,7 @@ class _Evaluation:
     playing: dict[ReplicaId, dict[int, _Sample]] = field(default_factory=dict[ReplicaId, dict[int, _Sample]])
     task_chains: dict[int, int] = field(default_factory=dict[int, int])
     unopened: deque[TrajectoryId] = field(default_factory=deque[TrajectoryId])
+    num_unscored: int = 0
     wanted_t: int | None = None
     afterwards: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
@@ -93,6 +95,7 @@ class _Evaluation:
 class SimEvaluator:
     """make_environment: the held-out tasks have one of their own, with its own slots.
 
+    score_group: computes one task's group reward and then calls back; None if the job has no such reward.
     running_t: the ticks with an evaluation in progress. holding_t: those of them in which the run waited for it.
     """
 
@@ -104,7 +107,9 @@ class SimEvaluator:
         clock: Clock,
         plan: EvaluationPlan,
         make_environment: Callable[[dict[int, Episode], Callable[[ev.Event], None]], SimEnvironment],
+        score_group: Callable[[Ended], None] | None = None,
     ) -> None:
+        self._score_group = score_group
         self._clock, self._plan = clock, plan
         self._episodes: dict[int, Episode] = {}
         self._environment = make_environment(self._episodes, self._heard)
@@ -166,8 +171,19 @@ class SimEvaluator:
         while current.unopened and len(self._replica_of) - len(current.unopened) < max_open:
             # An episode that ended at once would otherwise end inside this method.
             self._clock.call_later(0, partial(self._start, current.unopened.popleft()))
-        if not any(current.playing.values()):
+        if any(current.playing.values()):
+            return
+        if self._score_group is None or not current.playing:
             self._end(current)
+        elif not current.num_unscored:  # As in the executor, all groups are scored after the last episode.
+            current.num_unscored = len({each.task for each in self._plan.samples})
+            for _ in range(current.num_unscored):
+                self._score_group(partial(self._scored, current))
+
+    def _scored(self, evaluation: _Evaluation, waited_s: float) -> None:
+        evaluation.num_unscored -= 1
+        if not evaluation.num_unscored and evaluation is self._current:
+            self._end(evaluation)
 
     def _begin(self, current: _Evaluation, replica_id: ReplicaId, sample: _Sample) -> None:
         number = TrajectoryId(next(self._ids))
@@ -240,7 +256,7 @@ class SimEvaluator:
 
     def _end(self, current: _Evaluation) -> None:
         now_t, self._current = self._clock.now, None
-        if not current.waiting:
+        if not (current.waiting or current.num_unscored):
             self.last_version = current.version
         self.running_t += now_t - current.started_t
         self.holding_t += 0 if current.wanted_t is None else now_t - current.wanted_t

@@ -12,7 +12,15 @@ from libra.core.ports import Emit
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from sim.model.clock import Clock, to_ticks
-from sim.model.world._slots import SlotQueues
+from sim.model.world._slots import Ended, SlotQueues
+
+
+def score_group(clock: Clock, queues: SlotQueues | None, duration_t: int, ended: Ended) -> None:
+    """Compute one group's reward, in a slot if there are any."""
+    if queues is None:
+        clock.call_later(duration_t, partial(ended, 0.0))
+    else:
+        queues.group_reward(duration_t, ended)
 
 
 class GroupReward:
@@ -54,10 +62,7 @@ class GroupReward:
             group = self._view.groups.get(group_id)
             if group is None or group.num_finished + group.num_dropped == group.size:
                 score = partial(self._score, self._rewards.pop(group_id))
-                if self._queues is None:
-                    self._clock.call_later(self._duration_t, partial(score, 0.0))
-                else:
-                    self._queues.group_reward(self._duration_t, score)
+                score_group(self._clock, self._queues, self._duration_t, score)
 
     def _score(self, rewards: dict[TrajectoryId, float], waited_s: float) -> None:
         for trajectory_id, reward in rewards.items():
