@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from libra.core._bookkeeping.apply import apply, implied_by
 from libra.core._bookkeeping.reduce import reduce
+from libra.core._bookkeeping.slots import SlotCounts
 from libra.core._remedies import remedy
 from libra.core.actions import Action, DropTrajectory, RequeueGroup, SkipGroup
 from libra.core.controller_config import ControllerConfig as ControllerConfig
@@ -52,6 +53,7 @@ class Controller:
             max_head_offpolicyness=config.max_head_offpolicyness,
             max_environments=config.max_environments,
         )
+        self._state.slots = SlotCounts(config.tool_slots, config.reward_slots, config.rewards_are_calls)
         # Numbers without their types: `EventSeq(...)` and `ActionId(...)` are calls, several a turn.
         self._next_seq: Any = 0
         self._next_action_id: Any = 0

@@ -77,6 +77,7 @@ from libra.core.actions import PrepareEnvironment as PrepareEnvironment
 from libra.core.actions import SkipGroup as SkipGroup
 from libra.core.actions import RequeueGroup as RequeueGroup
 from libra.core.views import SampledMetrics as SampledMetrics
+from libra.core.views import SlotUsage as SlotUsage
 from libra.core.views import ReplicaView as ReplicaView
 from libra.core.views import TrainerView as TrainerView
 from libra.core.views import TrajectoryView as TrajectoryView

@@ -46,7 +46,9 @@ from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
 from libra.system._usercode.digest import all_digests, code_of
 from libra.system.slurm.config import SlurmConfig
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.prompt_columns import workload_columns
+from libra.workloads.environment import episode_slots
 
 REAL_RUN: Final[Mapping[str, type[Any]]] = {"executor": ExecutorConfig, "slurm": SlurmConfig}
 """The private blocks of a real run."""
@@ -194,12 +196,16 @@ class Resolved:
         """A fresh controller with fresh policies: for a run, or to replay one. `given`: see `build_policies`."""
         experiment = self.experiment
         limits = ahead_limits(experiment)
+        slots = episode_slots(experiment.workload) or EpisodeSlots()
         config = ControllerConfig(
             training=experiment.training,
             total_steps=experiment.total_steps,
             max_head_offpolicyness=experiment.max_head_offpolicyness,
             debug=debug,
             max_environments=limits.max_live if limits else 0,
+            tool_slots=slots.num_calls(experiment.cluster.num_nodes),
+            reward_slots=slots.rewards,
+            rewards_are_calls=slots.rewards_are_calls,
         )
         return Controller(config, self.build_policies(given))
 

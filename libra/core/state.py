@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
 from libra.core._bookkeeping.load_index import LoadIndex, index_of, least_of
 from libra.core._bookkeeping.ranks import node_shares
+from libra.core._bookkeeping.slots import SlotCounts
 from libra.core.actions import Action, MigrateTrajectory, RequeueGroup, ResizeTrainer
 from libra.core.events import RunStarted
 from libra.core.ids import (
@@ -28,6 +29,7 @@ from libra.core.ids import (
     WeightVersion,
 )
 from libra.core.invariants import MOVES, InvariantViolation
+from libra.core.views import SlotUsage
 
 GONE = (ReplicaStatus.STOPPED, ReplicaStatus.LOST)
 """Replicas without GPUs."""
@@ -106,6 +108,7 @@ class ClusterState:
         self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}  # resident, turns; of unknown replicas, too
         self.trainer = Trainer()
         self.gpus = GpuLedger()
+        self.slots = SlotCounts()
         self.pending: dict[ActionId, Action] = {}
         self.closed: Action | None = None
         self.num_arrived = 0
@@ -134,6 +137,16 @@ class ClusterState:
     def num_prepared(self) -> int:
         """Trajectories of the backlog whose environment was started ahead."""
         return len(self.prepared)
+
+    @property
+    def tool_slots(self) -> SlotUsage:
+        """The slots for tool calls, and their queue."""
+        return self.slots.of_tools(self.counts[Place.IN_TOOL])
+
+    @property
+    def reward_slots(self) -> SlotUsage:
+        """The slots for rewards, and their queue."""
+        return self.slots.of_rewards(self.counts[Place.IN_TOOL])
 
     @property
     def num_pending(self) -> int:
@@ -343,6 +356,8 @@ class ClusterState:
         for place in LIVE_PLACES:
             _demand(live[place] == self.counts[place], 2, f"count of {place} is off")
         _demand(len(self.backlog) == live[Place.BACKLOG], 2, "backlog is off")
+        in_tool = {each.trajectory_id for each in self.trajectories.values() if each.place is Place.IN_TOOL}
+        _demand(self.slots.scoring <= in_tool, 2, "rewards in flight are off")
         _demand(all(each in self.backlog for each in self.prepared), 12, "prepared environments are off")
         for replica in self.replicas.values():
             _demand(replica.num_resident == resident.get(replica.replica_id, 0), 7, "residents are off")

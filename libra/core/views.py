@@ -33,6 +33,17 @@ class SampledMetrics:
     kv_used_fraction: float
 
 
+@value
+class SlotUsage:
+    """The use of a job's slots for tool calls or rewards. `limit` is their number, or None if the job states none.
+    `num_busy` are taken, and `num_waiting` calls are queued. Slots on nodes count as one pool, so a call may wait for
+    its own node although `num_waiting` is 0."""
+
+    limit: int | None
+    num_busy: int
+    num_waiting: int
+
+
 class ReplicaView(Protocol):
     """A replica, which is one inference engine with its GPUs."""
 
@@ -307,6 +318,16 @@ class ClusterView(Protocol):
     @property
     def num_prepared(self) -> int:
         """The number of trajectories in the backlog whose environment is being prewarmed or is up."""
+        ...
+
+    @property
+    def tool_slots(self) -> SlotUsage:
+        """The slots for tool calls and their queue, with the rewards if those take the same slots."""
+        ...
+
+    @property
+    def reward_slots(self) -> SlotUsage:
+        """The slots for episodes' own rewards and their queue. It equals `tool_slots` if they are the same."""
         ...
 
     @property

@@ -105,7 +105,7 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
         (
             "admission",
             view.backlog,
-            "StartTrajectory for whole groups; in order(), return all trajectories of each",
+            "the StartTrajectory actions of Admission, and some of view.backlog in order()",
         ),
         ("admission", not view.source_exhausted, "FetchPrompts too, which is among Admission's actions"),
     ):

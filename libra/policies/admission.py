@@ -17,7 +17,7 @@ import numpy as np
 from libra.core import events as ev
 from libra.core._asynchrony import batches_ahead, groups_ahead
 from libra.core.actions import Action, FetchPrompts, StartTrajectory
-from libra.core.ids import GroupId, Place, Supply
+from libra.core.ids import GroupId, Place, Supply, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
 
 
@@ -100,19 +100,19 @@ class Intake:
     def starts(
         self, view: ClusterView, order: Iterable[TrajectoryView], new_groups: int, reason: str
     ) -> list[Action]:
-        """Start trajectories of the backlog in this order while there is room, members of a group one after another.
+        """Start trajectories of the backlog in this order while there is room.
 
         Ends before the group that would be one too many. Looks at the view once.
         """
         actions: list[Action] = []
         room = self.room(view)
-        begun: GroupId | None = None
+        begun: set[GroupId] = set()
         for trajectory in order if room > 0 else ():
-            if trajectory.group_id != begun and view.groups[trajectory.group_id].num_started == 0:
+            if trajectory.group_id not in begun and view.groups[trajectory.group_id].num_started == 0:
                 if new_groups == 0:
                     break
                 new_groups -= 1
-            begun = trajectory.group_id
+                begun.add(trajectory.group_id)
             actions.append(StartTrajectory(trajectory.trajectory_id, reason))
             room -= 1
             if room == 0:
@@ -167,6 +167,29 @@ def _checked(order: Any) -> Iterator[TrajectoryView]:
         yield each
 
 
+def _completing_groups(
+    view: ClusterView, order: Iterable[TrajectoryView], num_groups: int
+) -> Iterator[TrajectoryView]:
+    """Yield the rest of partly started groups, then `order` up to `num_groups` new groups, then the rest of those.
+
+    The trainer waits for whole groups, so no order may leave a started group behind one that the gates hold back.
+    """
+    yield from (each for each in view.backlog.values() if view.groups[each.group_id].num_started)
+    begun: dict[GroupId, set[TrajectoryId]] = {}
+    for each in order:
+        if each.place is Place.BACKLOG and view.groups[each.group_id].num_started:
+            continue
+        if each.group_id not in begun and len(begun) == num_groups:
+            break
+        begun.setdefault(each.group_id, set()).add(each.trajectory_id)
+        yield each
+    for group_id, offered in begun.items():
+        members = view.groups[group_id].members()
+        yield from (
+            each for each in members if each.place is Place.BACKLOG and each.trajectory_id not in offered
+        )
+
+
 class Admission:
     """Starts as many trajectories as the gates allow. A subclass may override `order`."""
 
@@ -181,7 +204,7 @@ class Admission:
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Start what the gates let through; fetch when the backlog is low."""
-        if opens_no_gate(event, view):
+        if opens_no_gate(event, view) and not self._frees_slot(event, view):
             return ()
         intake = self._intake
         actions: list[Action] = []
@@ -189,14 +212,22 @@ class Admission:
             num_groups = self._new_groups(view)
             order = self.order(view, num_groups)
             if type(self) is not Admission:
-                order = _checked(order)
+                order = _completing_groups(view, _checked(order), num_groups)
             actions = intake.starts(view, order, num_groups, "gates open")
         actions += intake.fetch(view, len(actions))
         return actions
 
     def order(self, view: ClusterView, num_groups: int) -> Iterable[TrajectoryView]:
-        """The backlog in the order in which it starts, group by group. Staleness lets `num_groups` new ones begin."""
+        """Return the backlog in the order in which it should start. Staleness lets `num_groups` new groups begin.
+
+        Any order is safe: the rest of a partly started group starts first, wherever it stands.
+        """
         return view.backlog.values()
+
+    def _frees_slot(self, event: ev.Event, view: ClusterView) -> bool:
+        """Return whether a tool's slot has become free, for which only a subclass may have held starts back."""
+        is_subclass = type(self) is not Admission
+        return is_subclass and type(event) is ev.ToolReturned and view.tool_slots.limit is not None
 
     def _new_groups(self, view: ClusterView) -> int:
         config, intake = self._config, self._intake
