@@ -14,7 +14,7 @@ from libra.core import events as ev
 from libra.core._layouts import AttentionDp
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
-from libra.core.ids import ActionId, NodeId, ReplicaId
+from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
 
 
 class Life:
@@ -28,6 +28,8 @@ class Life:
         self.ranks = RankBalancer(dp)
         self.replica: RealReplica | None = None
         self.starting = False
+        self.sleeps = False  # from the order to sleep until it is awake again
+        self.paused_for: WeightVersion | None = None  # the weights that it is loading
         self.going: asyncio.Task[Any] | None = None  # the end of the life before
         self.loading = asyncio.Lock()
         self.slots = SlotLedger(self.max_num_seqs)
@@ -36,6 +38,7 @@ class Life:
         self.drains: list[ActionId] = []
         self.tasks: set[asyncio.Task[Any]] = set()  # that end with the replica
         self.watch: asyncio.Task[Any] | None = None  # the one of them that checks its health
+        self.hold: asyncio.Task[Any] | None = None  # the last one that kept its weights as they are
         self.max_model_len = 0
         self.kv_capacity_tokens = -1
 
@@ -56,7 +59,7 @@ class Life:
 
     def begin(self, replica: RealReplica, model: ModelInfo) -> None:
         """A healthy engine serves from now on."""
-        self.replica = replica
+        self.replica, self.sleeps, self.paused_for = replica, False, None
         self.loading = asyncio.Lock()
         self.slots = SlotLedger(self.max_num_seqs)
         self.ranks = RankBalancer(self.dp)

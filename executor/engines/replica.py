@@ -453,4 +453,5 @@ class VersionBringer:
         try:
             await self.weights.verify(replica.plan.replica_id, version, replica.client)
         except (UserError, EngineError) as error:
-            raise LoadFailed(f"{replica.name}: {error}", "verify", torn=True, late=False) from error
+            is_late = isinstance(error, EngineTimeout)
+            raise LoadFailed(f"{replica.name}: {error}", "verify", torn=True, late=is_late) from error

@@ -7,6 +7,7 @@ loss may be to start it again. Everything happens on one event loop.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import aiohttp
 
 from executor.engines._group_drafts.exchange import DraftExchange
 from executor.engines._http.client import EngineClient, EngineMetrics, ModelInfo
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
 from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
@@ -125,6 +127,11 @@ class VllmEngines:
         """All replicas, with their GPUs."""
         return self._lives
 
+    @property
+    def last_turn_error(self) -> str:
+        """The engine's error in the last turn that has failed, or an empty string."""
+        return self._server.last_error
+
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
         """The client of a replica that is up; None while it is down."""
         replica = self._lives[replica_id].replica
@@ -148,13 +155,20 @@ class VllmEngines:
                         await self._bring_version(replica, version)
                 except LoadFailed as error:
                     self._note(str(error))
+                    if error.torn or error.late:
+                        self._lose(life, replica, str(error))
                     return
                 if replica.version == version and not replica.asleep:
                     await work(replica)
 
-        task = self._tasks.spawn(held())
+        task = life.hold = self._tasks.spawn(held())
         life.add_task(task)
         return task
+
+    def is_held(self, replica_id: ReplicaId) -> bool:
+        """Return whether work from `hold` keeps the replica from loading weights and from sleeping."""
+        life = self._lives.get(replica_id)
+        return life is not None and life.hold is not None and not life.hold.done()
 
     # -- port ---------------------------------------------------------------------------------------------
 
@@ -195,6 +209,7 @@ class VllmEngines:
         keep = self._engine.keep_prefix_cache_on_load
 
         def on_paused() -> None:
+            life.paused_for = action.version
             for key, turn in life.turns.items():
                 turn.note_load(action.version, recomputed=not keep and life.slots.has_started(key))
 
@@ -209,6 +224,8 @@ class VllmEngines:
             except LoadFailed as error:
                 await self._load_failed(life, replica, action_id, error)
                 return
+            finally:
+                life.paused_for = None
         life.pending.discard(action_id)
         self._emit(ev.WeightsLoaded(action_id, action.replica_id, action.version, started_s, self._now()))
 
@@ -217,13 +234,14 @@ class VllmEngines:
     ) -> None:
         await replica.suspect()  # an engine that died meanwhile is a loss, and no failed sync
         self._note(str(error))
-        life.pending.discard(action_id)
-        if (
-            error.torn or replica.asleep
-        ):  # it has no whole version, or not the one it should have: it must not serve
+        if error.late:  # So is one that hangs. The action then fails with its replica.
+            replica.attempts.fault = replica.attempts.fault or str(error)
             self._lose(life, replica, str(error))
-        kind = FailureKind.TIMEOUT if error.late else FailureKind.ENGINE_ERROR
-        self._emit(ev.ActionFailed(action_id, kind, str(error)))
+            return
+        life.pending.discard(action_id)
+        if error.torn or replica.asleep:  # It has no whole version, or not the one that it should have.
+            self._lose(life, replica, str(error))
+        self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
 
     # -- port: colocation ---------------------------------------------------------------------------------
 
@@ -232,6 +250,7 @@ class VllmEngines:
         self._on_replica(action.replica_id, action_id, self._sleep)
 
     async def _sleep(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
+        life.sleeps = True
         for turn in life.turns.values():
             self._server.abort(act.AbortTurn(turn.action.trajectory_id, turn.action_id, "going to sleep"))
         busy = {*life.tasks, *(turn.task for turn in life.turns.values() if turn.task)}
@@ -259,6 +278,7 @@ class VllmEngines:
         except LoadFailed as error:
             await self._load_failed(life, replica, action_id, error)
             return
+        life.sleeps = False
         life.pending.discard(action_id)
         self._emit(life.ready_event(action_id))
 
@@ -328,9 +348,25 @@ class VllmEngines:
 
     def _serve(self, life: Life, replica: RealReplica, model: ModelInfo, action_id: ActionId) -> None:
         life.begin(replica, model)
+        replica.attempts.passes_elsewhere = partial(self._passes_elsewhere, life)
         life.watch = self._tasks.spawn(self._watch(life, replica))
         life.add_task(life.watch)
         self._emit(life.ready_event(action_id))
+
+    async def _passes_elsewhere(self, failed: Life, request: GenerateRequest) -> bool:
+        """Try a request on the other engines that are awake, until one completes it."""
+        for life in list(self._lives.values()):
+            if life is failed or life.replica is None or life.sleeps:
+                continue
+            trial = self._tasks.spawn(life.replica.attempts.trial(replace(request, dp_rank=None)))
+            life.add_task(trial)  # It holds off that replica's sleep, and is cancelled if that one goes down.
+            try:
+                await asyncio.wait([trial])
+            finally:
+                trial.cancel()
+            if not (trial.cancelled() or trial.result()):
+                return True
+        return False
 
     async def _watch(self, life: Life, replica: RealReplica) -> None:
         why = await replica.watch()

@@ -29,7 +29,7 @@ from executor.tasks.episodes import TurnPrompt
 from libra.config._executor.engines import EnginesConfig
 from libra.core import actions as act
 from libra.core._continuation import ENDED, PAUSED, Continuation
-from libra.core.ids import ActionId, FailureKind
+from libra.core.ids import ActionId, FailureKind, TrajectoryId
 from libra.core.ports import Emit, turn_unserved
 
 
@@ -74,12 +74,13 @@ class Surroundings:
     """What the engines' port is given by the driver.
 
     now: seconds since the start of the run. note: gets a line for the person who watches, such as why a replica was
-    lost.
+    lost. is_last_try: whether the recovery policy would drop this trajectory if its turn failed now.
     """
 
     now: Callable[[], float]
     emit: Emit
     note: Callable[[str], None]
+    is_last_try: Callable[[TrajectoryId], bool] = lambda trajectory_id: False
 
 
 def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> GenerateRequest:
@@ -102,7 +103,10 @@ def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> Gener
 
 
 class TurnServer:
-    """after_end: called when a turn has ended and been told of. drafts: None without group drafts."""
+    """after_end: called when a turn has ended and been told of. drafts: None without group drafts.
+
+    last_error: the engine's error in the last turn that has failed.
+    """
 
     def __init__(
         self,
@@ -115,6 +119,9 @@ class TurnServer:
         after_end: Callable[[Life], None],
         drafts: DraftExchange | None = None,
     ) -> None:
+        self.last_error = ""
+        self._num_breaks = 0
+        self._is_last_try = around.is_last_try
         self._drafts = drafts
         self._turns = store
         self._now = around.now
@@ -152,6 +159,8 @@ class TurnServer:
         generation = replica.client.open(request)
         turn = Turn(action_id, action, len(prompt.token_ids), generation, replica.version, now_s)
         turn.is_limited, turn.stays_whole = is_limited, stays_whole
+        if life.paused_for is not None:
+            turn.note_load(life.paused_for, recomputed=False)
         turn.continuation = Continuation(
             prompt.token_ids,
             prompt.num_generated,
@@ -203,16 +212,14 @@ class TurnServer:
         except AttemptCut:  # A turn that stays whole starts again, and would be cut for ever.
             self._end_badly(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
         except EngineError as error:
-            await replica.attempts.judge(turn.generation, str(error))  # if it is lost, the turn ends with it
-            if isinstance(error, RequestRefused):
-                self._note(f"{replica.name}: turn of trajectory {turn.action.trajectory_id}: {error}")
-            is_late = isinstance(error, EngineTimeout)
-            self._end_badly(life, turn, FailureKind.TIMEOUT if is_late else FailureKind.ENGINE_ERROR)
+            await self._after_error(life, replica, turn, error)
         else:
             result = turn.settled(result)
-            if kind := _failure_of(turn, result):
-                if kind is FailureKind.ENGINE_ERROR:
-                    await replica.attempts.judge(turn.generation, f"a turn ended with {result.finish_reason}")
+            if (kind := _failure_of(turn, result)) is FailureKind.ENGINE_ERROR:
+                error = EngineError(f"{replica.client.base_url}: a turn ended with {result.finish_reason}")
+                await self._after_error(life, replica, turn, error)
+                return
+            if kind:
                 self._end_badly(life, turn, kind)
                 return
             if self._parses_calls:
@@ -225,6 +232,21 @@ class TurnServer:
             self._emit(turn.finished_event(result, outcome, started_s))
             self._turns.after_turn(trajectory_id, number)
             self._after_end(life)
+
+    async def _after_error(self, life: Life, replica: RealReplica, turn: Turn, error: EngineError) -> None:
+        """Judge the engine, and end the attempt. One that has brought tokens is no failure of its trajectory."""
+        self.last_error, trajectory_id = str(error), turn.action.trajectory_id
+        has_advanced = bool(_kept_part(turn).token_ids)
+        is_last_try = not has_advanced and self._is_last_try(trajectory_id)
+        is_cleared = await replica.attempts.judge(turn.generation, str(error), is_last_try=is_last_try)
+        if has_advanced:
+            self._num_breaks += 1
+            if self._num_breaks.bit_count() == 1:
+                self._note(f"warning: a turn broke off and continues ({self._num_breaks} so far): {error}")
+        elif isinstance(error, RequestRefused):
+            self._note(f"{replica.name}: turn of trajectory {trajectory_id}: {error}")
+        kind = FailureKind.TIMEOUT if isinstance(error, EngineTimeout) else FailureKind.ENGINE_ERROR
+        self._end_badly(life, turn, FailureKind.ABORTED if has_advanced or is_cleared else kind)
 
     async def _with_call(self, replica: RealReplica, turn: Turn, result: GenerateResult) -> GenerateResult:
         """The result with the call that the engine finds in it. A parser that fails costs no turn."""
@@ -268,13 +290,9 @@ class TurnServer:
 
     def _report_failure(self, turn: Turn, kind: FailureKind) -> None:
         """Hand over what there is of it, then tell."""
-        result = turn.settled(turn.generation.so_far())
         if self._drafts is not None:
-            self._drafts.end(turn, result.token_ids)
-        if turn.stays_whole:
-            result = replace(result.first_tokens(0, "broken"), routed_experts=None)
-        elif result.finish_reason in ENDED:  # The next attempt must not go on after the turn's last token.
-            result = result.without_last_token()
+            self._drafts.end(turn, turn.settled(turn.generation.so_far()).token_ids)
+        result = _kept_part(turn)
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
 
@@ -284,6 +302,15 @@ class TurnServer:
         del self._by_action[turn.action_id]
         life.ranks.leave(turn.generation.request.dp_rank)
         return life.slots.leave(turn.action_id, self._now())
+
+
+def _kept_part(turn: Turn) -> GenerateResult:
+    """Return the part of an unfinished attempt after which the next one continues."""
+    result = turn.settled(turn.generation.so_far())
+    if turn.stays_whole:
+        return replace(result.first_tokens(0, "broken"), routed_experts=None)
+    # The next attempt must not go on after the turn's last token.
+    return result.without_last_token() if result.finish_reason in ENDED else result
 
 
 async def _ask_to_abort(replica: RealReplica, turn: Turn) -> None:

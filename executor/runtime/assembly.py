@@ -5,11 +5,11 @@ Guarantees that the record is closed however the run ends, and that it holds eve
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 import aiohttp
 
@@ -78,7 +78,7 @@ from libra.core import events as ev
 from libra.core._progress import ProgressWatch
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SleepReplica, SolvePlan, WakeReplica
 from libra.core.errors import PolicyError, UserError
-from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
+from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, TrajectoryId, WeightVersion
 from libra.core.invariants import InvariantViolation
 from libra.core.ports import Ports
 from libra.core.state import GONE
@@ -148,13 +148,13 @@ class RealWorld:
         self._attempt = folder.next_attempt()
         self._writer: JournaledRecord | None = None
         self.start_s = 0.0
-        self.clock = WallClock()
+        self.clock = WallClock(asyncio.get_running_loop().time)
         self._evidence, self._loads = evidence, loads
         with watching_reads() as self._reads:
             self.controller = plan.resolved.build_controller({"evidence": evidence.given}, debug=config.debug)
         self._learn = evidence.observer(self.controller.view)
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
-        self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
+        self._giving_up = GivingUp(max(64, 4 * experiment.batch_size), lambda: self.engines.last_turn_error)
         self.status = self._new_status()
         self._prepare_policies()
         self.prediction = PredictionWatch(plan.resolved, self.status.show)
@@ -185,7 +185,7 @@ class RealWorld:
             partial_rollout=experiment.partial_rollout,
             load_deadline_s=config.weight_sync.deadline_s,
             session=session,
-            around=Surroundings(self.clock.now_s, self._on_engine_event, self.status.say),
+            around=Surroundings(self.clock.now_s, self._on_engine_event, self.status.say, self._is_last_try),
             fail=self.driver.fail,
             kv_folder=empty_kv_folder(plan, folder),
             gpus=plan.layout.replica_gpus,
@@ -538,6 +538,12 @@ class RealWorld:
             last_version=self._log.last_evaluated,
         )
 
+    def _is_last_try(self, trajectory_id: TrajectoryId) -> bool:
+        """A user's recovery policy without `max_turn_failures` may drop a trajectory after any failure."""
+        most = getattr(self._plan.resolved.policies["recovery"].config, "max_turn_failures", 1)
+        trajectory = self.controller.view.trajectories.get(trajectory_id)
+        return trajectory is not None and trajectory.num_failures + 1 >= most
+
     def _on_engine_event(self, event: ev.Event) -> None:
         if self._evaluator and isinstance(event, ev.WeightsLoaded):
             self._evaluator.on_loaded(event.replica_id, event.version)
@@ -612,7 +618,7 @@ class RealWorld:
         )
         applies = experiment.global_resource_planner.runtime_dynamic_reconfiguration_enabled
         spawn = self.driver.spawn if applies else self.driver.spawn_awaited  # a dry run is made for its plans
-        planner = RealPlanner(plan.solve, self.clock, self.driver.emit, spawn)
+        planner = self._planner(spawn)
         timers = WallClockPort(self.clock, self.driver.emit)
         return Ports(source, self.port, self.engines, trainer, planner, timers)
 
@@ -623,19 +629,32 @@ class RealWorld:
     def _loans_on(self, launcher: Launcher) -> Loans | None:
         if not isinstance(self.engines, WarmEngines):
             return None
-        plan, silence_s = self._plan, self._plan.config.heartbeat_timeout_s
-        logs, python = self._folder.logs, plan.config.trainer_python
-        collective_s = plan.config.collective_timeout_s
-        start = WorkerLauncher(launcher, plan.model_path, logs, python, silence_s, plan.secret, collective_s)
         return Loans(
             self._trainer,
             self.restarts,
             self.engines,
             self.gpus,
-            plan.resolved.experiment.global_resource_planner,
-            LoanHooks(start, self.driver.emit, self.status.say, self.driver.spawn),
-            silence_s=silence_s,
+            self._plan.resolved.experiment.global_resource_planner,
+            LoanHooks(self._joiner_launcher(launcher), self.driver.emit, self.status.say, self.driver.spawn),
+            silence_s=self._plan.config.heartbeat_timeout_s,
         )
+
+    def _joiner_launcher(self, launcher: Launcher) -> WorkerLauncher:
+        """Return what starts trainer ranks on lent GPUs. A world without processes overrides this."""
+        plan, config = self._plan, self._plan.config
+        return WorkerLauncher(
+            launcher,
+            plan.model_path,
+            self._folder.logs,
+            config.trainer_python,
+            config.heartbeat_timeout_s,
+            plan.secret,
+            config.collective_timeout_s,
+        )
+
+    def _planner(self, spawn: Callable[[Coroutine[Any, Any, None], str], object]) -> RealPlanner:
+        """Return the port that searches for plans in another process. A world without processes overrides this."""
+        return RealPlanner(self._plan.solve, self.clock, self.driver.emit, spawn)
 
     def _restarts_on(self, launcher: Launcher) -> Restarts:
         plan = self._plan
@@ -750,8 +769,10 @@ class RealWorld:
         self._tally.on_step(step)
         self._retries.on_step(step)
         self.prediction.on_step(step)
-        if self._evaluator and any(type(action) is SleepReplica for action in step.actions):
-            self._evaluator.note_wanted()
+        for action in step.actions:
+            needs_engine = isinstance(action, SleepReplica | LoadWeights)
+            if self._evaluator and needs_engine and self.engines.is_held(action.replica_id):
+                self._evaluator.note_wanted()
         if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:
             closed = self.controller.view.closed
             if isinstance(closed, LoadWeights | PublishWeights | WakeReplica):

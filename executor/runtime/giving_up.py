@@ -6,6 +6,7 @@ and skips and requeues to `libra.core._progress`.
 """
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from libra.core import events as ev
@@ -14,29 +15,46 @@ from libra.core.ids import DropReason
 from libra.core.step import Step
 
 _JUDGED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
+_FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.COLLECTION_TIMEOUT, DropReason.PROMPT_TOO_LONG)
+_LIMITS_WITHOUT_A_STEP: Final = 4
+"""Short trajectories may keep finishing while no group survives."""
 
 
 class GivingUp:
-    """limit: trajectories given up in a row, without one that finished, that are borne."""
+    """Counts the drops since a trajectory last finished, and those for a fault since the last train step.
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._reasons: Counter[str] = Counter()
+    Args:
+        limit: The number of drops without a finished trajectory that ends the run.
+        engine_error: Returns an engine's error in the last turn that has failed.
+    """
+
+    def __init__(self, limit: int, engine_error: Callable[[], str] = str) -> None:
+        self._limit, self._engine_error = limit, engine_error
+        self._since_finish: Counter[tuple[DropReason, str]] = Counter()
+        self._since_step: Counter[tuple[DropReason, str]] = Counter()
 
     def on_step(self, step: Step) -> str:
         """Why the run should end, empty while it need not."""
         if isinstance(step.event, ev.TrajectoryFinished):
-            self._reasons.clear()
+            self._since_finish.clear()
+        elif isinstance(step.event, ev.TrainStepFinished):
+            self._since_step.clear()
         for action in step.actions:
             if isinstance(action, DropTrajectory) and action.drop_reason not in _JUDGED_ELSEWHERE:
-                self._reasons[f"{action.drop_reason.value} ({action.reason})"] += 1
-        count = self._reasons.total()
-        if count < self._limit:
-            return ""
-        reason, times = self._reasons.most_common(1)[0]
+                self._since_finish[action.drop_reason, action.reason] += 1
+                self._since_step[action.drop_reason, action.reason] += action.drop_reason in _FAULTS
+        if self._since_finish.total() >= self._limit:
+            return self._explain(self._since_finish, "in a row were dropped and none finished")
+        if self._since_step.total() >= _LIMITS_WITHOUT_A_STEP * self._limit:
+            return self._explain(self._since_step, "were dropped without a train step")
+        return ""
+
+    def _explain(self, drops: Counter[tuple[DropReason, str]], what: str) -> str:
+        (reason, detail), times = drops.most_common(1)[0]
+        error = self._engine_error() if reason is DropReason.TOO_MANY_FAILURES else ""
         return (
-            f"{count} trajectories in a row were dropped and none finished, {times} of them for {reason}; fix "
-            "that, then the same command resumes"
+            f"{drops.total()} trajectories {what}, {times} of them for {reason.value} ({detail})"
+            f"{error and f', the last with: {error}'}; fix that, then the same command resumes"
         )
 
 

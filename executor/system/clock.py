@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from libra.core import events as ev
@@ -12,18 +12,19 @@ from libra.core.ports import Emit
 
 
 class WallClock:
-    """Seconds since the run began, never going back."""
+    """Seconds since the run began, never going back. monotonic: the clock to read; by default the machine's."""
 
-    def __init__(self) -> None:
-        self._zero = time.monotonic()
+    def __init__(self, monotonic: Callable[[], float] | None = None) -> None:
+        self._monotonic = monotonic or time.monotonic
+        self._zero = self._monotonic()
 
     def restart(self) -> None:
         """The run begins now; what came before was its start-up."""
-        self._zero = time.monotonic()
+        self._zero = self._monotonic()
 
     def now_s(self) -> float:
         """Seconds since the run began."""
-        return time.monotonic() - self._zero
+        return self._monotonic() - self._zero
 
 
 class SystemClock:

@@ -96,7 +96,7 @@ class EpisodePlayer:
             await port.respond(trajectory_id, episode.turn)
 
     async def _attempt(self, prompt: TurnPrompt, client: EngineClient, attempts: Attempts) -> GenerateResult:
-        """Return the rest of a turn, or as much of it as a time limit allows. Raises EngineError."""
+        """Return the rest of a turn, or the part before a time limit or a broken stream. Raises EngineError."""
         request = request_for(prompt, f"eval-{uuid.uuid4().hex}")
         await client.prepare()
         generation = client.open(request)
@@ -110,8 +110,12 @@ class EpisodePlayer:
                 raise  # Such a turn cannot be continued exactly.
             result = generation.so_far()
         except EngineError as error:
-            await attempts.judge(generation, str(error))
-            raise
+            result = generation.so_far()
+            has_advanced = bool(result.token_ids) and not stays_whole
+            if await attempts.judge(generation, str(error), is_last_try=not has_advanced):
+                return GenerateResult()
+            if not has_advanced:
+                raise
         if stays_whole or (not (prompt.num_generated or prompt.is_quoted) and result.finish_reason in ENDED):
             return result
         continuation = Continuation(

@@ -5,9 +5,9 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from executor.engines.errors import EngineTimeout
 from executor.engines.weights import DiskUpdate
 from executor.runtime.world._rounds import Receiver
-from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 
 
@@ -60,8 +60,8 @@ class Handover:
             errors = await self._trainer.hand_over(self._ranks_of(receivers), self._deadline_s / 2)
             for receiver in receivers:
                 for rank in self._ranks[receiver.replica_id]:
-                    if errors[rank]:
-                        receiver.fail(UserError(errors[rank]))
+                    if errors[rank]:  # An engine whose own call has failed keeps that error.
+                        receiver.fail(EngineTimeout(errors[rank]))
             await loads
         finally:
             loads.cancel()

@@ -50,7 +50,7 @@ from executor.tasks.environments.base import (
 )
 from executor.tasks.environments.playback import Playback, PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
-from executor.tasks.tools.queueing import SlotWaits
+from executor.tasks.tools.queueing import SlotWaits, waiting_for_slot
 from executor.tasks.tools.result import ToolResult
 from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
@@ -179,12 +179,11 @@ class RealEnvironment:
         trajectory_id = episode.trajectory_id
         self._coming_up.add(trajectory_id)
         episode.has_late_prompt = not episode.tokens
-        if (
-            self._slots is not None
-        ):  # The controller frees an episode's room at its end, but closing takes time.
-            await self._slots.acquire()
-            self._open_episodes.when_closed(episode, self._slots.release)
         with SlotWaits() as waits:
+            if self._slots is not None:  # The controller frees an episode's room before it has been closed.
+                with waiting_for_slot():
+                    await self._slots.acquire()
+                self._open_episodes.when_closed(episode, self._slots.release)
             try:
                 if trajectory_id in self._store:
                     await self.launch(episode)

@@ -36,7 +36,7 @@ class EnginesConfig:
     endpoints: tuple[str, ...] = ()
     """URLs of external engines for `launcher: static`, one per replica and in the same order."""
     lost_after_failures: int = 3
-    """Consecutive failed health checks, trial turns or streams after which an engine counts as lost."""
+    """Consecutive failed health checks or short trial turns after which an engine counts as lost."""
     stream_interval_tokens: int = 16
     """Tokens per stream message after the first; unsent tokens are lost if the engine dies."""
     omp_threads: int = 1

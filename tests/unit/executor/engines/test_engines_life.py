@@ -132,7 +132,7 @@ def test_a_replica_whose_weights_are_torn_is_lost_and_the_late_stage_named(tmp_p
         before = len(rollout.events)
         load_id = rollout.load()
         failed = await rollout.end_of(load_id)
-        assert failed.kind is (FailureKind.ENGINE_ERROR if fault == "verify" else FailureKind.TIMEOUT)
+        assert failed.kind is (FailureKind.ENGINE_ERROR if fault == "verify" else FailureKind.REPLICA_LOST)
         assert text in failed.message
         assert [type(event) for event in rollout.events[before:]] == [
             ev.ReplicaLost,

@@ -91,11 +91,11 @@ def test_a_failing_replica_is_restarted_and_batches_stay_whole(play, capsys, fau
     assert said in capsys.readouterr().err
 
 
-def test_a_replica_that_passes_trials_but_breaks_off_long_turns_is_restarted(play, capsys):
+def test_turns_that_break_off_on_a_replica_that_passes_trials_continue(play, capsys):
     run = play(fault=lambda servers: setattr(servers[1].faults, "break_after_tokens", 5), turn_tokens=20)
     assert_whole(run)
-    assert lost(run) == {1}
-    assert "its turns broke off 3 times in a row" in capsys.readouterr().err
+    assert lost(run) == set()
+    assert "a turn broke off and continues" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("limit", [SILENCE, LIMIT])

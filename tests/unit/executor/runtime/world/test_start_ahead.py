@@ -14,16 +14,19 @@ from typing import ClassVar
 import pytest
 
 from executor.runtime._warnings import kept_warnings
+from executor.tasks.builtin import r2e_gym
 from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
+from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core.errors import UserError
-from libra.core.ids import EndReason
+from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.agents import call, speak
 from tests.support.examples import soak_except
 from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake
+from tests.support.virtual_time import use_virtual_time
 from tests.unit.executor.tasks.agents.test_agents import train
 from tests.unit.executor.tasks.tools.test_containers import docker, make  # noqa: F401
 
@@ -185,7 +188,7 @@ def test_an_outside_agent_starts_ahead_and_its_first_call_waits_for_admission(tm
     assert rows["version_first"].tolist() == [0, 0, 1, 1]
 
 
-def repairs(folder, environment, *sets, **options):
+def repairs(folder, environment, *sets, limit_s=300, **options):
     """Even trajectories call a tool, and odd ones do not."""
 
     def answer(context, trajectory):
@@ -202,7 +205,7 @@ def repairs(folder, environment, *sets, **options):
         folder, {"kind": "r2e_gym", "chat": False, "max_turns": 1} | environment, ON, *sizes, *sets
     )
     return run_fake(
-        folder, given=plan, fake=FakeConfig(max_model_len=2048), limit_s=300,
+        folder, given=plan, fake=FakeConfig(max_model_len=2048), limit_s=limit_s,
         on_servers=lambda servers: [speak(server, answer, STOP) for server in servers], **options,
     )  # fmt: skip
 
@@ -262,3 +265,29 @@ def test_an_episode_that_calls_no_tool_scores_as_without_a_sandbox(tmp_path, mon
     run = repairs(tmp_path, {"made": "digits"}, "max_head_offpolicyness=0", "total_steps=2")
     assert [(each[0], each[1]) for each in trained(run)] == [(0, 1.0), (1, 0.0), (2, 1.0), (3, 0.0)]
     assert len(judged) == 2
+
+
+def test_without_start_ahead_a_repositorys_start_is_recorded_apart_from_its_first_call(tmp_path, monkeypatch):
+    open_now = r2e_gym._open
+
+    async def open_slowly(make_place):
+        await asyncio.sleep(1000)
+        return await open_now(make_place)
+
+    async def answer(self, place, call):
+        return ToolResult(ToolStatus.SUCCESS, "", 0.0)
+
+    use_virtual_time(monkeypatch)
+    monkeypatch.setattr(r2e_gym, "_open", open_slowly)
+    monkeypatch.setattr(r2e_gym.RepairEpisode, "_carry_out", answer)
+    monkeypatch.setattr(r2e_gym.RepairEpisode, "_judge", lambda self, place: asyncio.sleep(0, 1.0))
+    sets = (
+        "start_ahead.enabled=false",
+        "total_steps=1",
+        "max_head_offpolicyness=0",
+        "executor.tool_timeout_s=5000",
+    )
+    sets += ("executor.metrics_period_s=500", "executor.engines.health_period_s=500")
+    record = Run.open(repairs(tmp_path, {"made": "digits"}, *sets, limit_s=1e5).outcome.attempt)
+    assert record.trajectories.dropna(subset="train_step")["start_latency_s"].min() >= 1000
+    assert record.turns.query("tool_name == 'shell'")["tool_latency_s"].tolist() == [pytest.approx(0, abs=1)]

@@ -1,0 +1,73 @@
+"""Detects an engine that has turns in flight and sends no tokens, and a single turn that is stuck."""
+
+import asyncio
+import contextlib
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Final
+
+from executor.engines._http.client import EngineClient, Generation
+
+_LOOKS: Final = 10
+"""A silence is counted in looks and not in seconds, so that a stall of the driver uses up only one of them."""
+
+
+@dataclass(slots=True)
+class _Watched:
+    limit: asyncio.Timeout
+    num_messages: int = 0
+    num_quiet: int = 0
+
+
+class Silence:
+    """Expires the time limits of an engine's attempts once they have been silent for `limit_s`.
+
+    The engine's silence adds up over attempts, so aborting and resending its turns does not hide it. A turn that has
+    no token yet may be queued behind others, and waits for as long as those advance.
+
+    Attributes:
+        is_paused: Whether the engine is loading weights, which does not count as silence.
+    """
+
+    def __init__(self, client: EngineClient, limit_s: float) -> None:
+        self.is_paused = False
+        self._client, self._period_s = client, limit_s / _LOOKS
+        self._watched: dict[Generation, _Watched] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._num_quiet = self._num_seen = self._num_empty = 0
+
+    @property
+    def is_total(self) -> bool:
+        """Whether the whole engine has been silent for `limit_s`."""
+        return self._num_quiet >= _LOOKS
+
+    @property
+    def num_messages(self) -> int:
+        """The number of the engine's messages, without the errors and aborts of attempts that got no token."""
+        return self._client.num_messages - self._num_empty
+
+    @contextlib.contextmanager
+    def watching(self, generation: Generation, limit: asyncio.Timeout) -> Generator[None]:
+        """Watch an attempt while the block runs it."""
+        self._watched[generation] = _Watched(limit)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._period_s, self._look)
+        try:
+            yield
+        finally:
+            del self._watched[generation]
+            if generation.num_messages == 1 and not generation.so_far().token_ids:
+                self._num_empty += 1
+
+    def _look(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(self._period_s, self._look) if self._watched else None
+        is_waiting = bool(self._watched) and not self.is_paused
+        self._num_quiet = 0 if self.num_messages > self._num_seen else self._num_quiet + is_waiting
+        self._num_seen = self.num_messages
+        for generation, watched in self._watched.items():
+            is_stuck = 0 < generation.num_messages == watched.num_messages
+            watched.num_quiet = watched.num_quiet + is_waiting if is_stuck else 0
+            watched.num_messages = generation.num_messages
+            if (self.is_total or watched.num_quiet >= _LOOKS) and not watched.limit.expired():
+                watched.limit.reschedule(loop.time())
