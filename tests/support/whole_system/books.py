@@ -1,0 +1,82 @@
+"""What the mocks saw, written down without any of Libra's code. Times are those of the event loop."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+
+@dataclass
+class Work:
+    """A sandbox's start, a tool call or a reward."""
+
+    asked_s: float
+    began_s: float | None = None
+    ended_s: float | None = None
+
+    @property
+    def waited_s(self):
+        return self.began_s - self.asked_s
+
+    @property
+    def own_s(self):
+        return self.ended_s - self.began_s
+
+
+@dataclass
+class EpisodeEntry:
+    """An episode of `Chores`. is_disturbed: it met a fault, or ran out of context."""
+
+    prompt: int
+    sample: int
+    is_held_out: bool
+    start: Work | None = None
+    calls: list[Work] = field(default_factory=list)
+    reward: Work | None = None
+    is_disturbed: bool = False
+
+
+@dataclass
+class RequestEntry:
+    """A training turn, or a part of one, as an engine served it. versions: of each token that it generated."""
+
+    trajectory_id: int
+    turn: int
+    replica_id: int
+    prompt_tokens: int
+    received_s: float
+    started_s: float | None = None
+    first_token_s: float | None = None
+    finished_s: float | None = None
+    versions: list[int] = field(default_factory=list)
+    waited_for_pause: bool = False
+
+
+@dataclass
+class StepEntry:
+    """A train step. samples: `executor.trainer.batch.Sample`s."""
+
+    version: int
+    samples: tuple
+    started_s: float
+    finished_s: float
+
+
+@dataclass
+class Books:
+    """The books of one attempt.
+
+    Attributes:
+        zero_s: The time at which the run's own clock began.
+        record: The attempt's folder, or None if the attempt was killed or did not begin.
+        loads: The replica, the version and the end of each weight load.
+        saved: The versions of which the trainer wrote a checkpoint.
+        engine_faults: The faults that struck an engine.
+    """
+
+    zero_s: float = 0.0
+    record: Path | None = None
+    episodes: list[EpisodeEntry] = field(default_factory=list)
+    requests: list[RequestEntry] = field(default_factory=list)
+    steps: list[StepEntry] = field(default_factory=list)
+    loads: list[tuple[int, int, float]] = field(default_factory=list)
+    saved: list[int] = field(default_factory=list)
+    engine_faults: list[str] = field(default_factory=list)

@@ -1,0 +1,302 @@
+"""Draws a whole job and its faults from one seed. `keys.py` lists the scheduling keys that are left out."""
+
+import random
+
+from tests.support.whole_system import faults, speeds
+from tests.support.whole_system.job import Script, Turn, plain_job
+
+METHODS = "libra.methods."
+BUCKETS = [{"name": "short", "tp": [1], "max_tokens": 20}, {"name": "long", "tp": [2], "max_tokens": 400}]
+PLAIN_ROUTERS = [
+    *[{"scheduler_type": "load_balance"}] * 4,
+    {"scheduler_type": "round_robin", "sticky": False, "max_queue_length": 2},
+    {"scheduler_type": "weighted_by_tp", "max_queue_length": 3},
+    {"scheduler_type": "verl"},
+]
+"""Their decisions do not depend on the KV cache, which the mock engines lack."""
+ROUTERS = [
+    *PLAIN_ROUTERS,
+    {"scheduler_type": "length_aware", "length_thresholds": {"short": 10, "medium": 30, "long": 60}},
+    {"scheduler_type": "cmlfq"},
+    {"scheduler_type": "cmlfq_cost"},
+    {"scheduler_type": "la_mlfq", "la_mlfq_buckets": BUCKETS, "la_mlfq_migration_threshold": 5},
+    {"scheduler_type": "id_turn"},
+    {"scheduler_type": "srpt"},
+    *[{"scheduler_type": METHODS + "seer:Seer", "chunk_tokens": 6}] * 2,
+    {"scheduler_type": METHODS + "pace:PaceRouter"},
+    {"scheduler_type": METHODS + "residual_cost:ResidualCost"},
+]
+PLAIN_ADMISSIONS = [
+    *[{"kind": "concurrency_and_staleness"}] * 5,
+    {"kind": "concurrency_and_staleness", "beyond_last_step": False},
+    {"kind": "over_provision", "surplus": "drop", "over_provision_factor": 1.5},
+    {"kind": "over_provision", "over_provision_factor": 1.5},
+]
+"""They neither read the KV cache nor requeue a group, for which the simulator draws other lengths."""
+ADMISSIONS = [
+    *PLAIN_ADMISSIONS,
+    {"kind": "kv_aware"},
+    {"kind": "verl_refill"},
+    {"kind": METHODS + "greso:Greso"},
+    {"kind": METHODS + "pace:PaceAdmission"},
+    {"kind": METHODS + "overlap:ReadyFirst"},
+]
+UNORDERED_ADMISSIONS = [
+    {"kind": "tail_batching", "tail_quantile": 0.5},
+    {"kind": METHODS + "rollpacker:RollPacker", "eta": 1.5},
+]
+
+
+class _Dice(random.Random):
+    def maybe(self, chance):
+        return self.random() < chance
+
+    def pick(self, *values):
+        return self.choice(values)
+
+    def seconds(self, most):
+        """Return a duration that ties with no other."""
+        return round(self.uniform(0.02, most), 5)
+
+
+def draw(seed):
+    """Return the job of a seed. Every fourth has no faults, and must agree with its simulation."""
+    dice, must_agree = _Dice(seed), seed % 4 == 0
+    group_size, reads_actions = dice.pick(2, 2, 3, 4), not must_agree and dice.maybe(0.4)
+    num_prompts = 60 if must_agree else dice.pick(5, 20)
+    job = plain_job(draw_scripts(dice, num_prompts, group_size, has_actions=reads_actions), {"seed": seed})
+    job.seed, job.must_agree = seed, must_agree
+    for part in (_sizes, _placement, _engines, _policies, _environment, _evaluation):
+        part(job, dice)
+    if not must_agree:
+        job.set({"workload.environment.reads_actions": reads_actions})
+        for part in (_limits, _outputs, _faults):
+            part(job, dice)
+    if not (job.episode_faults or job.get("executor.evaluation")) and dice.maybe(0.3):
+        _playback(job, dice)
+    return job
+
+
+def draw_scripts(dice, num_prompts, group_size, *, has_actions=False):
+    """Return the scripts of an agent job. dice: a seed, or the dice of a draw."""
+    dice = dice if isinstance(dice, _Dice) else _Dice(dice)
+    max_turns, longest_start_s = dice.pick(1, 2, 3, 3), dice.pick(0.5, 4)
+
+    def turn():
+        length = dice.pick(dice.randint(2, 9), dice.randint(2, 40))
+        action = dice.randint(2, length - 1) if has_actions and length > 2 and dice.maybe(0.5) else 0
+        return Turn(length, dice.seconds(2), dice.pick(1, 5, 20), action)
+
+    def script():
+        turns = tuple(turn() for _ in range(dice.randint(1, max_turns)))
+        return Script(turns, dice.seconds(longest_start_s), dice.randint(0, 2) / 2)
+
+    return [[script() for _ in range(group_size)] for _ in range(num_prompts)]
+
+
+def _sizes(job, dice):
+    batch_size, bound = job.get("n_samples") * dice.pick(1, 2, 2, 3), dice.pick(0, 0, 1, 1, 2, 3)
+    job.set(
+        {
+            "batch_size": batch_size,
+            "total_steps": dice.randint(2, 6),
+            "max_head_offpolicyness": bound,
+            "max_concurrent_rollouts": dice.pick(3, batch_size, batch_size * (bound + 1), 24),
+            "partial_rollout": dice.maybe(0.7),
+            "stream_training": dice.maybe(0.35),
+        }
+    )
+    if job.must_agree:  # In a smaller job, a single token is more than the tolerance.
+        job.set({"batch_size": max(batch_size, 2 * job.get("n_samples")), "total_steps": dice.randint(4, 6)})
+    if dice.maybe(0.2):
+        job.set({"max_batches_ahead": min(bound, dice.pick(0, 0.5, 1, 2))})
+
+
+def _placement(job, dice):
+    kinds = ["split", "split", "colocated", "colocated", "partly colocated"]
+    kind = dice.choice(kinds if job.must_agree else [*kinds * 2, "planned", "lending", "open"])
+    rollout, singles = job.get("heterogeneous_rollout"), {"tp": 1, "count": 2}
+    job.set({"executor.weight_sync.mode": dice.pick("disk", "direct")})
+    if kind == "open":
+        del rollout["instances"], job.config["train_gpus"]
+    elif "colocated" in kind:
+        job.set({"colocate": True, "colocated_engines": dice.pick("auto", "sleep", "pause")})
+        if kind == "partly colocated":
+            rollout["instances"] = [singles, dice.pick(singles, {"tp": 2})]
+        elif not job.get("stream_training") and dice.maybe(0.3):
+            rollout["instances"] = [{"tp": 2}]
+        if job.get("stream_training") and dice.maybe(0.3):
+            job.set({"streaming_rule": "small_parts"})
+    else:
+        job.set({"rollout_weight_reload_strategy": dice.pick("parallel", "parallel", "serial")})
+        if job.get("max_head_offpolicyness") and dice.maybe(0.3):
+            job.set({"sync_interval": 2})
+        if kind == "split":
+            rollout["instances"] = [dice.pick(singles, singles, {"tp": 2})]
+        else:
+            rollout["instances"] = [{"tp": 2, "count": 2}, singles]
+            planner = {"warmup_steps": 0, "min_history_size": 2, "correct_by_measured_steps": False}
+            planner |= _forced_plan(dice) if kind == "planned" else _loans()
+            job.set({"cluster.num_nodes": 2, "global_resource_planner": planner})
+
+
+def _forced_plan(dice):
+    train_gpus, sizes = dice.pick((4, [2, 2]), (2, [1] * 6), (1, [2, 2, 2, 1]), (4, [1, 1, 2]))
+    return {
+        "enabled": True,
+        "initial_allocation_strategy": "configured",
+        "plan_interval": dice.pick(1, 2),
+        "runtime_reconfigure_training": True,
+        "force_runtime_reconfigure": True,
+        "force_train_gpus": train_gpus,
+        "force_rollout_tp_list": sizes,
+        "runtime_rollout_reconfigure_strategy": dice.pick("diff", "restart_all", "cluster_swap"),
+        "runtime_drain_before_reconfigure": dice.maybe(0.5),
+        "runtime_drain_timeout_s": dice.pick(1, 60),
+        "spread_after_change": dice.maybe(0.5),
+    }
+
+
+def _loans():
+    return {
+        "elastic_hybrid_planning_enabled": True,
+        "elastic_hybrid_rule": "published",
+        "elastic_hybrid_max_rollout_pressure": 100,
+        "elastic_hybrid_borrow_train_rollout_ratio": 0.0001,
+        "elastic_hybrid_release_train_rollout_ratio": 0.0001,
+    }
+
+
+def _engines(job, dice):
+    job.has_weight_versions, job.reports_queue_time = job.must_agree or dice.maybe(0.6), dice.maybe(0.5)
+    job.set(
+        {
+            "heterogeneous_rollout.engine.max_num_seqs": dice.pick(2, 8, 64),
+            "executor.weight_sync.verify_after_sync": dice.maybe(0.3),
+            # Without stamps, the version of a token is exact only if each has a message of its own.
+            "executor.engines.stream_interval_tokens": dice.pick(1, 4, 16) if job.has_weight_versions else 1,
+        }
+    )
+    if not job.must_agree:
+        job.set({"heterogeneous_rollout.engine.kv_transfer": dice.pick("none", "none", "copy")})
+
+
+def _policies(job, dice):
+    starts_ahead = dice.maybe(0.35)
+    admissions = [*ADMISSIONS, *([] if starts_ahead else UNORDERED_ADMISSIONS)]
+    admission = dict(dice.choice(PLAIN_ADMISSIONS if job.must_agree else admissions))
+    if "RollPacker" in admission["kind"]:
+        job.set({"max_concurrent_rollouts": 24})
+    else:
+        admission["prefetch_trajectories"] = dice.pick(4, 16)
+    if starts_ahead:
+        tight = job.get("max_concurrent_rollouts") + 6
+        job.set({"start_ahead": {"enabled": True, "max_environments": dice.pick(None, None, tight)}})
+    training = {
+        "on_stale": dice.pick("wait", "wait", "drop", "drop_finished"),
+        "min_group_size": dice.pick(1, 2, 2, job.get("n_samples")),
+        "dynamic_sampling": dice.maybe(0.25) and _has_unequal_rewards(job),
+    }
+    router = dict(dice.choice(PLAIN_ROUTERS if job.must_agree else ROUTERS))
+    if not job.must_agree and job.get("stream_training") and dice.maybe(0.3):
+        training["kind"] = METHODS + dice.pick("overlap:OverlapTraining", "pace:PaceTraining")
+    if not job.must_agree and dice.maybe(0.04):
+        router = {"scheduler_type": METHODS + "laminar:Laminar"}
+        training["kind"] = METHODS + "laminar:LaminarTraining"
+    job.set({"policies": {"admission": admission, "training": training}})
+    job.set({"heterogeneous_rollout.scheduling": router})
+
+
+def _has_unequal_rewards(job):
+    """Return whether dynamic sampling can keep a group even if some prompts are too long or bad."""
+    usable = [group for prompt, group in enumerate(job.scripts) if prompt % 5 not in (1, 3)]
+    return sum(len({script.reward for script in group}) > 1 for group in usable) > 1
+
+
+def _environment(job, dice):
+    has_judge = dice.maybe(0.25)
+    job.set(
+        {
+            "workload.environment.async_reset": dice.maybe(0.3),
+            "workload.environment.has_judge": has_judge,
+            "workload.simulated.num_epochs": 20,
+            "sim": {"group_reward_s": speeds.JUDGE_S * has_judge, "max_sim_s": 20_000},
+        }
+    )
+    if calls := dice.pick(0, 1, 3):
+        rewards = dice.pick({}, {"rewards": 1}, {"rewards_are_calls": True})
+        job.set({"workload.slots": {"calls": calls, "limits_starts": dice.maybe(0.5), **rewards}})
+
+
+def _evaluation(job, dice):
+    if not dice.maybe(0.45):
+        return
+    num_tasks = dice.pick(2, 5)
+    evaluation = {"max_tasks": num_tasks, "interval_steps": dice.pick(0, 1, 1, 2)}
+    if job.must_agree:  # The simulator plays the first sample of each of the first prompts.
+        evaluation["environment"] = {"num_tasks": num_tasks}
+    else:
+        evaluation["n_samples"] = dice.pick(1, 2)
+        job.set({"executor.checkpoint.keep_best": dice.maybe(0.6)})
+    job.set({"executor.evaluation": evaluation})
+    if job.get("start_ahead.max_environments") or (job.get("start_ahead") and dice.maybe(0.5)):
+        job.set({"start_ahead.evaluation_environments": dice.pick(1, 4)})
+
+
+def _limits(job, dice):
+    groups = job.get("batch_size") // job.get("n_samples")
+    job.set(
+        {
+            "workload.shuffle": dice.maybe(0.5),
+            "heterogeneous_rollout.max_model_len": dice.pick(96, 256, 256),
+            "executor.sampling.max_new_tokens": dice.pick(12, 48),
+            "executor.tool_timeout_s": 20,
+            "executor.score_timeout_s": 40,
+            "executor.limit_reward": -1,
+            "executor.engines.silence_timeout_s": 30,
+            "executor.weight_sync.deadline_s": 40,
+            "executor.weight_sync.required": dice.maybe(0.6),
+            "policies.recovery.batch_collection_timeout_s": dice.pick(0, 0, 0, 25),
+            "policies.recovery.max_turn_failures": dice.pick(1, 3, 3),
+            "policies.recovery.batch_collection_max_retries": dice.pick(1, 2),
+            "policies.recovery.restart_delay_s": dice.pick(0, 5),
+            "policies.training.sync_retry_s": dice.pick(1, 5),
+            "sim.tool_timeout_s": 20,
+        }
+    )
+    if dice.maybe(0.25):
+        job.set({"executor.engines.request_timeout_s": dice.pick(1, 5)})
+    if dice.maybe(0.25):
+        job.set({"workload.max_prompts": dice.randint(groups + 2, groups * job.get("total_steps") + 3)})
+    elif dice.maybe(0.1):
+        job.further_steps = 2
+    if job.get("executor.evaluation") and dice.maybe(0.3):
+        job.set({"executor.evaluation.max_new_tokens": 8})
+
+
+def _outputs(job, dice):
+    job.set({"executor.checkpoint.interval_steps": dice.pick(0, 1, 1, 2)})
+    job.set({"executor.logging.samples": dice.pick(1, 3)})
+    if dice.maybe(0.4):
+        overlong = dice.pick({"mask": True}, {"mask_endings": ["turns", "context"]}, {"penalty": 0.25})
+        job.set({"executor.overlong": overlong})
+
+
+def _faults(job, dice):
+    if dice.maybe(0.15):
+        return
+    kinds = dice.choices(faults.ENGINE_FAULTS, k=dice.pick(0, 1, 2, 3))
+    kinds += dice.choices(faults.RUN_FAULTS, k=dice.pick(0, 1, 2, 3))
+    num_ticks = 6 * job.get("total_steps") * job.get("batch_size") + 40
+    job.faults = sorted((dice.randint(1, num_ticks), kind) for kind in kinds)
+    job.episode_faults = tuple(dice.sample(faults.EPISODE_FAULTS, dice.pick(0, 1, 1, 3)))
+    losses = {"mean_time_between_losses_s": dice.pick(0, 60, 200)}
+    job.set({"sim.faults": {"replica_loss": losses, "slow_tool": {"hang_fraction": dice.pick(0, 0.05)}}})
+
+
+def _playback(job, dice):
+    job.set({"executor.playback": True, "heterogeneous_rollout.max_model_len": 256, "sim.group_reward_s": 0})
+    job.get("executor").pop("overlong", None)
+    job.further_steps = 0  # More steps would play more tasks, which a resume takes for changed data.
+    if job.get("workload.slots"):
+        job.get("workload.slots").update(dice.pick({}, {"calls_per_node": 2}, {"calls_per_s": 1.7}))

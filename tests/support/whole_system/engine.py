@@ -1,0 +1,203 @@
+"""A mock vLLM process. It reads its command line, serves the routes that the executor calls, and has faults."""
+
+import asyncio
+import json
+import re
+from pathlib import Path
+
+from tests.support.whole_system import speeds, tokens
+from tests.support.whole_system.scheduler import Scheduler, Sequence
+
+_ROUTES = [
+    *("/health", "/v1/models", "/metrics", "/inference/v1/generate", "/inference/v1/abort_requests"),
+    *("/pause", "/resume", "/sleep", "/wake_up", "/reset_prefix_cache", "/collective_rpc"),
+    *("/init_weight_transfer_engine", "/start_weight_update", "/update_weights", "/finish_weight_update"),
+]
+_VERSION_ROUTES = ["/weight_info", "/update_weight_version"]
+_NEEDED_FLAGS = {
+    "/sleep": "--enable-sleep-mode",
+    "/start_weight_update": "--weight-transfer-config",
+    "libra_empty_cache": "--worker-extension-cls",
+    "libra_join_group": "--worker-extension-cls",
+    "libra_load_handover": "--worker-extension-cls",
+}
+_LONG_CONTEXT_TOKENS = 45
+_TOKENS_BEFORE_A_BREAK = 4
+
+
+class Refusal(Exception):
+    """Becomes an answer with status 500."""
+
+
+class Engine:
+    """One life of a replica.
+
+    Attributes:
+        weights: The version that it really serves. `stamp` is the one that it was told.
+        discarded: The parts whose GPU memory it has freed.
+        fault: One of `faults.ENGINE_FAULTS`, or "".
+    """
+
+    def __init__(self, program, node, cluster):
+        self.scene, self._cluster = cluster.scene, cluster
+        self.name, self.log_path, self.node, self.gpus = program.name, program.log_path, node, program.gpus
+        self.replica_id, self.argv = int(program.name.split()[-1]), list(program.argv)
+        self.weights, self.stamp, self.discarded, self.fault = 0, "default", set(), ""
+        self.returncode, self._exited = None, asyncio.Event()
+        self._up_s = asyncio.get_running_loop().time() + speeds.LAUNCH_S
+        limits = int(self.flag("--max-num-seqs")), int(self.flag("--stream-interval"))
+        self.scheduler = Scheduler(self, speeds.engine_step_s(self.replica_id), *limits)
+        self.tp = int(self.flag("--tensor-parallel-size"))
+        self.scene.require(self.tp == len(self.gpus), "an engine's TP size is not its number of GPUs")
+
+    def flag(self, name):
+        return self.argv[self.argv.index(name) + 1]
+
+    # -- the process ----------------------------------------------------------------------------------------
+
+    @property
+    def is_alive(self):
+        return self.returncode is None
+
+    @property
+    def frees_gpus(self):
+        """Whether a colocated trainer may compute now. An engine that only pauses needs a cache of fixed size."""
+        return bool(self.discarded) or (self.scheduler.is_paused and "--kv-cache-memory-bytes" in self.argv)
+
+    async def wait(self):
+        await self._exited.wait()
+        return self.returncode
+
+    async def stop(self, grace_s=0.0):
+        self.kill()
+
+    def kill(self):
+        self.returncode = 1
+        self._exited.set()
+        self.scheduler.disconnect()
+
+    def log_tail(self, num_lines=20):
+        return ""
+
+    # -- the routes -----------------------------------------------------------------------------------------
+
+    async def answer(self, path, body, params):
+        """Return JSON, text, or the `Sequence` whose messages follow. Raises Refusal and ConnectionError."""
+        if path not in ("/health", "/metrics"):
+            self.scene.on_tick()
+        if asyncio.get_running_loop().time() < self._up_s:
+            raise ConnectionRefusedError("the engine is starting")
+        await self._work(None if self.fault == "hangs" else 0)
+        if path == "/collective_rpc":
+            path, body = body["method"], body["kwargs"]
+        if path in _NEEDED_FLAGS:
+            self.scene.require(_NEEDED_FLAGS[path] in self.argv, f"an engine lacks the flag for {path}")
+        if path == "/inference/v1/generate":
+            return self._score(body) if "prompt_logprobs" in body["sampling_params"] else self._generate(body)
+        if path == "/inference/v1/abort_requests":
+            self.scheduler.abort(body["request_ids"])
+        await self._pause_or_resume(path, params)
+        await self._update_weights(path, body)
+        return self._read(path) or {"results": [None], "success": True}
+
+    def stream_error(self, sequence):
+        """Return the error that ends this sequence in the current step, or ""."""
+        if self.fault == "breaks" and len(sequence.generated) >= _TOKENS_BEFORE_A_BREAK:
+            return "the stream was made to break"
+        is_bad = sequence.prompt is not None and self.scene.job.is_bad(sequence.prompt)
+        return "the prompt was made to fail" if is_bad else ""
+
+    def _generate(self, body):
+        self.scene.require(not self.discarded, "a turn is sent to a sleeping engine")
+        size = len(body["token_ids"]) + body["sampling_params"]["max_tokens"]
+        self.scene.require(size <= int(self.flag("--max-model-len")), "a turn exceeds the engine's context")
+        is_too_long = self.fault == "refuses_long" and len(body["token_ids"]) > _LONG_CONTEXT_TOKENS
+        if self.fault in ("refuses", "hiccup") or is_too_long:
+            self.fault = "" if self.fault == "hiccup" else self.fault
+            raise Refusal("the engine was made to refuse")
+        self.scheduler.add(sequence := Sequence(body, self.scene, self.replica_id))
+        return sequence
+
+    def _score(self, body):
+        scores = [{each: {"logprob": tokens.logprob(each, self.weights)}} for each in body["token_ids"]]
+        return {"prompt_logprobs": scores}
+
+    def _read(self, path):
+        match path:
+            case "/openapi.json":
+                routes = _ROUTES + _VERSION_ROUTES * self.scene.job.has_weight_versions
+                return {"paths": {route: {} for route in routes}}
+            case "/v1/models":
+                return {"data": [{"id": "mock", "max_model_len": int(self.flag("--max-model-len"))}]}
+            case "/weight_info":
+                return {"weight_version": self.stamp}
+            case "/metrics":
+                return (
+                    f"vllm:num_requests_running {len(self.scheduler.running)}\n"
+                    f"vllm:num_requests_waiting {len(self.scheduler.waiting)}\n"
+                    "vllm:kv_cache_usage_perc 0.1\n"
+                    'vllm:cache_config_info{block_size="16",num_gpu_blocks="4096"} 1\n'
+                )
+        return None
+
+    async def _pause_or_resume(self, path, params):
+        match path:
+            case "/pause" if params["mode"] == "keep":
+                self.scheduler.pause()
+                if (
+                    not self.scene.job.has_weight_versions
+                ):  # The driver then counts the tokens before the pause.
+                    await self.scheduler.at_rest.wait()
+            case "/pause" | "/sleep":
+                self.scheduler.abort()
+                self.scheduler.pause()
+                await self._work(speeds.SLEEP_S)
+                if path == "/sleep":
+                    self.weights, self.discarded = tokens.NO_WEIGHTS, {"weights", "kv_cache"}
+            case "/wake_up" | "/resume":
+                self.discarded.discard(params.get("tags"))
+                if not self.discarded:
+                    self.scheduler.resume()
+
+    async def _update_weights(self, path, body):
+        match path:
+            case "/update_weight_version":
+                self.stamp = body["new_version"]
+            case "/finish_weight_update":
+                self.stamp = body["weight_version"]
+            case "libra_join_group" | "/init_weight_transfer_engine":
+                self._cluster.trainer.join(self, json.loads(body["init_info"]))
+            case "/update_weights":
+                await self._load(lambda: self._cluster.trainer.pushed)
+            case "libra_load_handover":
+                await self._load(lambda: self._cluster.trainer.version)
+            case "reload_weights":
+                await self._load(lambda: _version_in(Path(body["weights_path"])))
+            case "libra_keep_draft":
+                raise Refusal("the engine has no draft model")
+
+    async def _load(self, read_version):
+        self.scene.require(self.scheduler.is_paused, "an engine loads weights while it generates")
+        self.scene.require("weights" not in self.discarded, "an engine loads weights into freed memory")
+        await self.scheduler.at_rest.wait()
+        await self._work(None if self.fault == "load_hangs" else speeds.LOAD_S)
+        if self.fault == "load_fails":
+            self.fault = ""
+            raise Refusal("the load was made to fail")
+        self.weights = read_version()
+        self.scene.books.loads.append((self.replica_id, self.weights, asyncio.get_running_loop().time()))
+
+    async def _work(self, seconds):
+        """Take so long, or for ever with None. Raises ConnectionError once the process has exited."""
+        if seconds != 0:
+            try:
+                await asyncio.wait_for(self._exited.wait(), seconds)
+            except TimeoutError:
+                return
+        if not self.is_alive:
+            raise ConnectionResetError("the engine has exited")
+
+
+def _version_in(folder):
+    """Return the version that the trainer wrote into a folder, or 0 for the job's first model."""
+    return int((folder / "model.safetensors").read_text()) if re.fullmatch(r"v\d+", folder.name) else 0

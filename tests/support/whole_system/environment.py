@@ -1,0 +1,162 @@
+"""A user's environment whose episodes follow the job's scripts, and wait for the job's slots."""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+
+from executor.system.launchers.base import NodeLost
+from executor.tasks._prompts.actions import ActionReader
+from executor.tasks._rewards.groups import GroupEnd, Reward
+from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, ToolCall, TurnRules
+from executor.tasks.tools.queueing import Slots
+from executor.tasks.tools.result import ToolResult
+from libra.core.ids import ToolStatus
+from tests.support.whole_system import speeds, tokens
+from tests.support.whole_system.books import EpisodeEntry, Work
+from tests.support.whole_system.scene import CURRENT
+
+_FOR_EVER_S = 1e6
+
+
+def held_out_reward(version):
+    """Return what every held-out episode earns with these weights."""
+    return (7 * version % 10) / 10
+
+
+@dataclass(frozen=True)
+class ChoresConfig:
+    """has_judge: a reward for the whole group follows the episodes' own. task_seed: 1 for held-out tasks."""
+
+    num_tasks: int = 1
+    async_reset: bool = False
+    has_judge: bool = False
+    reads_actions: bool = False
+    task_seed: int = 0
+
+
+class Chores:
+    turn_rules = TurnRules()
+
+    def __init__(self, config: ChoresConfig):
+        self.config, self.scene = config, CURRENT.get()
+        job = self.scene.job
+        self.tasks = [Task(each, job.prompt_text(each, config.task_seed)) for each in range(config.num_tasks)]
+        self._num_resets = 0
+        limits = job.get("workload.slots", {})
+        self.call_slots = _slots(limits.get("calls"))
+        self.start_slots = _slots(limits.get("calls") if limits.get("limits_starts") else None)
+        self.judge_slots = _slots(limits.get("rewards"))
+        self.reward_slots = self.call_slots if limits.get("rewards_are_calls") else self.judge_slots
+
+    def reset(self, task, rng):
+        """The samples of a group are reset one after another. Held-out episodes all play the first script."""
+        is_held_out = self.config.task_seed > 0
+        sample = 0 if is_held_out else self._num_resets % self.scene.job.get("n_samples")
+        self._num_resets += 1
+        entry = EpisodeEntry(task.prompt_id, sample, is_held_out)
+        self.scene.books.episodes.append(entry)
+        self.scene.on_tick()
+        if self.scene.strikes_episode("reset_fails"):
+            raise EnvironmentFailed("the reset was made to fail")
+        return self._reset_later(task, entry) if self.config.async_reset else _StartedLater(self, task, entry)
+
+    async def _reset_later(self, task, entry):
+        chore = _Chore(self, task, entry)
+        try:
+            await chore.start()
+        except BaseException:
+            chore.close()
+            raise
+        return chore
+
+    async def judge(self, task, completions, state):
+        """Take a while, and confirm each episode's own reward."""
+        self.scene.on_tick()
+        async with self.judge_slots:
+            await asyncio.sleep(speeds.JUDGE_S)
+        if self.scene.strikes_episode("grader_fails"):
+            return [EnvironmentFailed("the judge was made to fail")] * len(completions)
+        return [each.own for each in completions]
+
+
+def _slots(count):
+    return contextlib.nullcontext() if count is None else Slots(count)
+
+
+class _Chore(ActionReader):
+    def __init__(self, chores, task, entry):
+        self._chores, self._scene, self._task, self._entry = chores, chores.scene, task, entry
+        self._script = self._scene.job.scripts[entry.prompt][entry.sample]
+        self._versions, self._num_turns = set(), 0
+        self.first_prompt = Observation(text=task.text)
+        self._scene.open_episodes.add(self)
+
+    async def start(self):
+        self._scene.require(self._entry.start is None, "a sandbox is started twice")
+        self._entry.start = Work(_now())
+        await self._work("start", self._entry.start, self._chores.start_slots, self._script.start_s)
+
+    def action_end(self, turn_text):
+        return turn_text.find(chr(tokens.ACTION_END)) + 1 if self._chores.config.reads_actions else 0
+
+    def step(self, turn_text, turn_token_ids):
+        start = self._entry.start
+        self._scene.require(start and start.ended_s is not None, "a turn comes before its sandbox's start")
+        self._versions |= {tokens.version_of(each) for each in turn_token_ids if tokens.is_word(each)}
+        self._entry.is_disturbed |= not turn_token_ids
+        self._num_turns += bool(turn_token_ids)
+        if turn_token_ids and self._num_turns < len(self._script.turns):
+            return ToolCall("shell", self._call)
+        if self._chores.config.has_judge:
+            return GroupEnd(score_group=self._chores.judge, task=self._task, own=End(score=self._score))
+        return End(score=self._score)
+
+    def observe(self, result):
+        return Observation(text=result.payload or tokens.PAYLOAD)
+
+    def close(self):
+        self._scene.require(self in self._scene.open_episodes, "an episode is closed twice")
+        self._scene.open_episodes.discard(self)
+
+    async def _call(self):
+        turn = self._script.turns[self._num_turns - 1]
+        self._entry.calls.append(work := Work(_now()))
+        await self._work("tool", work, self._chores.call_slots, turn.wait_s)
+        return ToolResult(ToolStatus.SUCCESS, tokens.PAYLOAD * turn.payload_tokens, turn.wait_s)
+
+    async def _score(self):
+        self._entry.reward = Work(_now())
+        await self._work(
+            "grader", self._entry.reward, self._chores.reward_slots, self._script.turns[-1].wait_s
+        )
+        if self._entry.is_held_out:
+            self._scene.require(len(self._versions) == 1, "a held-out episode mixes weights", self._versions)
+        reward = Reward(
+            held_out_reward(min(self._versions)) if self._entry.is_held_out else self._script.reward
+        )
+        reward.parts = {}
+        return reward
+
+    async def _work(self, kind, work, slots, seconds):
+        scene = self._scene
+        scene.on_tick()
+        hangs, fails = scene.strikes_episode(f"{kind}_hangs"), scene.strikes_episode(f"{kind}_fails")
+        self._entry.is_disturbed |= hangs
+        async with slots:
+            work.began_s = _now()
+            await asyncio.sleep(_FOR_EVER_S if hangs else seconds)
+        work.ended_s = _now()
+        if fails:
+            raise EnvironmentFailed(f"the {kind} was made to fail")
+        if kind != "start" and scene.strikes_episode("node_lost"):
+            raise NodeLost("the node was made to fail")
+
+
+class _StartedLater(_Chore):
+    """The episode of a plain `reset`."""
+
+    start_sandbox = _Chore.start
+
+
+def _now():
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,43 @@
+"""The faults that a job can meet.
+
+Those of engines and of the run strike at a tick, which is a call of any mock or a rename in the run's folder.
+"""
+
+ENGINE_FAULTS = [
+    "dies",  # Its process exits.
+    "hangs",  # It answers nothing.
+    "silent",  # It answers health checks and aborts, and generates nothing.
+    "refuses",  # It rejects every turn.
+    "refuses_long",  # It rejects long contexts, and passes a short trial.
+    "breaks",  # It ends each stream with an error after a few tokens.
+    "hiccup",  # It rejects one turn.
+    "slow",
+    "load_fails",
+    "load_hangs",
+    "launch_fails",  # The next engine that is launched exits at once.
+]
+HARMLESS = {"hiccup", "slow", "breaks"}
+"""An engine with one of these faults must stay in service."""
+
+RUN_FAULTS = [
+    *["kill"] * 3,
+    "stop",  # `executor stop`
+    "interrupt",  # SIGINT
+    "time_limit",  # Slurm's SIGUSR1
+    "trainer_dies",
+    "publish_fails",
+    *["report"] * 2,  # Someone reads the run's result while it runs.
+]
+
+EPISODE_FAULTS = [
+    "reset_fails",
+    "start_fails",
+    "tool_fails",
+    "tool_hangs",
+    "grader_fails",
+    "grader_hangs",
+    "node_lost",
+    "bad_prompt",  # One prompt in five fails on every engine.
+    "long_prompt",  # One prompt in five is longer than the context.
+]
+EPISODE_FAULT_RATE = 0.07

@@ -1,0 +1,27 @@
+"""A healthy engine stays in service, and a faulty one costs no trajectory."""
+
+from tests.support.whole_system.faults import HARMLESS
+
+
+def check_engines(scene, books, record):
+    """Check an attempt that was not killed."""
+    num_lost = sum(type(each).__name__ == "ReplicaLost" for each in record.events)
+    # A slow engine may send nothing for as long as a job's limit on a request.
+    harmless = HARMLESS - {"slow"} if scene.job.get("executor.engines.request_timeout_s") else HARMLESS
+    num_faults = sum(each not in harmless for each in books.engine_faults)
+    if "trainer_dies" not in scene.happened:  # An engine that was receiving its weights has no whole version.
+        scene.require(num_lost <= num_faults, "a healthy engine is given up", num_lost, books.engine_faults)
+    # A turn may have killed an engine that died, and one engine alone cannot show whose fault a refusal is.
+    if {"dies", "hangs", "load_fails", "refuses_long"}.isdisjoint(books.engine_faults) or _is_clear(
+        books, record
+    ):
+        for row in record.trajectories:
+            if row.drop_reason == "too_many_failures" and "trainer_dies" not in scene.happened:
+                scene.require(scene.job.is_bad(row.prompt_id), "an engine's fault costs a trajectory", row)
+
+
+def _is_clear(books, record):
+    """Return whether one engine rejected long contexts, and a healthy one was awake beside it throughout."""
+    first = record.run.manifest["config"]
+    has_others = len({each.replica_id for each in books.requests}) > 1
+    return books.engine_faults == ["refuses_long"] and has_others and not first["colocate"]

@@ -1,0 +1,52 @@
+"""Evaluations come when they are due, play all tasks on the weights that they name, and keep the best weights."""
+
+from libra.record.derived.curves import read_curve
+from tests.support.whole_system.environment import held_out_reward
+
+
+def check_evaluations(scene, root, last_version):
+    job, rows = scene.job, read_curve(root / "eval.jsonl")
+    versions = [row["version"] for row in rows]
+    is_ordered = versions == sorted(set(versions)) and versions[-1:] == [last_version]
+    scene.require(is_ordered, "eval.jsonl is out of order", versions)
+    for row in rows:
+        _check_row(scene, row)
+    if not scene.happened:
+        due = _due(job, sorted({version for _, version, _ in scene.books.loads}), last_version)
+        scene.require(versions == due, "other steps are evaluated than are due", versions, due)
+    if job.get("executor.checkpoint.keep_best"):
+        _check_best(scene, root, rows)
+
+
+def _due(job, loaded, last_version):
+    """Return the first and last version, and the first that an engine has loaded in each interval."""
+    due, interval = [0], job.get("executor.evaluation.interval_steps") or last_version
+    for version in loaded:
+        if version // interval > due[-1] // interval:
+            due.append(version)
+    return sorted({*due, last_version})
+
+
+def _check_row(scene, row):
+    job = scene.job
+    if not job.episode_faults and "refuses_long" not in scene.happened:  # The other engines may be down then.
+        scene.require(not row["num_failed"], "an engine's fault leaves episodes out of an evaluation", row)
+        scene.require(not row["num_too_long"], "an evaluation counts prompts as too long", row)
+        num_episodes = job.get("executor.evaluation.max_tasks") * job.get("executor.evaluation.n_samples", 1)
+        scene.require(sum(row["endings"].values()) == num_episodes, "an evaluation lacks episodes", row)
+    if not (row["num_failed"] or row["num_too_long"]):
+        scene.require_close(row["reward_mean"], held_out_reward(row["version"]), "reward_mean in eval.jsonl")
+    longest_s = max(each.steps[-1].finished_s for each in scene.attempts if each.steps)
+    scene.require(0 < row["duration_s"] < longest_s + 1000, "duration_s in eval.jsonl is wrong", row)
+
+
+def _check_best(scene, root, rows):
+    kept = {
+        path.name: int((path / "model.safetensors").read_text()) for path in root.glob("checkpoints/best-*")
+    }
+    is_named_right = all(name == f"best-{version:06d}" for name, version in kept.items())
+    scene.require(is_named_right, "best/ has other weights than it says", kept)
+    scene.require(len(kept) == 1, "not exactly one best model is kept", kept)
+    if kept and not any(row["num_failed"] or row["num_too_long"] for row in rows):
+        best = max(held_out_reward(row["version"]) for row in rows if row["version"])
+        scene.require(held_out_reward(max(kept.values())) >= best, "the best weights are not kept", kept)

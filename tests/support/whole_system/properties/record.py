@@ -1,0 +1,148 @@
+"""The record of each attempt replays, and its derived tables have the times and counts of the mocks' books."""
+
+from collections import defaultdict
+
+from libra.record.reader import Run
+from sim.validation.replay import replay
+from tests.support.whole_system import speeds
+
+
+class Record:
+    """The tables of one attempt, as lists of rows."""
+
+    def __init__(self, path):
+        self.run = Run.open(path)
+        self.trajectories = _rows(self.run.trajectories)
+        self.events = [step.event for step in self.run.steps()]
+
+    @property
+    def trained(self):
+        return [row for row in self.trajectories if row.place == "trained"]
+
+
+def _rows(table):
+    return list(table.itertuples(index=False))
+
+
+def check_replay(scene, path):
+    difference = replay(path).difference
+    scene.require(not difference, "a record does not replay", path, difference)
+
+
+def check_tables(scene, books, record):
+    """Check the record of an attempt that was not killed."""
+    turns = [row for row in _rows(record.run.turns) if row.status == "finished"]
+    _check_turns(scene, books, turns)
+    _check_samples(scene, books, record)
+    _check_steps(scene, books, _rows(record.run.train_steps))
+    if not scene.job.is_playback:
+        _check_episodes(scene, books, record, turns)
+
+
+def _check_turns(scene, books, turns):
+    last_requests = {(each.trajectory_id, each.turn): each for each in books.requests}
+    for row in turns:
+        request = last_requests[row.trajectory_id, row.turn]
+        expected = {
+            "replica_id": request.replica_id,
+            "prompt_tokens": request.prompt_tokens,
+            "output_tokens": len(request.versions),
+            "version_token_sum": sum(request.versions),
+            "submitted_s": request.received_s - books.zero_s,
+            "first_token_s": request.first_token_s - books.zero_s,
+            "finished_s": request.finished_s - books.zero_s,
+        }
+        if scene.job.reports_queue_time:
+            expected["started_s"] = request.started_s - books.zero_s
+        elif not (request.waited_for_pause or books.engine_faults or scene.job.get("executor.evaluation")):
+            # The driver mirrors the queue, but knows neither when the current step ends nor an evaluation's turns.
+            error_s = abs(request.started_s - books.zero_s - row.started_s)
+            is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
+            scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
+        _compare(scene, "turns", row, expected)
+
+
+def _check_samples(scene, books, record):
+    samples = {each.trajectory_id: (step.version, each) for step in books.steps for each in step.samples}
+    for row in record.trained:
+        version, sample = samples[row.trajectory_id]
+        scene.require(row.train_step == version, "trajectories.train_step is wrong", row)
+        scene.require(row.forked_tokens == 0, "trajectories.forked_tokens is wrong", row)
+        if not scene.job.get("executor.overlong.penalty"):
+            scene.require_close(row.reward, sample.reward, "trajectories.reward")
+        num_trained = int(sample.loss_mask.sum())
+        if scene.job.get(
+            "workload.environment.reads_actions"
+        ):  # The record counts the text after an action too.
+            scene.require(row.output_tokens >= num_trained, "trajectories.output_tokens is too small", row)
+        elif num_trained:
+            scene.require_close(row.output_tokens, num_trained, "trajectories.output_tokens")
+
+
+def _check_steps(scene, books, rows):
+    steps, previous_end_s = {each.version: each for each in books.steps}, 0.0
+    for row in rows:
+        step = steps[row.version]
+        expected = {
+            "num_trajectories": len(step.samples),
+            "num_groups": len({each.group_id for each in step.samples}),
+            "num_tokens": sum(len(each.tokens) for each in step.samples),
+            "started_s": step.started_s - books.zero_s,
+            "rollout_wait_s": step.started_s - books.zero_s - previous_end_s,
+        }
+        if not (
+            scene.job.get("executor.evaluation.interval_steps") or books.saved
+        ):  # Both hold up a step's end.
+            expected["finished_s"] = step.finished_s - books.zero_s
+        _compare(scene, "train_steps", row, expected)
+        ends_s = [at_s - books.zero_s for _, version, at_s in books.loads if version == row.version]
+        if row.num_loads and not books.engine_faults:
+            is_known = any(abs(row.load_last_s - each) < 1e-4 for each in ends_s)
+            scene.require(is_known, "train_steps.load_last_s is the end of no load", row.load_last_s, ends_s)
+        previous_end_s = row.finished_s
+
+
+def _check_episodes(scene, books, record, turns):
+    entries, turns_of = _entries_by_trajectory(books, record), defaultdict(dict)
+    for row in turns:
+        turns_of[row.trajectory_id][row.turn] = row
+    for row in record.trained:
+        entry = entries[row.trajectory_id]
+        if entry.is_disturbed:
+            continue
+        works = [*entry.calls, entry.reward]
+        expected = {
+            "prompt_tokens": len(scene.job.prompt_text(entry.prompt)),
+            "num_turns": len(works),
+            "start_latency_s": entry.start.own_s,
+            "in_tools_s": sum(each.own_s for each in entry.calls),
+            "finished_s": entry.reward.ended_s - books.zero_s,
+        }
+        if not scene.job.get("start_ahead.enabled"):
+            expected["started_s"] = entry.start.ended_s - books.zero_s
+            expected["starting_s"] = entry.start.own_s
+            expected["slot_wait_s"] = sum(each.waited_s for each in (entry.start, *entry.calls))
+        if not scene.job.get("workload.environment.has_judge"):
+            expected |= {"in_reward_s": entry.reward.own_s, "reward_wait_s": entry.reward.waited_s}
+            if not scene.job.get("start_ahead.enabled"):
+                expected["life_s"] = entry.reward.ended_s - entry.start.asked_s
+        _compare(scene, "trajectories", row, expected)
+        scene.require(row.ending, "trajectories.ending is missing", row)
+        for number, work in enumerate(works):
+            expected = {"tool_latency_s": work.own_s, "slot_wait_s": work.waited_s}
+            _compare(scene, "turns", turns_of[row.trajectory_id][number], expected)
+
+
+def _entries_by_trajectory(books, record):
+    """Match the arrivals of each sample of a prompt with its resets, which have the same order."""
+    waiting = defaultdict(list)
+    for entry in books.episodes:
+        if not entry.is_held_out:
+            waiting[entry.prompt, entry.sample].append(entry)
+    arrivals = [each for each in record.events if type(each).__name__ == "TrajectoryArrived"]
+    return {each.trajectory_id: waiting[each.prompt_id, each.sample_index].pop(0) for each in arrivals}
+
+
+def _compare(scene, table, row, expected):
+    for column, value in expected.items():
+        scene.require_close(getattr(row, column), value, f"{table}.{column}", row)

@@ -1,0 +1,64 @@
+"""The mock model's vocabulary. A generated token names the weights that made it and the context that they saw.
+
+Ids below 256 are characters, which only the environment writes. The model writes words, `ACTION_END` and `STOP`.
+"""
+
+from types import SimpleNamespace
+
+STOP = 258
+ACTION_END = ord(";")
+PAYLOAD = "r"
+"""A tool's result repeats this character."""
+NO_WEIGHTS = -1
+"""The version of an engine that has discarded its weights."""
+_FIRST_WORD = 1000
+_WORDS_PER_VERSION = 1000
+
+
+def digest(tokens, before):
+    """Return a hash of a context. before: that of the preceding tokens, or at the start the trajectory's id."""
+    for token in tokens:
+        before = (before * 31 + token) % 1_000_003
+    return before
+
+
+def word(version, context_digest):
+    return _FIRST_WORD + _WORDS_PER_VERSION * (version - NO_WEIGHTS) + context_digest % _WORDS_PER_VERSION
+
+
+def is_word(token):
+    return token >= _FIRST_WORD
+
+
+def is_generated(token):
+    return is_word(token) or token in (STOP, ACTION_END)
+
+
+def version_of(token):
+    """Return the version of the weights that generated a word."""
+    return (token - _FIRST_WORD) // _WORDS_PER_VERSION + NO_WEIGHTS
+
+
+def logprob(token, version=0):
+    """Return a token's log-prob. Only scored sequences, and not sampled ones, depend on the version."""
+    return -(token % 8 + 1) / 4 - version
+
+
+class Tokenizer:
+    """As much of a transformers tokenizer as `ChatTokens` uses. Every word reads as `w`."""
+
+    eos_token_id = STOP
+    all_special_ids = (STOP,)
+    chat_template = "none"
+
+    def __len__(self):
+        return 100_000
+
+    def __call__(self, text, **_):
+        return SimpleNamespace(input_ids=list(text.encode()))
+
+    def decode(self, token_ids, **_):
+        return "".join(chr(each) if each < 256 else "w" for each in token_ids if each != STOP)
+
+    def apply_chat_template(self, messages, **_):
+        return "".join(each["content"] for each in messages)
