@@ -105,7 +105,7 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
         (
             "admission",
             view.backlog,
-            "the StartTrajectory actions of Admission, and some of view.backlog in order()",
+            "StartTrajectory for whole groups, as Admission does once order() returns some of view.backlog",
         ),
         ("admission", not view.source_exhausted, "FetchPrompts too, which is among Admission's actions"),
     ):
