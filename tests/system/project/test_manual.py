@@ -1,6 +1,7 @@
 """The blocks of the cluster manual, as written: on stand-in engines and trainer, and in the simulator."""
 
 import argparse
+import contextlib
 import json
 import re
 from functools import partial
@@ -13,7 +14,9 @@ from executor.engines.command import Installed
 from executor.runtime.world.planner import RealPlanner
 from executor.startup.plan import make_plan
 from executor.startup.planning import planning_note
+from executor.system.launchers.local import LocalLauncher
 from executor.testing.fake_engine import FakeConfig
+from libra.config._executor.engines import EnginesConfig
 from libra.core import actions as act
 from libra.core.ids import EndReason
 from libra.cost.hardware import find_gpu
@@ -53,7 +56,11 @@ def rehearse(tmp_path, monkeypatch, export):
     monkeypatch.setattr("executor.runtime.assembly.RealPlanner", partial(RealPlanner, apart=in_process))
 
     def run(job, more=None):
-        with manual.searxng() as url:
+        with (
+            manual.searxng() as url,
+            contextlib.closing(LocalLauncher("127.0.0.1", EnginesConfig().ports)) as node,
+        ):
+            monkeypatch.setattr("tests.support.fake_run.this_machine", lambda: node)
             export(
                 job.variables(write_model(tmp_path / "model", hidden_size=64), tmp_path, url) | (more or {})
             )
