@@ -437,6 +437,9 @@ class TurnTableWorkload:
     slots: EpisodeSlots | None = None
     """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
     `workload.slots`, and rejects them under `workload.simulated`."""
+    recorded_usage: bool = True
+    """Read the `usage` of every response in a Responses API log, such as NeMo Gym's. Old records have false, which
+    estimates most responses of a single turn from their text."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain."""
@@ -486,6 +489,7 @@ class TurnTableSource:
             config.time_unit,
             tidy=config.tidy,
             details=config.details,
+            recorded_usage=config.recorded_usage,
         )
         trace = trace or read_trace(base_dir / config.path, "turns", options)
         self._read(trace, config, base_dir)

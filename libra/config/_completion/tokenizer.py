@@ -34,7 +34,13 @@ def fill_tokenizer(document: Document) -> list[str]:
     if not config.tidy:
         return []
     options = ReadOptions(
-        config.columns, config.limit, None, config.time_unit, tidy=config.tidy, details=config.details
+        config.columns,
+        config.limit,
+        None,
+        config.time_unit,
+        tidy=config.tidy,
+        details=config.details,
+        recorded_usage=config.recorded_usage,
     )
     try:
         trace = read_trace(document.folder_of((*place, "path")) / config.path, "turns", options)

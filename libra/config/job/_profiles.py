@@ -82,7 +82,7 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
     stored = cast(Tree, workload)
     if stored.get("kind") in ("turns", "run") and "regroup" not in stored:
         document.replace(f"{key}.regroup", False, DEFAULT)
-    for name in ("tidy", "details"):
+    for name in ("tidy", "details", "recorded_usage"):
         if stored.get("kind") == "turns" and name not in stored:
             document.replace(f"{key}.{name}", False, DEFAULT)
     if stored.get("drift") and "over_groups" not in stored["drift"]:

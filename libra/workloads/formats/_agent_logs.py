@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
@@ -126,10 +127,19 @@ def _as_result(result: Any) -> _Json:
     return fields | {"role": "tool"}
 
 
-def from_responses(record: _Json) -> _Json:
-    """Return the record with `messages`. Assistant messages in its input are part of the prompt."""
+def from_responses(record: _Json, *, keeps_usage: bool = True) -> _Json:
+    """Return the record with `messages`. Assistant messages in its input are part of the prompt.
+
+    Args:
+        keeps_usage: Remove the items' `type`. A message that keeps it is joined a second time when it is read,
+            which drops every message's `usage` and `is_demo`. Only the replay of an old record needs that.
+    """
     request = _at(record, "responses_create_params") or record
     response = _at(record, "response") or record
+    if keeps_usage and isinstance(usage := _at(response, "usage"), dict):
+        counts = {key: _as_count(value) for key, value in cast(_Json, usage).items()}
+        response = response | {"usage": counts}
+        record = record | {"response": response} if _at(record, "response") else response
     given = value_at(request, "input")
     prompt = with_items_joined(items_of(decoded(given)) or [{"role": "user", "content": given}])
     if not all(map(is_message, prompt)):
@@ -140,7 +150,18 @@ def from_responses(record: _Json) -> _Json:
         replies[0]["usage"] = value_at(response, "usage")
     read = {"system": value_at(request, "instructions"), "tools": _list(request, "tools")}
     rest = {key: value for key, value in record.items() if key not in ("input", "output")}
-    return rest | read | {"messages": [*(message | {"is_demo": True} for message in prompt), *output]}
+    messages = [*(message | {"is_demo": True} for message in prompt), *output]
+    return rest | read | {"messages": list(map(_without_type, messages)) if keeps_usage else messages}
+
+
+def _as_count(value: Any) -> Any:
+    """Return a whole number that was saved as `1200.0` or `"1200"` as an integer, and any other value as it is."""
+    whole = re.fullmatch(r"(\d{1,15})(\.0*)?", str(value).strip())
+    return int(whole[1]) if whole else value
+
+
+def _without_type(item: Any) -> Any:
+    return {key: value for key, value in item.items() if key != "type"} if is_message(item) else item
 
 
 def with_items_joined(items: list[Any]) -> list[Any]:

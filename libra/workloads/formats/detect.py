@@ -37,6 +37,7 @@ from libra.workloads.formats.trace import (
     Trace,
     check_mapping,
     ignored_columns,
+    unread_tool_times,
 )
 
 OWN_FORMAT: Final = "Libra"
@@ -230,6 +231,7 @@ def _turn_trace(table: Table, options: ReadOptions, earlier: list[str], warnings
     if table.has("step") and "step" not in table.labels:
         notes = [*notes, FROM_NAMES]
     notes = [*earlier, *ignored_columns(table, COLUMNS["turns"]), *notes]
+    warnings = [*warnings, *unread_tool_times(table)]
     return Trace(OWN_FORMAT, "turns", table, tuple(notes), groups_by_step=True, warnings=tuple(warnings))
 
 

@@ -1,6 +1,7 @@
 """What every trace format is given and what it returns."""
 
 import difflib
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -44,6 +45,14 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
 }
 """Libra's own columns."""
 
+_TOOL_WORDS: Final = frozenset(
+    ["tool", "tools", "env", "environment", "exec", "execution", "sandbox", "action"]
+)
+_DURATION_WORDS: Final = frozenset(
+    ["latency", "duration", "elapsed", "wait", "time", "times", "s", "sec", "secs", "seconds", "ms"]
+)
+_OTHER_TIME_WORDS: Final = frozenset(["start", "started", "end", "ended", "timeout", "limit", "stamp", "at"])
+
 AS_WRITTEN: Final = "workload.tidy=false reads every row as it stands"
 MAPPING_HINT: Final = (Key("workload.columns"), Option(" (or --column of `check`)", ""))
 
@@ -59,6 +68,7 @@ class ReadOptions:
     block_tokens: int = BLOCK_TOKENS
     tidy: bool = True
     details: bool = True
+    recorded_usage: bool = True
 
 
 @dataclass(frozen=True)
@@ -113,3 +123,26 @@ def ignored_columns(table: Table, known: Collection[str]) -> list[str]:
     ]
     hint = f"; if one is meant, set workload.columns to {{{listed(near)}}}" if near else ""
     return [f"columns ignored: {listed(table.unused)}{hint}"]
+
+
+def unread_tool_times(table: Table) -> list[str]:
+    """Return a warning if a table has no `tool_latency_s`, but an unread column that is named like tool times."""
+    if table.has("tool_latency_s"):
+        return []
+    has_tools = table.first_of(*TOOL_COLUMNS) is not None
+    names = [name for name in table.unused if _looks_like_tool_time(name, has_tools=has_tools)]
+    if not names:
+        return []
+    return [
+        f"the column {names[0]} looks like tool times but is not read, so tool calls take 0 s; to read it, set "
+        f"workload.columns to {{tool_latency_s: {names[0]}}}"
+    ]
+
+
+def _looks_like_tool_time(name: str, *, has_tools: bool) -> bool:
+    """Beside a column of tools, a bare `latency` or `duration` counts too."""
+    words = set(re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
+    if words & _OTHER_TIME_WORDS or not words & _DURATION_WORDS:
+        return False
+    is_bare = has_tools and words <= _DURATION_WORDS and bool(words & {"latency", "duration"})
+    return is_bare or bool(words & _TOOL_WORDS)

@@ -52,10 +52,6 @@ _GROUPS: Final = ("group_index", "uid", "group_id")
 _VERL_KEY: Final = re.compile(r"(.+)_\d+_(\d+)")
 """The `uid` of verl's V1 trainer: the group, the sample, and the part of that sample."""
 _ALSO_READ: Final = ("trial", "system", "tools", *_agent_logs.READ_KEYS)
-_REWRITERS: Final = {
-    _agent_logs.ATIF: _agent_logs.from_atif,
-    _agent_logs.RESPONSES: _agent_logs.from_responses,
-}
 
 
 def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
@@ -82,11 +78,13 @@ class FieldReader:
 
     def rewritten(self, record: Any) -> Any:
         """Return the record of an agent's own format as one with messages. Raises BadMessage."""
-        if self._form not in _REWRITERS:
+        if self._form not in (_agent_logs.ATIF, _agent_logs.RESPONSES):
             return record
         if _agent_logs.agent_format(record) != self._form:
             raise BadMessage(f"is not a record of the {self._form} (it has {keys_of(record)})")
-        return _REWRITERS[self._form](record)
+        if self._form == _agent_logs.ATIF:
+            return _agent_logs.from_atif(record)
+        return _agent_logs.from_responses(record, keeps_usage=self._options.recorded_usage)
 
     def read(self, record: Any, joined: list[Any] | None) -> Rollout:
         """Return the rollout. joined: its messages, if several rows hold them. Raises BadMessage."""
@@ -98,7 +96,9 @@ class FieldReader:
         rollout = Rollout(_with_execution_times(turns, record), is_counted)
         if self._form == COMPLETIONS and (counted := slime.counted_turns(record, turns)) is not None:
             rollout = Rollout(counted, is_counted=True)
-        if self._options.details and not rollout.is_counted:
+        # A tokenizer sees none of a reasoning model's hidden tokens, so even a single response follows its usage.
+        is_response = self._form == _agent_logs.RESPONSES and self._options.recorded_usage
+        if self._options.details and not rollout.is_counted and len(turns) > (0 if is_response else 1):
             follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
         rollout.prompt = text_of(self.field(record, "prompt_id"))
         rollout.name = self._name(record, rollout.prompt, is_session=joined is not None)

@@ -16,7 +16,7 @@ def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> Non
     is_exact: a tokenizer has counted the text, so a true sum cannot be lower.
     """
     recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
-    if not recorded or len(rollout.turns) < 2:
+    if not recorded:
         return
     if recorded < (counted if is_exact else _LEAST_SHARE * counted):
         rollout.remarks += (

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from libra.config.policies.sections import as_recorded
 from libra.workloads.check import drain
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
@@ -145,3 +146,93 @@ def test_a_usage_that_is_too_small_for_a_sum_is_not_followed(tmp_path):
     source = responses(tmp_path, 4)
     assert any("more text than their recorded usage" in note for note in workload_notes(source))
     assert drain(source)[0].output_tokens.sum() > 10
+
+
+def message(role, text):
+    content = [{"type": "output_text", "text": text}] if role == "assistant" else text
+    return {"type": "message", "role": role, "content": content}
+
+
+def reasoning_log(tmp_path, prompt, input_tokens=20, output_tokens=6000):
+    """Write one answer whose 6,000 tokens are nearly all hidden reasoning."""
+    response = {
+        "output": [{"type": "reasoning", "summary": []}, message("assistant", "It is 24.")],
+        "usage": {"input_tokens": input_tokens, "output_tokens": output_tokens},
+    }
+    row = {"responses_create_params": {"input": prompt}, "response": response}
+    (path := tmp_path / "rollouts.jsonl").write_text(json.dumps(row) + "\n")
+    return path
+
+
+QUESTION = [message("user", "What is 2 times 12?")]
+
+
+@pytest.mark.parametrize(
+    "prompt",
+    [
+        QUESTION,
+        [message("user", "What is 1 times 12?"), message("assistant", "It is 12."), *QUESTION],
+        [{"role": "user", "content": "What is 2 times 12?"}],
+    ],
+)
+def test_a_response_has_its_recorded_usage_and_examples_in_its_prompt_are_no_turns(tmp_path, prompt):
+    source = opened(reasoning_log(tmp_path, prompt), 1)
+    (chunk,) = drain(source)
+    assert (chunk.prompt_tokens.tolist(), chunk.output_tokens.tolist()) == ([20], [6000])
+    assert not workload_warnings(source)
+
+
+def test_a_response_keeps_its_output_tokens_if_its_prompt_is_counted_from_the_text(tmp_path):
+    (chunk,) = drain(opened(reasoning_log(tmp_path, QUESTION, input_tokens=0), 1))
+    assert chunk.output_tokens.tolist() == [6000]
+
+
+@pytest.mark.parametrize("saved", [float, str])
+def test_usage_may_be_saved_as_floats_or_text(tmp_path, saved):
+    (chunk,) = drain(opened(reasoning_log(tmp_path, QUESTION, saved(20), saved(6000)), 1))
+    assert (chunk.prompt_tokens.tolist(), chunk.output_tokens.tolist()) == ([20], [6000])
+    assert drain(responses(tmp_path, saved(3000)))[0].output_tokens.sum() == 3000
+
+
+def test_a_record_from_before_recorded_usage_replays_with_its_estimates(tmp_path):
+    workload = {
+        "kind": "turns",
+        "path": str(reasoning_log(tmp_path, QUESTION)),
+        "tidy": True,
+        "details": True,
+    }
+    stored = as_recorded({"workload": workload}, ())["workload"]
+    (chunk,) = drain(opened(tmp_path / "rollouts.jsonl", 1, recorded_usage=stored["recorded_usage"]))
+    assert chunk.output_tokens.tolist() == [6]  # As the release before read it.
+
+
+def with_column(tmp_path, name, **options):
+    rows = f"trajectory_id,turn,prompt_tokens,output_tokens,tool_name,{name}\na,0,9,5,sh,300\na,1,20,5,,\n"
+    (path := tmp_path / "turns.csv").write_text(rows)
+    return opened(path, 1, **options)
+
+
+@pytest.mark.parametrize(
+    "name", ["tool_latency_ms", "tool_time", "toolDurationSec", "env_time_s", "Tool wait (ms)", "latency_ms"]
+)
+def test_an_unread_column_of_tool_times_gets_a_warning_whose_fix_works(tmp_path, name):
+    (warning,) = workload_warnings(with_column(tmp_path, name))
+    assert f"{{tool_latency_s: {name}}}" in warning
+    mapped = with_column(tmp_path, name, columns={"tool_latency_s": name})
+    assert not workload_warnings(mapped)
+    assert drain(mapped)[0].tool_latency_s[0] == (0.3 if "ms" in name else 300)
+
+
+@pytest.mark.parametrize(
+    "name", ["tool_calls", "generation_time_s", "tool_start_time", "time", "tool_timeout_ms"]
+)
+def test_other_unread_columns_get_no_warning(tmp_path, name):
+    assert not workload_warnings(with_column(tmp_path, name))
+
+
+def test_a_table_of_rollouts_warns_of_unread_tool_times_unless_it_has_its_own(tmp_path):
+    for header, is_warned in (("tool_time_s,other", True), ("tool_time_s,tool_latency_s", False)):
+        (path := tmp_path / "rollouts.csv").write_text(
+            f"prompt_id,prompt_tokens,output_tokens,{header}\n0,9,5,3,3\n"
+        )
+        assert bool(workload_warnings(opened(path, 1))) == is_warned
