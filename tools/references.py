@@ -1,7 +1,9 @@
 """Writes the generated parts of the manual: `python -m tools.references`.
 
 The reference pages come from the config dataclasses and the table of variables. What stands above a page's marker
-is kept. The marked figures of all pages come from the studies' result files. With `--changed`, nothing is written,
+is kept. The simulator's copy of the built-in tasks' keys is written too.
+
+The marked figures of all pages come from the studies' result files. With `--changed`, nothing is written,
 and the studies whose inputs have changed are listed.
 """
 
@@ -13,6 +15,7 @@ from typing import get_type_hints
 from benchmarks._results.store import ROOT, changed_inputs, read_results
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
+from libra.config._runnable.task_keys import KEYS_FILE
 from libra.config._sources.env_table import REFUSALS, ROUTER, TABLE, TASKS, Variable
 from libra.config._sources.rehearsal import ON_CPU
 from libra.config.fleet import FleetDocument
@@ -28,6 +31,7 @@ from sim.sweeps.config import SweepConfig
 from tools._compatibility import compatibility
 from tools._figures import PageError, filled, pages
 from tools._key_lists import resume_keys, unpriced_keys
+from tools._task_keys import task_keys
 from tools._trl_names import names_of_others
 from tools.config_tables import block, listed, shown, table, without_repeats
 
@@ -123,6 +127,7 @@ def page(name: str) -> str:
 def _write_pages() -> None:
     for name in (*PAGES, *TABLES):
         (DOCS / name).write_text(page(name), encoding="utf-8")
+    KEYS_FILE.write_text(task_keys(_TASKS), encoding="utf-8")
     results = read_results()
     for path in pages():
         before = path.read_text(encoding="utf-8")

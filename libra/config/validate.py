@@ -45,6 +45,8 @@ _MESSAGES = {
     "list_type": "must be a list",
 }
 
+_BOUNDS: Final = {"greater_than_equal": "must be at least {ge:g}", "greater_than": "must be above {gt:g}"}
+
 _SINGLE_VALUES: Final = ("int_type", "float_type", "bool_type")
 _UNKNOWN: Final = "unexpected_keyword_argument"
 _MOST_ERRORS: Final = 10
@@ -142,6 +144,8 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
     if first["type"] == "union_tag_not_found":
         return at("needs a key `kind`")
     message = _MESSAGES.get(first["type"], first["msg"][:1].lower() + first["msg"][1:])
+    if first["type"] in _BOUNDS:
+        message = _BOUNDS[first["type"]].format(**first.get("ctx", {}))
     given = f", not {_short(first['input'])}"
     if first["type"] == "missing":
         given = f", for example {path[-1]}: {_EXAMPLES[path[-1]]}" if path[-1] in _EXAMPLES else ""

@@ -19,6 +19,7 @@ from libra.config._completion.recorded_job import fill_from_record, sample_long_
 from libra.config._completion.resuming import Resume
 from libra.config._completion.tokenizer import fill_tokenizer
 from libra.config._reading.short_keys import expand_short_keys
+from libra.config._runnable.task_keys import check_task_keys
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
 from libra.config.job._asynchrony import read_age_limit
@@ -98,7 +99,8 @@ def complete(
     fill_from_record(document)
     sample_long_record(document)
     fill_name(document)
-    warnings = [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
+    warnings = [] if runs else check_task_keys(document)  # The executor asks the tasks themselves.
+    warnings += [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
     # A run that trains keeps a trainer, even if the job now names only its replicas.
     frees_trainer = frees_trainer or bool(stored and stored.get("train_gpus"))
     is_placed = _is_placed(document, frees_trainer)

@@ -3,8 +3,8 @@
 The executor refuses a job at its first broken rule. A simulation goes on and marks its result with every broken
 rule, and the planner's setup and a search's advice break none that another setup would keep.
 
-The executor alone checks what needs its machine or its code: the model's files, the environment's own settings and
-data, vLLM's version and command line, and the nodes' memory.
+The executor alone checks what needs its machine or its code: the model's files, a task's data and the
+combinations of its settings, vLLM's version and command line, and the nodes' memory.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
