@@ -25,7 +25,7 @@ from libra.config._runnable.vllm import Installed as Installed
 from libra.config._runnable.vllm import check_block_size, flag_name
 from libra.config._runnable.vllm import has_own_worker_extension as has_own_worker_extension
 from libra.config._shipped import install_vllm
-from libra.config.job._engines.kv_cache import CPU_KV_BYTES
+from libra.config.job._executor_defaults import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
 from libra.core._parts import Key
 from libra.core.errors import UserError

@@ -23,8 +23,7 @@ from executor.startup._checks.speculation import proposer_of
 from executor.startup.plan import PROCESSED_LOGPROBS
 from executor.system.launchers.base import import_path
 from libra.config._executor.engines import EnginesConfig
-from libra.config._runnable.caches import check_shared_memory
-from libra.config.job._engines.state_blocks import state_blocks
+from libra.config._runnable.caches import check_shared_memory, state_blocks
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model

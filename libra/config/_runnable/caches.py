@@ -3,22 +3,26 @@
 A limit that no engine could meet is an error. One that only the cost model's estimate misses is a warning.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from libra.config._engine_layouts import block_tokens
 from libra.config._executor.engines import EnginesConfig
 from libra.config._runnable.vllm import Installed
-from libra.config.job._engines.state_blocks import state_blocks
-from libra.config.schema import ExperimentConfig
+from libra.config.schema import EngineConfig, ExperimentConfig
 from libra.core._layouts import layout_name
 from libra.core.errors import UserError
-from libra.cost.hardware import GIB, Model, find_gpu
+from libra.cost.hardware import DTYPE_BYTES, GIB, Model, find_gpu
 
 _CONTEXT_GIB: Final = 0.25
 """Less than any GPU's CUDA context takes. vLLM's `request_memory` compares the share with what is then free."""
 _ENGINE_QUEUES_MIB: Final = 184
 _WORKER_QUEUE_MIB: Final = 240
 """What the message queues of an engine with several workers map in /dev/shm (vLLM's `shm_broadcast.py`)."""
+
+_PADDED_UP_TO: Final = 1.5
+"""vLLM pads the rarer kind of layer to the count of the other if that is less than so many times as large."""
 
 
 def check_caches(
@@ -79,3 +83,25 @@ def check_shared_memory(installed: Installed, sizes: Sequence[int], node: str, f
     if installed.checks_shared_memory and free_mib <= _WORKER_QUEUE_MIB:
         raise UserError(found)
     return [found]
+
+
+def state_blocks(model: Model, tp: int, cache_bytes: float, engine: EngineConfig) -> int | None:
+    """Return a rank's blocks in so many bytes of cache on each GPU, or None where vLLM does not limit sequences.
+
+    With CUDA graphs, vLLM rejects a model with recurrent layers unless it has a block for each of `max_num_seqs`
+    sequences. The count follows its `_align_hybrid_block_size` and `_get_kv_cache_groups_uniform_page_size` (0.26
+    to 0.36).
+    """
+    rank_tp = model.rank_tp(tp)
+    mixers = [each.mixer for each in model.layers if each.mixer.kind != "none" and each.mixer.has_own_cache]
+    state_bytes = max((each.recurrent_bytes(rank_tp) for each in mixers), default=0)
+    if engine.enforce_eager or not state_bytes:
+        return None
+    if engine.num_gpu_blocks_override:
+        return engine.num_gpu_blocks_override
+    # A page holds one layer's state, or its keys and values for a multiple of `block_size` tokens.
+    token_bytes = max(each.kv_bytes(rank_tp, DTYPE_BYTES[model.kv_dtype]) for each in mixers)
+    page_bytes = block_tokens(model, tp, engine.block_size) * token_bytes
+    counts = Counter((each.kind, each.window) for each in mixers).values()
+    pages = max(counts) if max(counts) < _PADDED_UP_TO * min(counts) else min(counts)
+    return max(0, int(cache_bytes // (pages * page_bytes)))

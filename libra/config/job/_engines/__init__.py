@@ -1,1 +1,0 @@
-"""What a real job's engines mean for its simulation."""
