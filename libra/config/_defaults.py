@@ -3,9 +3,7 @@
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
 from libra.config.job._asynchrony import missing_work_ahead, names_no_age_limit, read_age_limit
-from libra.config.job._episode_limits import with_episode_limits
-from libra.config.job._episode_slots import with_episode_slots
-from libra.config.job._evaluation_load import with_evaluation_load
+from libra.config.job._episodes import with_episode_limits, with_episode_slots, with_evaluation_load
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._executor_defaults import with_real_api_server, with_real_backend, with_real_kv_cache
 from libra.config.job._max_count import expand_max_counts, has_max_count

@@ -132,6 +132,13 @@ MOVED: Final = {
     "libra.config.fleet_schema": "libra.config.fleet",
     "libra.config.job._api_server": "libra.config.job._executor_defaults",
     "libra.config.job._backend": "libra.config.job._executor_defaults",
+    "libra.config.job._engines.api_server": "libra.config.job._executor_defaults",
+    "libra.config.job._engines.fast_rollouts": "libra.config._findings.fast_rollouts",
+    "libra.config.job._engines.kv_cache": "libra.config.job._executor_defaults",
+    "libra.config.job._engines.state_blocks": "libra.config._runnable.caches",
+    "libra.config.job._episode_limits": "libra.config.job._episodes",
+    "libra.config.job._episode_slots": "libra.config.job._episodes",
+    "libra.config.job._evaluation_load": "libra.config.job._episodes",
     "libra.config.job._state_blocks": "libra.config._runnable.caches",
     "libra.config.locate": "libra.config.document",
     "libra.config.policies._edits": "libra.system._usercode.edits",
@@ -493,7 +500,7 @@ _SPLIT_OFF: Final = {
     "libra.config._executor.trainer": "executor.trainer.spec",
 }
 """Modules whose classes were released under another, by which stored digests name them."""
-_EMPTIED: Final = {"executor.trainer.backend"}
+_EMPTIED: Final = {"executor.trainer.backend", "libra.config.job._engines"}
 """Packages that have no folder, since all their modules have moved."""
 
 

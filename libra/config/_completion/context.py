@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.config.document import Document
-from libra.config.job._episode_limits import real_limits
+from libra.config.job._episodes import real_limits
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._origins import given_size
 from libra.config.job._turn_sizes import PROMPT_TOKENS, turn_sizes

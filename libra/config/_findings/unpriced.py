@@ -5,7 +5,7 @@ from typing import Any
 from libra.config._findings.key_effects import UNPRICED
 from libra.config._shipped import manual_page
 from libra.config.document import Document
-from libra.config.job._episode_slots import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, assumes_cores
+from libra.config.job._episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, assumes_cores
 from libra.config.job._executor_block import executor_settings
 from libra.config.unchecked import value_at
 

@@ -4,7 +4,7 @@ from math import ceil, prod
 from typing import Final, NamedTuple
 
 from libra.config.document import Document
-from libra.config.job._episode_limits import BUILT_IN, real_limits
+from libra.config.job._episodes import BUILT_IN, real_limits
 from libra.config.job._origins import given_size
 from libra.config.unchecked import value_at
 

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.document import Document, apply_overrides
-from libra.config.job._episode_slots import SLOTS, slot_keys
-from libra.config.job._evaluation_load import EVALUATION
+from libra.config.job._episodes import EVALUATION, SLOTS, slot_keys
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.resolve import Resolved, resolve
 from libra.core._asynchrony import stored_batches_ahead

@@ -17,7 +17,7 @@ from libra.config._executor.block import ExecutorConfig
 from libra.config._findings import key_effects as effects
 from libra.config._findings.unpriced import unpriced_warnings
 from libra.config.document import Document, apply_overrides
-from libra.config.job import _episode_slots as slots
+from libra.config.job import _episodes as slots
 from libra.config.resolve import resolve
 from tests.support.slotted import job
 
