@@ -17,17 +17,24 @@ from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Floats, WorkloadSource
 
 DEFAULT_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
+_PREBUILT_PRESETS: Final = {"r2e_gym": "terminal_agent_prebuilt"}
+"""The presets of tasks whose images are prebuilt, so that their sandboxes start in seconds."""
 _LEAST_COMPUTED: Final = 0.05
 """A step whose groups are all skipped still has its fixed time."""
 
 
+def own_preset(kind: Any) -> str | None:
+    """Return the preset that was made for a task of this kind, if there is one."""
+    return _PREBUILT_PRESETS.get(kind, kind) if kind in preset_names() else None
+
+
 def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
-    """The preset that is named like the environment, if no `workload.simulated` is given and its prompts fit."""
+    """Return the task's own preset, if no `workload.simulated` is given and its prompts fit."""
     workload, context_tokens = experiment.workload, experiment.heterogeneous_rollout.max_model_len
     if not isinstance(workload, EnvironmentWorkload) or workload.simulated is not None:
         return None
-    name = workload.environment.get("kind")
-    if name not in preset_names() or context_tokens <= load_preset(name).first_prompt_tokens.maximum:
+    name = own_preset(workload.environment.get("kind"))
+    if name is None or context_tokens <= load_preset(name).first_prompt_tokens.maximum:
         return None
     trained = experiment.total_steps * experiment.batch_size // experiment.n_samples
     # Stale groups are dropped, and a real data set never runs out.

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from libra.config._completion import released
 from libra.config._completion.job import complete
-from libra.config._completion.lengths import fill_lengths
+from libra.config._completion.real_job import fill_episode_lengths
 from libra.config.document import Document
 from libra.config.job._origins import fill, stored_choice
 from libra.config.resolve import hash_tree
@@ -82,5 +82,5 @@ class Begun:
             return []
         for key, (value, origin) in self.chosen.get(arm, {}).items():
             fill(document, {key: value}, stored_choice(origin))
-        choose_lengths = fill_lengths if self.presets_follow_tasks else released.keep_earlier_lengths
+        choose_lengths = fill_episode_lengths if self.presets_follow_tasks else released.keep_earlier_lengths
         return complete(document, frees_trainer=frees_trainer, choose_lengths=choose_lengths)

@@ -18,12 +18,12 @@ from libra.config._completion.real_job import (
     fill_concurrency,
     fill_hardware,
     is_smallest_job,
+    lowest_staleness,
     size_of,
 )
 from libra.config._completion.table import fill_from_table, has_table
 from libra.config.document import Document
-from libra.config.job._asynchrony import least_age_limit
-from libra.config.job._origins import PLANNED, fill, given_size, is_chosen
+from libra.config.job._origins import PLANNED, fill, is_chosen
 from libra.config.job.priced_model import require_trained_model
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
@@ -95,14 +95,13 @@ def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[st
         UserError: If the table or the trained model cannot be read.
     """
     defaults = DEFAULTS[form]
-    staleness = lowest_staleness(document) if defaults.on_policy else size_of(document, STALENESS)
-    notes = fill_from_table(document, staleness, is_placed=is_placed) if defaults.table_sizes else []
+    notes = fill_from_table(document, is_placed=is_placed) if defaults.table_sizes else []
     if notes is None:  # A record of requests that arrive at their own times has no sizes.
         return []
     if defaults.local_gpus:
         fill_hardware(document)
     if defaults.on_policy:
-        fill(document, {STALENESS: staleness})
+        fill(document, {STALENESS: lowest_staleness(document)})
     # A table job that limits its own concurrency keeps the router's default queue.
     if defaults.full_concurrency and not (defaults.table_sizes and value_at(document, IN_FLIGHT) is not None):
         fill_concurrency(document)
@@ -113,12 +112,6 @@ def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[st
         if value_at(document, CONTEXT) is None:
             fill(document, {CONTEXT: _task_context(document)})
     return notes
-
-
-def lowest_staleness(document: Document) -> int:
-    """Return the experiment's own staleness bound, or else the lowest that its other settings permit."""
-    lowest = max(least_age_limit(document), size_of(document, "sync_interval") - 1)
-    return given_size(document, STALENESS, lowest)
 
 
 def _task_context(document: Document) -> int:

@@ -11,13 +11,12 @@ from typing import Any, Final
 
 from libra.config._completion.context import short_context_warnings
 from libra.config._completion.forms import fill_defaults, form_of
-from libra.config._completion.lengths import fill_lengths
 from libra.config._completion.model import fill_name, fill_priced_model
 from libra.config._completion.placement import fill_placement, placement_note
-from libra.config._completion.real_job import INSTANCES
+from libra.config._completion.real_job import INSTANCES, fill_episode_lengths
 from libra.config._completion.recorded_job import fill_from_record, sample_long_record
 from libra.config._completion.resuming import Resume
-from libra.config._completion.tokenizer import fill_tokenizer
+from libra.config._completion.table import fill_tokenizer
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config._runnable.task_keys import check_task_keys
 from libra.config.document import Document
@@ -79,7 +78,7 @@ def complete(
     frees_trainer: bool = False,
     has_lengths: bool = False,
     stored: Mapping[str, Any] | None = None,
-    choose_lengths: Callable[[Document], list[str]] = fill_lengths,
+    choose_lengths: Callable[[Document], list[str]] = fill_episode_lengths,
 ) -> list[str]:
     """Fill in the document in place, and return notes. A complete one stays as it is. Raises UserError.
 

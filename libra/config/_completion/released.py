@@ -8,10 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from libra.config._completion import lengths, model, real_job, table
+from libra.config._completion import model, real_job, table
 from libra.config._completion.candidates import candidates, cluster_of, replica_sizes
 from libra.config._completion.context import one_turn_context
-from libra.config._completion.forms import lowest_staleness
 from libra.config._completion.job import complete as complete_now
 from libra.config._completion.recorded_job import fill_from_record
 from libra.config._completion.refusal import first_fitting
@@ -52,12 +51,12 @@ def keep_earlier_lengths(document: Document) -> list[str]:
 
     A warning says if the task has another preset today.
     """
-    notes = _fill_earlier_lengths(document) or lengths.fill_lengths(document)
-    kept = value_at(document, f"{lengths.SIMULATED}.preset")
+    notes = _fill_earlier_lengths(document) or real_job.fill_episode_lengths(document)
+    kept = value_at(document, f"{real_job.SIMULATED}.preset")
     if (
         kept
-        and is_chosen(document, lengths.SIMULATED)
-        and (name := lengths.task_preset(document) or kept) != kept
+        and is_chosen(document, real_job.SIMULATED)
+        and (name := real_job.task_preset(document) or kept) != kept
     ):
         notes.append(
             f"warning: an earlier release began this folder with the preset {kept}, which stays; to simulate the "
@@ -70,22 +69,22 @@ def _fill_earlier_lengths(document: Document) -> list[str]:
     """Use the preset that is named like the task, unless the job names no replicas, and return notes."""
     if (
         value_at(document, "workload.kind") != "environment"
-        or value_at(document, lengths.SIMULATED) is not None
+        or value_at(document, real_job.SIMULATED) is not None
     ):
         return []
     name, is_smallest = value_at(document, "workload.environment.kind"), real_job.is_smallest_job(document)
     has_model = value_at(document, "executor.model_path")
     if name in preset_names() and not is_smallest:
-        settings = lengths.task_settings(document, name)
+        settings = real_job.task_settings(document, name)
     elif is_smallest or (name and has_model and not value_at(document, "executor.playback")):
-        name, settings = lengths.ONE_TURN_PRESET, lengths.one_turn_settings(document)
+        name, settings = real_job.ONE_TURN_PRESET, real_job.one_turn_settings(document)
     else:
         return []
     context = given_size(document, real_job.CONTEXT, DEFAULT_CONTEXT)
     if context <= load_preset(name).first_prompt_tokens.maximum:
         return []
-    fill(document, {lengths.SIMULATED: {"kind": "preset", **settings, "max_context_tokens": context}})
-    return lengths.preset_notes(name)
+    fill(document, {real_job.SIMULATED: {"kind": "preset", **settings, "max_context_tokens": context}})
+    return real_job.preset_notes(name)
 
 
 def complete_from_table(document: Document) -> list[str]:
@@ -94,7 +93,7 @@ def complete_from_table(document: Document) -> list[str]:
         return []
     sizes, notes = table.read_sizes(document)
     assert sizes is not None
-    settings = table.table_settings(document, sizes, lowest_staleness(document))
+    settings = table.table_settings(document, sizes)
     n_samples = settings["n_samples"]
     staleness = settings[real_job.STALENESS] = given_size(document, real_job.STALENESS)
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)

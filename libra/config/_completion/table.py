@@ -1,19 +1,43 @@
-"""Completes a job whose workload is a table of rollouts or a record, with the sizes of the job that made it."""
+"""Completes a job whose workload is a table of rollouts or a record.
 
+The job gets the sizes of the one that made the table, and the model's tokenizer if a log of text needs one. A warning
+names each size in which the experiment contradicts its table.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import import_module
+from importlib.util import find_spec
 from math import inf
+from pathlib import Path
 from typing import Any, Final
 
-from libra.config._completion.real_job import CONTEXT, STALENESS, size_of
-from libra.config._completion.recorded_sizes import RecordedSizes, record_sizes, table_sizes
+import numpy as np
+
+from libra.config._completion.real_job import CONTEXT, STALENESS, lowest_staleness, size_of
+from libra.config._reading.origin import Origin
 from libra.config._workload_facts import DEFAULT_CONTEXT
 from libra.config.document import Document
 from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._origins import FROM_TABLE, fill, given_size
+from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
 from libra.config.validate import validate
+from libra.core.errors import UserError
+from libra.core.ids import Supply
+from libra.workloads._shaping.groups import group_sizes
+from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.overview import overview
-from libra.workloads.formats.detect import OWN_FORMAT
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.formats.detect import OWN_FORMAT, read_trace
+from libra.workloads.formats.tokens import ESTIMATED
+from libra.workloads.formats.trace import ReadOptions
+from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
+from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
+from libra.workloads.table import Ints, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 TABLE_KEYS: Final = ("n_samples", "batch_size", "total_steps", STALENESS, CONTEXT)
@@ -23,17 +47,46 @@ _TRIAL_TURNS: Final = 2_000
 """The turns of a short simulation, which keep a search within about a minute."""
 _MOST_TRIAL_STEPS: Final = 6
 
+_FILE: Final = "tokenizer.json"
+_MODEL_KEYS: Final = ("executor.model_path", "model_arch_config.base", "model_arch_config")
+_OF_THE_MODEL: Final = Origin("the model's files")
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedSizes:
+    """groups: the trajectories of each group, with the copies that `workload.repeat` asks for.
+
+    step: those of the usual train step, or 0 if no steps are recorded. longest_tokens: the longest context.
+    has_groups: otherwise consecutive trajectories form them.
+    """
+
+    groups: Ints
+    step: int
+    longest_tokens: int
+    mean_turns: float
+    has_groups: bool = True
+
+    @property
+    def usual_group(self) -> int:
+        """The size that most groups have."""
+        return int(np.bincount(self.groups).argmax())
+
+    def num_groups(self, n_samples: int) -> int:
+        """Return how many groups of this size one epoch has, once the recorded ones are split and filled."""
+        if not self.has_groups:
+            return -(-int(self.groups.sum()) // n_samples)
+        return int((-(-self.groups // n_samples)).sum())
+
 
 def has_table(document: Document) -> bool:
     """Return whether the workload is a table of rollouts or a record."""
     return value_at(document, "workload.kind") in ("turns", "run")
 
 
-def fill_from_table(document: Document, staleness: int, *, is_placed: bool) -> list[str] | None:
+def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
     """Fill in the sizes that a job with a trainer leaves open.
 
     Args:
-        staleness: The job's staleness bound, on which the batch size of a table without steps depends.
         is_placed: The experiment names its trainer and replicas.
 
     Returns:
@@ -47,13 +100,13 @@ def fill_from_table(document: Document, staleness: int, *, is_placed: bool) -> l
     sizes, described = read_sizes(document)
     if sizes is None:
         return None
-    settings = table_settings(document, sizes, staleness)
+    settings = table_settings(document, sizes)
     # The context decides the trainer's layout, so a job that was sized by hand keeps a default that suffices.
     if is_placed and value_at(document, "batch_size") is not None and settings[CONTEXT] <= DEFAULT_CONTEXT:
         del settings[CONTEXT]
     chosen = fill(document, settings, FROM_TABLE)
     notes = [*described, *chosen_note(chosen)] if chosen else []
-    if chosen.get("total_steps", inf) < fewest_steps(_whole_batches_ahead(document, staleness)):
+    if chosen.get("total_steps", inf) < fewest_steps(_whole_batches_ahead(document, settings[STALENESS])):
         notes.append(
             "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
             "start of the job; give more steps, or set workload.num_epochs"
@@ -74,10 +127,11 @@ def read_sizes(document: Document) -> tuple[RecordedSizes | None, list[str]]:
     return table_sizes(source, config), [f"note: workload: {line}" for line in lines]
 
 
-def table_settings(document: Document, sizes: RecordedSizes, staleness: int) -> dict[str, Any]:
+def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
     """Return a value for each of `TABLE_KEYS`, which agrees with those that the experiment gives."""
     n_samples = given_size(document, "n_samples") or sizes.usual_group
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
+    staleness = lowest_staleness(document)
     ahead = _whole_batches_ahead(document, staleness)
     groups = sizes.step // n_samples or unrecorded_batch(sizes, n_samples, num_groups, ahead)
     batch_size = given_size(document, "batch_size") or groups * n_samples
@@ -119,3 +173,121 @@ def chosen_note(chosen: dict[str, Any]) -> list[str]:
     """Return a note that lists these settings, unless there are none."""
     listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
     return [f"note: chose {listed}; set any that differ in your job"] if chosen else []
+
+
+def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedSizes:
+    """Return the sizes of a table."""
+    turns = source.turn_data()
+    copies = config.repeat or 1
+    groups = source.recorded_sizes() * copies
+    return RecordedSizes(
+        groups=groups,
+        step=min(source.step_size() * copies, int(groups.sum())),
+        longest_tokens=int((turns.prompt_tokens + turns.output_tokens).max()),
+        mean_turns=float(np.diff(turns.first_turn).mean()),
+        has_groups=source.has_groups,
+    )
+
+
+def record_sizes(path: Path) -> RecordedSizes | None:
+    """Return the sizes of a run's record, or None if requests arrived at their own times. Raises UserError."""
+    if not is_recorded_run(path):
+        return None
+    source = RecordedSource(path)
+    source.pace(has_trainer=True)
+    if source.supply is Supply.PUSH:
+        return None
+    chunks = list(chunks_of(source))
+    groups = group_sizes(source)
+    step = 0
+    with suppress(OSError, ValueError, LookupError, TypeError):  # The record of a killed job has no manifest.
+        config = json.loads((record_folder(path) / "manifest.json").read_bytes())["config"]
+        step = int(config["batch_size"]) if config["train_gpus"] else 0
+    return RecordedSizes(
+        groups=groups,
+        step=min(step, int(groups.sum())),
+        longest_tokens=max(int((each.prompt_tokens + each.output_tokens).max()) for each in chunks),
+        mean_turns=sum(len(each.output_tokens) for each in chunks) / int(groups.sum()),
+    )
+
+
+def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder: Path) -> list[str]:
+    """Return a warning for each size of the job that its table or record contradicts.
+
+    source: the opened workload. folder: what its path is relative to.
+    """
+    config = experiment.workload
+    if isinstance(config, EnvironmentWorkload):
+        config = config.simulated
+    trace = trace_of(source)
+    if not experiment.training or trace.supply is Supply.PUSH:
+        return []
+    if isinstance(config, TurnTableWorkload) and isinstance(trace, TurnTableSource):
+        what, sizes = "table", table_sizes(trace, config)
+    elif isinstance(config, RunWorkload):
+        what, sizes = "record", record_sizes(folder / config.path)
+    else:
+        return []
+    if sizes is None:
+        return []
+    found: list[str] = []
+    if sizes.step and sizes.step // experiment.n_samples != experiment.batch_size // experiment.n_samples:
+        found.append(
+            f"batch_size is {experiment.batch_size:,}, but the {what}'s steps have {sizes.step:,} rollouts"
+        )
+    # Groups that are kept as they are get a warning of their own, from the run.
+    if config.regroup and sizes.has_groups and sizes.usual_group != experiment.n_samples:
+        found.append(f"n_samples is {experiment.n_samples}, but the {what}'s groups have {sizes.usual_group}")
+    return [f"{line}, so this is another job than the recorded one" for line in found]
+
+
+def fill_tokenizer(document: Document) -> list[str]:
+    """Name the model's tokenizer if lengths would otherwise be estimated, and say so. Raises UserError."""
+    key = "workload.simulated" if value_at(document, "workload.simulated") is not None else "workload"
+    if value_at(document, f"{key}.kind") != "turns" or value_at(document, f"{key}.tokenizer") is not None:
+        return []
+    found = next(_at_hand(document), None) if find_spec("tokenizers") else None
+    if found is None:
+        return []
+    place = tuple(key.split("."))
+    config = validate(TurnTableWorkload, value_at(document, key), document, place)
+    if not config.tidy:
+        return []
+    options = ReadOptions(
+        config.columns,
+        config.limit,
+        None,
+        config.time_unit,
+        tidy=config.tidy,
+        details=config.details,
+        recorded_usage=config.recorded_usage,
+    )
+    try:
+        trace = read_trace(document.folder_of((*place, "path")) / config.path, "turns", options)
+    except UserError:  # Whoever opens the workload says what is wrong with it.
+        return []
+    if not any(warning.startswith(ESTIMATED) for warning in trace.warnings):
+        return []
+    document.replace(f"{key}.tokenizer", str(found), _OF_THE_MODEL)
+    return [f"note: chose {key}.tokenizer={found}"]
+
+
+def _at_hand(document: Document) -> Iterator[Path]:
+    """Yield the model's tokenizers: in its own folder, or in the hub's cache. Nothing is downloaded."""
+    for key in _MODEL_KEYS:
+        name = value_at(document, key)
+        if not isinstance(name, str) or not name:
+            continue
+        path = (document.folder_of(tuple(key.split("."))) / name).absolute()
+        beside = path.with_name(_FILE) if path.is_file() else path / _FILE
+        if beside.is_file():
+            yield beside
+        yield from _cached(name)
+
+
+def _cached(name: str) -> list[Path]:
+    """name: a hub id, or a name from the catalogue, which is an id without its owner."""
+    constants: Any = import_module("huggingface_hub.constants")
+    ending = "--" + name.replace("/", "--")
+    models = (each for each in Path(constants.HF_HUB_CACHE).glob("models--*") if each.name.endswith(ending))
+    return sorted(file for model in models for file in model.glob(f"snapshots/*/{_FILE}") if file.is_file())

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from libra.config._completion.forms import staleness_warnings
-from libra.config._completion.recorded_sizes import contradictions
+from libra.config._completion.table import contradictions
 from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._findings.idle import layout_warnings
 from libra.config._findings.statement import job_lines, marks_of
