@@ -1,4 +1,4 @@
-"""Estimates the context that a real task's turns need, lists those that Libra may choose, and warns of a short one."""
+"""Estimates the context that a real task needs, lists those that Libra may choose, and warns of a short one."""
 
 from contextlib import suppress
 from math import ceil, prod
