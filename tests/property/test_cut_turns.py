@@ -140,7 +140,7 @@ def test_a_run_with_cut_turns_trains_what_one_with_whole_turns_does(tmp_path, wh
     run, *found = train(tmp_path, environment, *sets, on_servers=on_servers)
     assert found == expected
     turns = Run.open(run.outcome.attempt).turns
-    cut = turns[turns.status == ("engine_error" if how == "lost" else "aborted")]
+    cut = turns[turns.status == "aborted"]
     assert (cut.output_tokens > 0).any()
     if how != "sleep":
         assert (turns.groupby(["trajectory_id", "turn"]).replica_id.nunique() > 1).any()

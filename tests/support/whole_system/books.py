@@ -48,6 +48,7 @@ class RequestEntry:
     finished_s: float | None = None
     versions: list[int] = field(default_factory=list)
     waited_for_pause: bool = False
+    num_cache_resets: int = 0
 
 
 @dataclass

@@ -286,7 +286,7 @@ def _faults(job, dice):
     if dice.maybe(0.15):
         return
     kinds = dice.choices(faults.ENGINE_FAULTS, k=dice.pick(0, 1, 2, 3))
-    kinds += dice.choices(faults.RUN_FAULTS, k=dice.pick(0, 1, 2, 3))
+    kinds += dice.choices(faults.RUN_FAULTS, k=dice.pick(0, 1, 3, 4))
     num_ticks = 6 * job.get("total_steps") * job.get("batch_size") + 40
     job.faults = sorted((dice.randint(1, num_ticks), kind) for kind in kinds)
     job.episode_faults = tuple(dice.sample(faults.EPISODE_FAULTS, dice.pick(0, 1, 1, 3)))

@@ -50,6 +50,21 @@ class Engine:
         self.tp = int(self.flag("--tensor-parallel-size"))
         self.scene.require(self.tp == len(self.gpus), "an engine's TP size is not its number of GPUs")
 
+        self._check_flags()
+
+    def _check_flags(self):
+        """An engine gets no machinery that its job does not use."""
+        job = self.scene.job
+        may_sleep = job.get("colocate") or job.get("global_resource_planner") or not job.get("train_gpus")
+        is_direct = job.get("executor.weight_sync.mode") == "direct"
+        for flag, is_needed in (
+            ("--enable-sleep-mode", may_sleep),
+            ("--worker-extension-cls", may_sleep or is_direct),
+            ("--weight-transfer-config", is_direct),
+            ("--speculative-config", False),
+        ):
+            self.scene.require(is_needed or flag not in self.argv, f"an engine has {flag} without need")
+
     def flag(self, name):
         return self.argv[self.argv.index(name) + 1]
 
@@ -161,6 +176,9 @@ class Engine:
 
     async def _update_weights(self, path, body):
         match path:
+            case "/reset_prefix_cache":
+                for sequence in self.scheduler.running:
+                    sequence.entry.num_cache_resets += 1
             case "/update_weight_version":
                 self.stamp = body["new_version"]
             case "/finish_weight_update":

@@ -188,7 +188,7 @@ class ExecutorRun:
                 self._loop.send_signal(signal.SIGINT if fault == "interrupt" else signal.SIGUSR1)
             case "report":
                 self._loop.call_soon(self._read_result)
-            case "trainer_dies" | "publish_fails" | "launch_fails":
+            case "trainer_dies" | "publish_fails" | "launch_fails" | "gap_jumps" | "gain_lost":
                 scene.arm(fault)
             case _:
                 engines = [each for each in self._cluster.alive if replica_id in ("", str(each.replica_id))]

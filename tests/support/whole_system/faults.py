@@ -26,6 +26,8 @@ RUN_FAULTS = [
     "time_limit",  # Slurm's SIGUSR1
     "trainer_dies",
     "publish_fails",
+    "gap_jumps",  # In one step, the trainer's log-probs are far from the engines'.
+    "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]
 

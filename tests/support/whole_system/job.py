@@ -4,6 +4,7 @@ import copy
 import json
 from dataclasses import dataclass, field
 
+from executor.tasks.environments._oversized import most_characters
 from tests.support.full_size import write_full_model
 
 MODEL = "Qwen3-1.7B"
@@ -98,7 +99,9 @@ class Job:
         return "bad_prompt" in self.episode_faults and prompt % 5 == 1
 
     def prompt_text(self, prompt, task_seed=0):
-        return f"{task_seed}.{prompt}.{'x' * (300 if self.is_long(prompt) else prompt % 4 * 15)}:"
+        """Return a prompt's text. Every other long one is too large even to be tokenized."""
+        length = (300 if prompt % 2 else most_characters(0) + 1) if self.is_long(prompt) else prompt % 4 * 15
+        return f"{task_seed}.{prompt}.{'x' * length}:"
 
     def write(self, folder):
         """Write the experiment file and all that it names, and return its path."""

@@ -19,7 +19,8 @@ class Scene:
     Attributes:
         attempts: The books of each attempt so far.
         broken: The details of each property that did not hold.
-        happened: The faults that have struck so far.
+        happened: The faults that have been injected so far.
+        struck: Those of the armed faults that a mock has had.
         is_killed: Whether the run has been killed. What the mocks see while it unwinds does not count.
         on_tick: Called for each call of a mock.
     """
@@ -29,7 +30,7 @@ class Scene:
         self.rng = random.Random(job.seed)
         self.attempts = [Books()]
         self.broken = {}
-        self.happened = []
+        self.happened, self.struck = [], set()
         self.is_killed = False
         self.on_tick = lambda: None
         self.open_episodes = set()
@@ -66,6 +67,8 @@ class Scene:
         """Return whether a fault that was armed strikes now."""
         is_armed = self._armed[fault] > 0
         self._armed[fault] -= is_armed
+        if is_armed and not self.is_killed:
+            self.struck.add(fault)
         return is_armed
 
     def strikes_episode(self, fault):

@@ -83,7 +83,9 @@ class Trainer(StandInCore):
         result = await super().step(batch, version)
         self.trained = [*self.trained, groups]
         scene.books.steps.append(StepEntry(version, batch.samples, started_s, clock()))
-        return dataclasses.replace(result, lr=1e-6, logprob_diff_mean=0.02)  # The rounding of bfloat16.
+        # An on-policy job explains the rounding of bfloat16, and no more.
+        is_far = not self._experiment.max_head_offpolicyness and scene.strikes("gap_jumps")
+        return dataclasses.replace(result, lr=1e-6, logprob_diff_mean=0.5 if is_far else 0.02)
 
     def _check_gpus(self):
         experiment = self._experiment
@@ -99,6 +101,7 @@ class Trainer(StandInCore):
             is_generated = [tokens.is_generated(token) for token in each.tokens.tolist()]
             is_right = self._scene.job.is_playback or each.loss_mask.tolist() == is_generated
             self._scene.require(is_right, "the final check scores other tokens than the model's")
+        self.kept = [0.5] if self._scene.strikes("gain_lost") else []
         return await super().score_written(folder, samples)
 
     # -- weights --------------------------------------------------------------------------------------------

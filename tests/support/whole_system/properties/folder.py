@@ -85,8 +85,9 @@ def _check_samples_file(scene, root, step):
 def _check_final_model(scene, root, version):
     scene.require(int((root / "final/model.safetensors").read_text()) == version, "final/ has other weights")
     check = json.loads((root / "final/check_results.json").read_text())
-    is_confirmed = check["gain_kept"] == 1 and check["gain_kept_stderr"] == 0
-    scene.require(is_confirmed, "the check of final/ does not confirm a faithful model", check)
+    is_confirmed = round(check["gain_kept"], 6) in (1, 0.5 if "gain_lost" in scene.struck else 1)
+    is_confirmed &= check["gain_kept_stderr"] < 1e-6
+    scene.require(is_confirmed, "the check of final/ has another share of the gain than the model", check)
 
 
 def _check_prompts(scene, trained, records):

@@ -1,4 +1,4 @@
-"""A warning appears only if the job gives it a cause."""
+"""A warning appears only if the job gives it a cause, and some causes must be warned of."""
 
 from tests.support.whole_system.faults import ENGINE_FAULTS
 
@@ -6,9 +6,9 @@ _EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails",
 _CAUSES = {
     "no prediction": set(),
     "began as copies": set(),
-    "log-probs differ": set(),
+    "log-probs differ": {"gap_jumps"},
     "s to load weights, where its median": set(),
-    "of the gain is confirmed": set(),
+    "of the gain is confirmed": {"gain_lost"},
     "was not checked": set(),
     "no step changed a weight": set(),
     "showed different first prompts": set(),
@@ -33,6 +33,9 @@ def check_messages(scene, said):
     for warning, causes in _CAUSES.items():
         line = next((each for each in said.splitlines() if warning in each), "")
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
+    for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
+        is_missing = fault in scene.struck and warning not in said and "kill" not in faults
+        scene.require(not is_missing, f"a missing warning: {warning}")
     has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
     is_due = bool(has_slow_resets and not job.is_playback)
     scene.require(("async reset" in said) == is_due, "the warning of an async reset is missing or false")

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+from libra.core._endings import Ending
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.whole_system import speeds
@@ -31,7 +32,9 @@ def check_replay(scene, path):
 
 def check_tables(scene, books, record):
     """Check the record of an attempt that was not killed."""
-    turns = [row for row in _rows(record.run.turns) if row.status == "finished"]
+    attempts = _rows(record.run.turns)
+    turns = [row for row in attempts if row.status == "finished"]
+    _check_unfinished_turns(scene, books, [row for row in attempts if row.status != "finished"])
     _check_turns(scene, books, turns)
     _check_samples(scene, books, record)
     _check_steps(scene, books, _rows(record.run.train_steps))
@@ -60,6 +63,37 @@ def _check_turns(scene, books, turns):
             is_close = error_s < speeds.engine_step_s(request.replica_id) + 1e-4
             scene.require(is_close, "turns.started_s is off by more than a step", error_s, row)
         _compare(scene, "turns", row, expected)
+        _check_recomputation(scene, books, request, row)
+
+
+def _check_recomputation(scene, books, request, row):
+    """Each weight load under a turn computes its prompt again, and at most all its output."""
+    num_loads = sum(request.received_s < at_s <= request.finished_s for _, _, at_s in books.loads)
+    least = 0 if scene.job.get("executor.evaluation") or books.engine_faults else request.num_cache_resets
+    scene.require(
+        least <= row.num_preemptions <= num_loads or books.engine_faults,
+        "turns.num_preemptions is wrong",
+        row,
+    )
+    surplus = row.recomputed_tokens - row.num_preemptions * row.prompt_tokens
+    scene.require(
+        0 <= surplus <= row.num_preemptions * row.output_tokens, "turns.recomputed_tokens is wrong", row
+    )
+
+
+def _check_unfinished_turns(scene, books, turns):
+    """An attempt that ended early has the times of its request too."""
+    requests = {
+        (each.trajectory_id, each.turn, each.prompt_tokens): each
+        for each in books.requests
+        if each.first_token_s
+    }
+    for row in turns:
+        if row.output_tokens and (request := requests.get((row.trajectory_id, row.turn, row.prompt_tokens))):
+            expected = {"first_token_s": request.first_token_s - books.zero_s}
+            if scene.job.reports_queue_time:
+                expected["started_s"] = request.started_s - books.zero_s
+            _compare(scene, "turns", row, expected)
 
 
 def _check_samples(scene, books, record):
@@ -127,7 +161,7 @@ def _check_episodes(scene, books, record, turns):
             if not scene.job.get("start_ahead.enabled"):
                 expected["life_s"] = entry.reward.ended_s - entry.start.asked_s
         _compare(scene, "trajectories", row, expected)
-        scene.require(row.ending, "trajectories.ending is missing", row)
+        scene.require(row.ending in set(Ending), "trajectories.ending is unknown", row)
         for number, work in enumerate(works):
             expected = {"tool_latency_s": work.own_s, "slot_wait_s": work.waited_s}
             _compare(scene, "turns", turns_of[row.trajectory_id][number], expected)

@@ -161,8 +161,8 @@ def test_an_abort_that_the_engine_does_not_answer_ends_the_connection(tmp_path, 
 @pytest.mark.parametrize(
     ("faults", "kind", "kept"),
     [
-        ({"error_after_tokens": 31}, FailureKind.ENGINE_ERROR, 31),
-        ({"break_after_tokens": 31}, FailureKind.ENGINE_ERROR, 31),
+        ({"error_after_tokens": 31}, FailureKind.ABORTED, 31),
+        ({"break_after_tokens": 31}, FailureKind.ABORTED, 31),
     ],
 )
 def test_a_turn_that_fails_on_a_healthy_replica_keeps_what_it_had(tmp_path, faults, kind, kept, monkeypatch):
