@@ -40,6 +40,12 @@ _BOUNDS: Final = {
     "cost.sync.stream_gib_per_s": (2.0, 100.0),
     "cost.sync.handover_fixed_s": (0.5, 20.0),
 }
+_PULL: Final = 0.2
+"""The weight of a pull to the middle of each range, which decides what the rows leave open.
+
+With a weaker one, `moe_launch_s` runs to its bound if the only small MoE model is left out. It was chosen with all
+rows in view.
+"""
 _Times = dict[str, float]
 
 
@@ -112,8 +118,7 @@ def _fit(found: Sequence[_Step]) -> list[float]:
     def residuals(values: np.ndarray) -> np.ndarray:
         tried = np.exp(values).tolist()
         rows = [np.log(list(step.ratios(tried).values())) for step in found if step.gpu == "H100"]
-        # A weak pull to the middle of each range decides what the rows leave open.
-        return np.concatenate([*(row / len(row) for row in rows), 0.05 * (values - middle)])
+        return np.concatenate([*(row / len(row) for row in rows), _PULL * (values - middle)])
 
     best = least_squares(residuals, middle, bounds=(low, high), loss="soft_l1", f_scale=0.03, ftol=1e-4)
     return np.exp(best.x).tolist()

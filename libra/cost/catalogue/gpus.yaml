@@ -6,8 +6,8 @@
 # engine_workspace_gib: 4.05 makes the three KV capacities that vLLM 0.26.0 reported on H200 come out within 0.5 %
 # (max_num_batched_tokens 2048, max_num_seqs 128, CUDA graphs); aiconfigurator-core 0.12.0 has 3.6 for the same.
 # engine_bandwidth_factor: 1 unless given. 0.8 fits A100's decode steps in the operator tables of that package,
-# and NeMo RL's published steps on GB200, whose chip the B200 shares. On published engines of B200, a higher factor
-# would help Llama and gpt-oss, and would hurt DeepSeek and Qwen3.5 about as much.
+# and NeMo RL's published steps on GB200. The B200 has the same chip, but its published engines fit 1 better,
+# except with data-parallel attention, for which libra/cost/serving/analytic.py applies 0.8.
 A100:
   architecture: ampere
   memory_gib: 79.25
@@ -117,7 +117,6 @@ B200:
   network_bytes_per_s: 50.0e+9
   pcie_bytes_per_s: 64.0e+9
   num_sms: 148
-  engine_bandwidth_factor: 0.8
   engine_workspace_gib: 4.05
   source: >-
     B200 SXM 180 GB; memory bandwidth, peaks, NVLink and network: systems/b200_sxm.yaml of ai-dynamo/aiconfigurator at

@@ -47,7 +47,8 @@ def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
     require_head(model, method)
     draft = draft_of(model, method)
     sampling_s = SHARES.seq_s * draft.vocabulary / model.vocabulary
-    return analytic_cost(gpu, draft, tp, 1, replace(SHARES, seq_s=sampling_s))
+    # No draft was measured on a B200, so it keeps the lower bandwidth that stored records replay with.
+    return analytic_cost(gpu, draft, tp, 1, replace(SHARES, seq_s=sampling_s, has_full_b200_bandwidth=False))
 
 
 def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cache: bool) -> ReplicaCost:

@@ -21,6 +21,8 @@ from libra.cost.serving._peak import dense_read_bytes, prefilled_params, unread_
 from libra.cost.serving.step_time import ReplicaCost
 
 GPUS_PER_NODE: Final = 8
+_SLOWER_B200: Final = 0.8
+"""The `engine_bandwidth_factor` of a GB200, which has the same chip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,7 @@ class AnalyticShares:
         decode step beyond a fixed latency.
     is_bounded: false leaves out the experts' products, and lets FP8 sustain the share of its peak that bf16 does.
     has_slow_kernels: false leaves out what `libra.cost.serving._slow_kernels` adds.
+    has_full_b200_bandwidth: false gives a B200 the bandwidth factor of a GB200, as earlier releases did.
     """
 
     weights_share: float = 0.91
@@ -99,6 +102,7 @@ class AnalyticShares:
     exchange_layer_s: float = 71e-6
     has_slow_kernels: bool = True
     exchange_network_s: float = 89e-6
+    has_full_b200_bandwidth: bool = True
 
     def host_per_seq_s(self, tp: int) -> float:
         """At TP > 1 launching is the workers' and scheduling the engine's own process, which work side by side."""
@@ -136,6 +140,13 @@ def attention_s(gpu: Gpu, model: Model, tp: int) -> float:
     return model.attention_flops / (tp * gpu.peak_bf16_flops * SHARES.attention_share)
 
 
+def _bandwidth_factor(gpu: Gpu, shares: AnalyticShares) -> float:
+    if not shares.is_fitted:
+        return 1.0
+    is_b200 = "B200" in (gpu.name, gpu.base) and gpu.engine_bandwidth_factor == 1
+    return _SLOWER_B200 if is_b200 and not shares.has_full_b200_bandwidth else gpu.engine_bandwidth_factor
+
+
 def analytic_cost(
     gpu: Gpu,
     model: Model,
@@ -151,13 +162,15 @@ def analytic_cost(
     """
     if model.dp_of(tp) > 1:
         alone = replace(model, attention_dp=())
-        rank = analytic_cost(gpu, alone, model.rank_tp(tp), kv_capacity_tokens, shares, expert_parallel=True)
+        # The published steps of these layouts, to which `exchange_layer_s` is fitted, are slower on a B200.
+        slower = replace(shares, has_full_b200_bandwidth=False)
+        rank = analytic_cost(gpu, alone, model.rank_tp(tp), kv_capacity_tokens, slower, expert_parallel=True)
         layer_s = shares.exchange_layer_s
         if crosses_network(gpu, tp, GPUS_PER_NODE):
             layer_s += shares.exchange_network_s
         return across_ranks(rank, gpu, model, tp, layer_s, GPUS_PER_NODE)
     sustained = gpu.sustained_factor if shares.is_fitted else 1.0
-    bandwidth = gpu.memory_bytes_per_s * (gpu.engine_bandwidth_factor if shares.is_fitted else 1.0)
+    bandwidth = gpu.memory_bytes_per_s * _bandwidth_factor(gpu, shares)
     peak = gpu.peak_bf16_flops * sustained
     is_fp8 = _fp8.has_fp8_products(gpu, model)
     fp8 = _fp8.overheads(gpu, model, tp) if shares.is_fitted else _fp8.Overheads()

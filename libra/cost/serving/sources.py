@@ -96,6 +96,8 @@ class RolloutCostConfig:
     sleeping_gib: float = 0.0
     """Memory that a sleeping engine keeps on each GPU of a colocated trainer. A real job takes it from
     `executor.engines.sleeping_gib`."""
+    full_b200_bandwidth: bool = True
+    """Let a B200's engines reach the same fraction of its memory bandwidth as an H100's; old records have false."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -252,6 +254,7 @@ def _with_ranks(
 
 def _fitted_shares(config: RolloutCostConfig) -> AnalyticShares:
     shares = replace(SHARES, is_bounded=config.bounded, has_slow_kernels=config.slow_kernels)
+    shares = replace(shares, has_full_b200_bandwidth=config.full_b200_bandwidth)
     return shares if config.network_latency else replace(shares, exchange_network_s=0.0)
 
 
