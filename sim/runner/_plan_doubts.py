@@ -1,5 +1,6 @@
 """Warns when a simulated run that replans has probably not had its best layout."""
 
+from statistics import fmean
 from typing import Final
 
 from libra.core import events as ev
@@ -9,6 +10,9 @@ _NOTABLE_LOSS: Final = 0.03
 _NOTABLE_ERROR: Final = 0.1
 _LEAST_STEPS: Final = 30
 """Fewer steps scatter too much to judge the model by."""
+_NOTABLE_WAIT: Final = 0.02
+"""A trainer that waits for a smaller fraction of a step sets the pace."""
+_LEAST_BUSY_STEPS: Final = 10
 _CHECK: Final = "`python -m sim search` compares layouts by simulation"
 
 
@@ -20,6 +24,9 @@ class PlanDoubts:
         self._expected_s = self._ended_s = 0.0
         self._predicted_s = self._measured_s = 0.0
         self._num_steps = 0
+        self._expected_wait = 0.0
+        self._steps: list[tuple[float, float]] = []
+        """The training time and the whole time of each step since the layout last changed."""
 
     def on_step(self, step: Step) -> None:
         """Take in what the controller has just handled."""
@@ -28,9 +35,12 @@ class PlanDoubts:
                 gain = max(0.0, 1 - event.step_s / event.current_step_s)
                 self._lost_s += gain * (step.now_s - self._searched_s)
                 self._searched_s, self._expected_s = step.now_s, event.current_step_s
+                self._expected_wait = 1 - event.train_s / event.rollout_s if event.rollout_s else 0.0
             case ev.TrainerResized() | ev.ReplicaStopped():  # The prediction was for another layout.
-                self._expected_s = 0.0
+                self._expected_s, self._steps = 0.0, []
             case ev.TrainStepFinished():
+                if self._ended_s:  # The first step waits for a whole batch.
+                    self._steps.append((event.finished_s - event.started_s, step.now_s - self._ended_s))
                 if self._expected_s:
                     self._predicted_s += self._expected_s
                     self._measured_s += step.now_s - self._ended_s
@@ -54,4 +64,17 @@ class PlanDoubts:
                 f"the step time model predicted steps {100 * abs(error):.0f} % too {direction}, "
                 f"so another layout may be faster; {_CHECK}"
             )
-        return found
+        return found or self._undersized_trainer()
+
+    def _undersized_trainer(self) -> list[str]:
+        """Warn if the planner keeps replicas against a wait for stragglers that never happens."""
+        if len(self._steps) < _LEAST_BUSY_STEPS:
+            return []
+        train_s, step_s = map(fmean, zip(*self._steps, strict=True))
+        wait = 1 - train_s / step_s
+        if wait > _NOTABLE_WAIT or not self._expected_wait > wait + _NOTABLE_WAIT:
+            return []
+        return [
+            f"the step time model expects the trainer to wait for rollouts for {100 * self._expected_wait:.0f} % "
+            f"of a step, but it hardly waited, so a layout with more training GPUs may be faster; {_CHECK}"
+        ]

@@ -68,6 +68,25 @@ def test_replanning_stays_on_a_split_that_suits_steady_lengths():
     assert not run.warnings
 
 
+def test_replanning_that_leaves_the_trainer_too_few_gpus_warns():
+    """The step time model overestimates the wait for stragglers here, so it keeps too many replicas."""
+    job = {key: value for key, value in CODE.items() if key != "train_gpus"}
+    job |= {"hardware_config": "H20-3e", "model_arch_config": "Qwen2.5-32B", "colocate": False}
+    job["heterogeneous_rollout"] = {"max_model_len": 20480, "scheduling": {"max_queue_length": 384}}
+    settings = {"seed": 1, "cluster.num_nodes": 3, "batch_size": 192, "max_concurrent_rollouts": 384}
+    settings |= {
+        "max_batches_ahead": 1,
+        "max_head_offpolicyness": 2,
+        "policies.training.on_stale": "drop_finished",
+    }
+    settings |= {"trainer.logits_chunk_tokens": 1024}
+    by_hand = {"train_gpus": 16, "trainer.train_tp_size": 2, INSTANCES: [{"tp": 2, "count": 4}]}
+    replanning = {PLANNER: {"enabled": True, "runtime_cluster_swap_enabled": True}}
+    best, run = (sim.run(job, set=settings | each, record="summary") for each in (by_hand, replanning))
+    assert run.summary["trained_tokens_per_s"] < 0.95 * best.summary["trained_tokens_per_s"]
+    assert any("a layout with more training GPUs may be faster" in line for line in run.warnings)
+
+
 def test_a_plan_whose_replica_was_refused_is_not_tried_again():
     """A calibration prices TP 2 of this model and GPU, and none prices the planner's TP 4."""
     job = draw_job(1015).settings | {"total_steps": 25, "train_gpus": 14, INSTANCES: [{"tp": 2}]}
