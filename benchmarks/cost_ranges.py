@@ -1,9 +1,10 @@
 """Checks the range across the uncertain costs on measured ratios that no cost was fitted to.
 
-    python -m benchmarks.cost_ranges [--engines engines.csv] [--steps STEPS.csv] [--every N]
+    python -m benchmarks.cost_ranges [--engines engines.csv] [--steps STEPS.csv] [--every N] [--policies]
 
 `engines.csv` is that of `benchmarks.engines`, and gives the ratios of neighbouring TP sizes under one load. A table
 of whole steps, as `benchmarks.published` takes it, gives those of a colocated and a split run of one group.
+`--policies` needs no table, and checks six published gains of one policy over another.
 """
 
 import argparse
@@ -21,6 +22,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 import sim
+from benchmarks._policy_gains import policy_gains
 from benchmarks._results.command import status_of
 from benchmarks.engines import closed_loop
 from benchmarks.published import steps
@@ -90,6 +92,15 @@ def _summary(name: str, pairs: Sequence[tuple[Arm, Arm]]) -> str:
     )
 
 
+def _print_policy_gains() -> None:
+    inside: list[bool] = []
+    for name, measured, found in policy_gains():
+        percent = 100 * (measured - 1)
+        inside.append(found.low_percent <= percent <= found.high_percent)
+        print(f"{name}: measured {percent:+.1f} %, simulated {found.ends()}", flush=True)
+    print(f"policies: {sum(inside)} of {len(inside)} gains lie in their range")
+
+
 def main() -> int:
     """Print how many measured ratios their ranges cover, and the median width of those."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cost_ranges", description=__doc__)
@@ -98,11 +109,14 @@ def main() -> int:
     parser.add_argument(
         "--every", type=int, default=1, metavar="N", help="take every Nth load of the engines"
     )
+    parser.add_argument("--policies", action="store_true")
     args = parser.parse_args()
-    if not (args.engines or args.steps) or args.every < 1:
-        parser.error("give --engines or --steps, and an --every of 1 or more")
+    if not (args.engines or args.steps or args.policies) or args.every < 1:
+        parser.error("give --engines, --steps or --policies, and an --every of 1 or more")
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
+    if args.policies:
+        _print_policy_gains()
     if args.engines:
         print(_summary("TP sizes", list(_engine_pairs(args.engines, args.every))), flush=True)
     if args.steps:

@@ -32,7 +32,7 @@ from sim.model.config import SimConfig
 from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, STREAMING, Setup, with_settings
 from sim.search.space import Space
 
-_GOAL: Final = 0.97
+_GOAL: Final = 0.98
 _FINALISTS: Final = 4
 _GRID_SEED: Final = 100
 _JOBS: Final = (
@@ -42,8 +42,11 @@ _JOBS: Final = (
     ("H20", 4, "Qwen3-8B", "dapo_math", 16),
     ("A800", 8, "Qwen3-8B", "single_turn", 24),
     ("H100", 4, "Qwen3-8B", "search_r1", 24),
+    ("H100", 4, "Qwen3-8B", "terminal_agent_prebuilt", 16),
+    ("A100", 4, "Qwen3-4B", "tau_dialogue", 24),
+    ("H20", 4, "Qwen3-14B", "r2e_gym", 16),
 )
-"""The GPU, their number, the model, the preset and the batch. No rule of the search was tuned on these."""
+"""The GPU, their number, the model, the preset and the batch. The last three are agents, ranked on merged turns."""
 
 
 def _job(number: int) -> dict[str, Any]:
@@ -107,7 +110,7 @@ def measure(number: int) -> dict[str, float]:
     for row in found.confirmation["choices"][1:]:
         if row["choice"] != "no mechanisms":
             best, size = _best_rate(
-                job, row["num_gpus"], int(row["batches_ahead"]), found.confirmation["seeds"]
+                job, row["num_gpus"], int(row["batches_ahead"]), found.confirmation["choice_seeds"]
             )
             shares[f"job {number}, {row['choice']} ({row['num_gpus']} GPUs, {size} setups)"] = (
                 row["tokens_per_s"] / best

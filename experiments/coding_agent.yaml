@@ -1,5 +1,6 @@
 # On-policy GRPO of a coding agent on one node of H100. Simulator and executor both take this file.
 # A simulation draws turns, lengths and tool times from a fit to recorded runs of mini-swe-agent on Terminal-Bench.
+# Its sandboxes start as fast as that benchmark's do from prebuilt images.
 # A real run repairs generated repositories, unless you give it R2E-Gym's: docs/how-to/containers.md.
 name: coding_agent
 hardware_config: H100
@@ -17,7 +18,7 @@ heterogeneous_rollout:
 workload:
   kind: environment
   environment: {kind: r2e_gym, max_turns: 45, sandbox: {max_concurrent: 64}}
-  simulated: {kind: preset, preset: terminal_agent, max_context_tokens: 40960}
+  simulated: {kind: preset, preset: terminal_agent_prebuilt, max_context_tokens: 40960}
 executor:
   model_path: Qwen/Qwen3-8B
   sampling: {max_new_tokens: 16384}

@@ -9,17 +9,15 @@ from matplotlib.patches import Patch
 from benchmarks._results.store import Result
 from libra.record.results._plots import style
 
-_CAUSE: Final = "start_ahead"
+_CAUSE: Final = "replicas 2 x TP 4 instead of 4 x TP 2"
 _LABELS: Final = {
     "as given": "Before the search",
-    "no mechanisms": "The best static setup",
-    "winner": "Winner: sandboxes start early",
-    "fewer GPUs": "Sandboxes start early, on {GPUs} GPUs",
+    "winner": "Winner: larger replicas",
+    "fewer GPUs": "On-policy, on {GPUs} GPUs",
     "1 batch ahead": "Asynchronous, 1 batch ahead",
     "2 batches ahead": "Asynchronous, 2 batches ahead",
     "2 batches ahead, fewer GPUs": "2 batches ahead, on {GPUs} GPUs",
 }
-_BASELINES: Final = ("as given", "no mechanisms")
 _PANELS: Final = {
     "tokens/s": "Trained output tokens per second",
     "GPU-hours": "GPU-hours of four train steps",
@@ -58,6 +56,6 @@ def draw(search: Result) -> Figure:
 
 
 def _kind(row: dict[str, str]) -> str:
-    if row["choice"] in _BASELINES:
+    if row["choice"] == "as given":
         return "Baseline"
     return "Off-policy" if float(row["age"]) > 0 else "On-policy"

@@ -15,11 +15,10 @@ from sim.search._tables import changes_table, choices_table, files_table
 from sim.sweeps.config import CELLS
 
 _JOB: Final = "experiments/coding_agent.yaml"
-_STATIC: Final = ("as given", "no mechanisms")
 
 
 def search(folder: Path, jobs: int) -> Result:
-    """Run the search, and compare each of its choices with the best static setup."""
+    """Run the search, and compare each of its choices with the job as given."""
     found = sim.search(ROOT / _JOB, jobs=jobs, out=folder)
     confirmation = found.confirmation
     before, after = (
@@ -41,7 +40,7 @@ def search(folder: Path, jobs: int) -> Result:
             "main_change": main_change["change"],
             "main_change_gain": percent(main_change["gain_percent"] / 100),
             "num_setups": str(len(found.ranking)),
-            "verdict": confirmation["comparison"],
+            "verdict": confirmation["gain"],
             "across_costs": confirmation["across_costs"],
         },
         tables={
@@ -53,9 +52,9 @@ def search(folder: Path, jobs: int) -> Result:
 
 
 def _gains(choices: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
-    """Return the throughput of some choices over that of the best static setup, and the winner."""
-    static = max(choices[name]["tokens_per_s"] for name in _STATIC if name in choices)
-    ratios = {name: row["tokens_per_s"] / static for name, row in choices.items()}
+    """Return the throughput of some choices over that of the job as given, and the winner."""
+    given = choices["as given"]["tokens_per_s"]
+    ratios = {name: row["tokens_per_s"] / given for name, row in choices.items()}
     return {
         "winner": choices["winner"]["setup"],
         "gain": percent(ratios["winner"] - 1),

@@ -8,6 +8,7 @@ prompt is the previous prompt plus its output and tool payload.
 import math
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from statistics import NormalDist
 from typing import Literal
 
@@ -18,6 +19,7 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
+from libra.workloads._chunk_cache import ChunkCache
 from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
@@ -182,6 +184,7 @@ def _finish(turns: Turns) -> Turns:
 
 
 GROUPS_PER_CHUNK = 64
+_CHUNKS = ChunkCache()
 _NUM_LATENTS = 5
 _DRIFT_KNOTS = 257
 """Points of the run at which the drift's factor is solved; between them it is a straight line."""
@@ -350,6 +353,10 @@ class SyntheticSource:
 
     def chunk(self, index: int) -> Chunk:
         """Chunk `index` in [0, num_chunks), whatever was asked for before."""
+        key = self._config, self._seed, self._n_samples, self.drift_groups, self.episode, self._redraw, index
+        return _CHUNKS.get(key, partial(self._draw, index))
+
+    def _draw(self, index: int) -> Chunk:
         n_samples = self._n_samples
         group_id, prompt_id, block = self._groups(index)
         shared = self._shared(block)[prompt_id - block * GROUPS_PER_CHUNK]

@@ -298,7 +298,7 @@ def _add_search(verbs: Any, chosen: str) -> None:
     if chosen == "search":
         import_module("sim.cli.searching").add_arguments(search)
     _add_cell_options(search, "search")
-    _add_details(search, "every setup, and the winner's training data")
+    _add_details(search, "every setup, the winner's job, each change, and the choices' intervals")
 
 
 def _add_details(parser: argparse.ArgumentParser, what: str) -> None:

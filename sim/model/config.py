@@ -97,11 +97,20 @@ class SimConfig:
     host: Literal["libra", "verl"] = "libra"
     """Whose job runs the router. With [`verl`](../how-to/verl.md#what-a-policy-can-do), an abort has no effect, and
     a router or a setting that verl cannot serve is refused."""
+    merged_turns: int = 0
+    """Merge each trajectory's turns into at most this many, for a fast run whose throughput may be 10 % off; 0 keeps
+    every turn. A search sets this itself, in [the runs that rank its setups](sweeps.md#merged-turns)."""
 
     def __post_init__(self) -> None:
         if any(count < 1 for count in self.max_num_seqs_by_tp.values()):
             raise ValueError(f"max_num_seqs_by_tp must be at least 1, got {self.max_num_seqs_by_tp}")
         _not_negative(self, "metrics_period_s", "solve_s", "group_reward_s")
+        if self.merged_turns < 0 or self.merged_turns == 1:
+            raise ValueError(f"merged_turns must be 0, or at least 2, got {self.merged_turns}")
+        if self.merged_turns and (self.faults.slow_tool.fraction or self.faults.slow_tool.hang_fraction):
+            raise ValueError(
+                "merged_turns hides the single calls that faults.slow_tool needs; remove one of them"
+            )
         if self.tool_timeout_s <= 0:
             raise ValueError(f"tool_timeout_s must be positive, got {self.tool_timeout_s}")
         if self.max_sim_s <= 0:

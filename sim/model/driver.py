@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from libra.controller import Controller
 from libra.core import events as ev
@@ -24,6 +25,7 @@ from sim.model.config import SimConfig
 from sim.model.event_loop import EventLoop, SimClockPort
 from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
 from sim.model.world._group_reward import GroupReward, score_group
+from sim.model.world._merged_turns import merged
 from sim.model.world._prompts import GroupPrompts
 from sim.model.world._slots import SlotQueues
 from sim.model.world.engines import SimEngines
@@ -158,8 +160,10 @@ class SimDriver:
         self._events = EventLoop(clock, controller, judge.on_step if is_judged else record, self._check_end)
         self.emit = judge.send = emit = self._events.emit
         episodes = {} if episodes is None else episodes
+        merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.tool_timeout_s)
+        timeout_s = inf if config.merged_turns else config.tool_timeout_s  # Merging applies it to each call.
         self._environment = SimEnvironment(
-            clock, episodes, config.tool_timeout_s, judge.emit if is_judged else emit, queues
+            clock, episodes, timeout_s, judge.emit if is_judged else emit, queues
         )
         self._cluster = world.cluster
         self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
@@ -185,7 +189,7 @@ class SimDriver:
         self.engines.serves_aborts = config.host != "verl"
         block_size = world.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
-        self.work = WorkColumns(config.tool_timeout_s)
+        self.work = WorkColumns(timeout_s)
         self._source = SimSource(
             clock,
             world.workload,
@@ -197,6 +201,7 @@ class SimDriver:
             controller.view.groups,
             columns_of,
             world.max_prompts,
+            merge if config.merged_turns else None,
         )
         self._faults = ReplicaFaults(clock, config.faults, world.seed, self.engines)
         self._events.ports = Ports(

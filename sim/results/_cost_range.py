@@ -6,15 +6,19 @@ logarithm of the gain. The errors of different costs count as independent, so th
     spread = sqrt(sum of effect^2),  and the ratio of the arms lies between ratio / e^spread and ratio * e^spread.
 
 A cost that both arms share has one effect, the difference of its effects on each. Other costs have one for each arm.
+Engines of different TP sizes share most of their error. A policy's gain has a further error of its own, which is
+its least spread, because the simulator also errs in ways that no cost describes.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import exp, expm1, isfinite, log, sqrt
+from math import exp, expm1, hypot, isfinite, log, sqrt
 from statistics import fmean, variance
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from libra.config._findings.uncertain_costs import UncertainCost
+from libra.config.document import Document
+from libra.config.unchecked import value_at
 
 ONLY_SEEDS: Final = (
     "Its interval covers only seeds; sweep.cost_range: always adds the range across uncertain costs."
@@ -22,6 +26,24 @@ ONLY_SEEDS: Final = (
 
 _LAYOUT_FACTOR: Final = 1.10
 """How far the training of one layout may be off beside that of another, as single ranks were on an H200."""
+_OWN_TP_ERROR: Final = 0.55
+"""The fraction of an engine's error bar that other TP sizes do not share. It is chosen on published ratios."""
+_POLICY_FACTOR: Final = 1.15
+"""How far a policy's gain may be off. It is the largest error of the five methods in `benchmarks.ranking`."""
+_SMALL_GAIN_ERROR: Final = 0.75
+"""The error of a smaller gain, as a fraction of its logarithm. It is chosen on six published gains."""
+_POLICIES: Final = (
+    "policies",
+    "heterogeneous_rollout.scheduling",
+    "heterogeneous_rollout.engine.speculation",
+    "global_resource_planner",
+    "start_ahead",
+    "stream_training",
+    "partial_rollout",
+    "max_concurrent_rollouts",
+    "max_head_offpolicyness",
+    "max_batches_ahead",
+)
 _MOST_BARS: Final = 3.0
 """A cost at which the gain would vanish is named only within so many of its error bars."""
 _NEGLIGIBLE: Final = 0.005
@@ -49,18 +71,34 @@ def effect_of(cost: UncertainCost, before: Sequence[float], after: Sequence[floa
 
 @dataclass(frozen=True, slots=True)
 class CostRange:
-    """log_gain, spread: see the module. largest: the effect with the largest share of the spread."""
+    """A gain and its range.
+
+    Attributes:
+        log_gain: The logarithm of the arms' ratio.
+        spread: The distance from `log_gain` to each end of the range.
+        largest: The effect that contributes most to the spread.
+        policy_spread: The part of the spread that is the error of a policy's gain, and not of a cost.
+    """
 
     log_gain: float
     spread: float
     largest: Effect
+    policy_spread: float = 0.0
 
     @classmethod
-    def of(cls, ratio: float, baseline: Sequence[Effect], arm: Sequence[Effect]) -> "CostRange":
-        """ratio: of the arm's mean over the baseline's."""
+    def of(
+        cls, ratio: float, baseline: Sequence[Effect], arm: Sequence[Effect], *, of_policy: bool = False
+    ) -> "CostRange":
+        """Combine the effects of the costs on two arms.
+
+        Args:
+            ratio: The arm's mean over the baseline's.
+            of_policy: Whether the arms differ in their scheduling; see `differ_in_policy`.
+        """
         effects = _effects_on_gain(baseline, arm)
-        spread = sqrt(sum(each.square for each in effects))
-        return cls(log(ratio), spread, max(effects, key=lambda each: each.square))
+        own = min(log(_POLICY_FACTOR), _SMALL_GAIN_ERROR * abs(log(ratio))) if of_policy else 0.0
+        spread = sqrt(own**2 + sum(each.square for each in effects))
+        return cls(log(ratio), spread, max(effects, key=lambda each: each.square), own)
 
     @property
     def low_percent(self) -> float:
@@ -88,14 +126,23 @@ class CostRange:
 
     def __str__(self) -> str:
         text = f"Across the uncertain costs, the difference is {self.ends()}."
-        if self.spread < _NEGLIGIBLE:
+        # Measuring a cost is no use if the policy's own error is far larger.
+        if self.spread < hypot(self.policy_spread, max(_NEGLIGIBLE, self.policy_spread / 3)):
             return text
-        cost = self.largest.cost
-        text += f" It depends most on {cost.name} ({cost.doubt}), which may be off by a factor of {cost.factor:.3g}."
+        cost, subject = self.largest.cost, "Of the costs, it" if self.policy_spread >= _NEGLIGIBLE else "It"
+        text += f" {subject} depends most on {cost.name} ({cost.doubt}),"
+        text += f" which may be off by a factor of {cost.factor:.3g}."
         bars = -self.log_gain / fmean(self.largest.logs)
         if abs(bars) <= _MOST_BARS:
             text += f" It vanishes at {exp(bars * log(cost.factor)):.2f} times that cost."
         return f"{text} To measure that cost, {cost.measure}."
+
+
+def differ_in_policy(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether two resolved configurations differ in a policy, a mechanism or a limit on the work in flight."""
+    return any(
+        value_at(Document(dict(first)), key) != value_at(Document(dict(second)), key) for key in _POLICIES
+    )
 
 
 def _effects_on_gain(baseline: Sequence[Effect], arm: Sequence[Effect]) -> list[Effect]:
@@ -105,7 +152,26 @@ def _effects_on_gain(baseline: Sequence[Effect], arm: Sequence[Effect]) -> list[
         if other := by_identity.get(effect.cost.identity):
             effect = Effect(effect.cost, tuple(a + b for a, b in zip(effect.logs, other.logs, strict=True)))
         by_identity[effect.cost.identity] = effect
-    return list(by_identity.values())
+    families: dict[str, list[Effect]] = {}
+    for effect in by_identity.values():
+        families.setdefault(effect.cost.family or effect.cost.identity, []).append(effect)
+    return [each for family in families.values() for each in _with_shared_error(family)]
+
+
+def _with_shared_error(family: Sequence[Effect]) -> Sequence[Effect]:
+    """Split the effects of one cost at several TP sizes into a shared part and a part for each size."""
+    if len(family) == 1:
+        return family
+    cost = max(family, key=lambda each: each.cost.factor).cost
+    name = f"{cost.name.partition(' at TP')[0]} at every TP size"
+    logs = tuple(map(sum, zip(*(each.logs for each in family), strict=True)))
+    shared = _fraction_of(Effect(replace(cost, name=name), logs), sqrt(1 - _OWN_TP_ERROR**2))
+    return [shared, *(_fraction_of(each, _OWN_TP_ERROR) for each in family)]
+
+
+def _fraction_of(effect: Effect, fraction: float) -> Effect:
+    """Return the effect of raising the cost by only a fraction of its error bar."""
+    return _times(Effect(replace(effect.cost, factor=effect.cost.factor**fraction), effect.logs), fraction)
 
 
 def _times(effect: Effect, factor: float) -> Effect:

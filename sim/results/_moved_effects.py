@@ -5,7 +5,7 @@ from math import nan
 from statistics import fmean
 
 from libra.record.reader import Run
-from sim.results._cost_range import CostRange, Effect, effect_of
+from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
 from sim.sweeps._moved_costs import Moved, key_of
 
 
@@ -20,7 +20,10 @@ def range_of_pairs(
     if not (baseline and arm):
         return None
     before, after = (fmean(run.summary[metric] for run in runs) for runs in zip(*pairs, strict=True))
-    return CostRange.of(after / before, baseline, arm) if before > 0 and after > 0 else None
+    if not (before > 0 and after > 0):
+        return None
+    of_policy = differ_in_policy(*(run.config for run in known[0]))
+    return CostRange.of(after / before, baseline, arm, of_policy=of_policy)
 
 
 def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:

@@ -4,11 +4,14 @@ The changes are made one after another, so their gains multiply to the winner's.
 own defaults come first, so that no mechanism gets their credit.
 """
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from math import log, prod
 from typing import Any, Final, NamedTuple
 
 from libra.config._findings.statement import placement_of
+from libra.config._findings.uncertain_costs import NUM_SEEDS
 from libra.config.job._origins import is_chosen
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.policies.sections import section_key
@@ -18,9 +21,11 @@ from libra.core._names import listed
 from libra.core.errors import UserError
 from libra.policies.routing.load_balance import LoadBalanceConfig
 from sim.model.config import SimConfig
+from sim.search._batching import together
 from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup, with_settings
 from sim.search.space import Space
+from sim.search.trials import Trials
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 _REPLICAS: Final = "heterogeneous_rollout.instances"
@@ -32,10 +37,16 @@ _PLACEMENT: Final = ("train_gpus", "colocate", "trainer.train_", "trainer.micro_
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """gain_percent: over the job with all earlier changes. lifts_default: the value before it was Libra's own."""
+    """One change on the way to the winner.
+
+    Attributes:
+        tokens_per_s: The throughput after the change, or None if it was simulated with merged turns.
+        gain_percent: The gain over the job with all earlier changes.
+        lifts_default: Whether the value before the change was Libra's own default.
+    """
 
     change: str
-    tokens_per_s: float
+    tokens_per_s: float | None
     gain_percent: float
     lifts_default: bool
 
@@ -47,17 +58,32 @@ class _Step(NamedTuple):
 
 
 def changes_of(
-    space: Space, winner: Setup, given: Confirmed, best: Confirmed, fresh: FreshSeeds
+    space: Space, winner: Setup, given: Confirmed, best: Confirmed, trials: Trials, fresh: FreshSeeds
 ) -> list[Change]:
-    """Return the changes that have an effect. One that cannot run without the next is joined with it."""
-    if given.error:
-        return []
+    """Return the changes that have an effect. One that cannot run without the next is joined with it.
+
+    If `trials` merge turns, the changes run on only two seeds, and are then scaled to the confirmed gain.
+    """
     steps = _effective_steps(space, winner, given.trials[0].settings)
+    if len(steps) < 2:
+        return _changes(steps, given, [best] * len(steps))
+    seeds = fresh.first(NUM_SEEDS) if trials.merged_turns else fresh
+    first, last, between = together(
+        partial(seeds.run, trials, given.trials[0].label, given.trials[0].settings),
+        partial(seeds.run, trials, best.trials[0].label, best.trials[0].settings),
+        lambda: together(*(partial(_measured, space, step, trials, seeds) for step in steps[:-1])),
+    )
+    if first.error or last.error:
+        return _changes(steps, given, [*[None] * len(between), best])
+    changes = _changes(steps, first, [*between, last])
+    return _scaled(changes, best.rate / given.rate) if trials.merged_turns else changes
+
+
+def _changes(steps: Sequence[_Step], before: Confirmed, results: Sequence[Confirmed | None]) -> list[Change]:
     changes: list[Change] = []
-    before, waiting = given, list[_Step]()
-    for step in steps:
+    waiting: list[_Step] = []
+    for step, after in zip(steps, results, strict=True):
         waiting.append(step)
-        after = best if step is steps[-1] else _measured(space, step, before, fresh)
         if after is None:
             continue
         if after.rates != before.rates:
@@ -68,12 +94,23 @@ def changes_of(
     return changes
 
 
-def _measured(space: Space, step: _Step, before: Confirmed, fresh: FreshSeeds) -> Confirmed | None:
+def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
+    """Return the changes with gains that multiply to `ratio`. Each takes up the difference by its size."""
+    factors = [1 + each.gain_percent / 100 for each in changes]
+    missing, total = ratio / prod(factors), sum(abs(log(each)) for each in factors)
+    return [
+        replace(
+            each, tokens_per_s=None, gain_percent=100 * (factor * missing ** (abs(log(factor)) / total) - 1)
+        )
+        for each, factor in zip(changes, factors, strict=True)
+    ]
+
+
+def _measured(space: Space, step: _Step, trials: Trials, seeds: FreshSeeds) -> Confirmed | None:
     """Return the job after a step, or None if it cannot run so."""
     if _job_hash(space, step.settings) is None:
         return None
-    label, settings = f"as given, up to {step.words}", dict(step.settings)
-    after = fresh.run(before.source, label, settings)
+    after = seeds.run(trials, f"as given, up to {step.words}", dict(step.settings))
     return None if after.error else after
 
 

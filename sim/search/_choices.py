@@ -1,19 +1,23 @@
 """Searches the choices that stand beside a search's winner: work ahead, fewer GPUs, and more slots."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import ceil
 from typing import Any, Final
 
+from libra.config.resolve import hash_tree
 from libra.core.errors import UserError
 from libra.record.results._gpu_time import run_metrics
 from sim.results._explaining.outside import own_time_cause, slot_cause
+from sim.search._batching import together
 from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search._progress import Progress
+from sim.search._racing import Race
 from sim.search._same_data import SameData
-from sim.search._simplest import TIE, best_plain, prefer_simplest
+from sim.search._simplest import TIE, best_plain
 from sim.search._variants import Scope, VariedSpace, num_gpus_of, smaller_clusters, with_batches_ahead
-from sim.search.halving import Round, Standings, rounds_of, search
+from sim.search.halving import Round, Standings, rounds_of
 from sim.search.setups import Setup
 from sim.search.space import FAMILIES, Space
 from sim.search.trials import Trial, throughput
@@ -23,7 +27,9 @@ KEPT_SHARE: Final = 0.9
 _PROMISING_SHARE: Final = 0.86
 """From this share on in a first, short round, a smaller cluster is searched in full."""
 _MOST_MISSES: Final = 2
-"""Smaller clusters are tried until so many in a row fail. A model may suit two nodes better than three."""
+"""Smaller clusters are tried until a power of two fails, or so many in a row. Two nodes may beat three."""
+_USUAL_CHOICES: Final = 8
+"""The choices, with the short runs on smaller clusters, take about as many steps as this many races."""
 _AHEAD: Final = {1: "1 batch ahead", 2: "2 batches ahead"}
 _PLAIN_FILE: Final = "choice_plain.yaml"
 _SLOTS_FILE: Final = "choice_more_slots.yaml"
@@ -46,9 +52,11 @@ class Choice:
 
 @dataclass(slots=True)
 class Chooser:
-    """Searches the job again for each choice, with a third of the candidates and without the longest round.
+    """Searches the job again for each choice, with a quarter of the candidates and without the longest round.
 
-    checked: the trials of the job itself. notes: why a choice is missing, and what else limits the job.
+    Attributes:
+        checked: What ranked the setups of the job itself.
+        notes: Why a choice is missing, and what else limits the job.
     """
 
     checked: SameData
@@ -57,43 +65,53 @@ class Chooser:
     fresh: FreshSeeds
     progress: Progress
     notes: list[str] = field(default_factory=list[str])
+    _spaces: dict[str, Space] = field(default_factory=dict[str, Space])
 
     def choices(self, winner: Choice, standings: Standings[Setup]) -> list[Choice]:
         """Return the choices beside the winner of these standings."""
-        ahead = list(self._with_work_ahead(winner))
+        ranking = sum(each.num_setups * each.num_steps for each in self._rounds(winner.space))
+        num_steps = _USUAL_CHOICES * (ranking + len(self.fresh.seeds) * self.fresh.num_steps)
+        self.progress.begin("searching the choices", num_steps)
+        plain, fewer, (ahead, others) = together(
+            partial(self._plain, winner, standings),
+            partial(self._on_fewer_gpus, winner, _FEWER_FILES[0]),
+            partial(self._asynchronous, winner),
+        )
+        return [each for each in (plain, *ahead, fewer, *others) if each is not None]
+
+    def _asynchronous(self, winner: Choice) -> tuple[list[Choice], Sequence[Choice | None]]:
+        """Return the choices with work ahead, and those that start from the fastest choice."""
+        limits = [each for each in _AHEAD if each != winner.space.given.experiment.batches_ahead]
+        found = together(*(partial(self._with_work_ahead, winner, each) for each in limits))
+        ahead = [each for each in found if each is not None]
         most = max(each.confirmed.rate for each in (winner, *ahead))
         fastest = next(each for each in (winner, *ahead) if each.confirmed.rate >= TIE * most)
-        parents = [winner] if fastest is winner else [winner, fastest]
-        fewer = [self._on_fewer_gpus(*pair) for pair in zip(parents, _FEWER_FILES, strict=False)]
-        found = [self._plain(winner, standings), *ahead, *fewer, self._with_more_slots(parents)]
-        return [each for each in found if each is not None]
+        if fastest is winner:
+            return ahead, [self._with_more_slots([winner])]
+        return ahead, together(
+            partial(self._on_fewer_gpus, fastest, _FEWER_FILES[1]),
+            partial(self._with_more_slots, [winner, fastest]),
+        )
 
     def _plain(self, winner: Choice, standings: Standings[Setup]) -> Choice | None:
         space, setup = winner.space, best_plain(winner.space, standings)
         if setup is None or winner.setup.mechanisms.isdisjoint(space.mechanisms):
             return None
-        confirmed = self.fresh.run(self.checked.trials, str(setup), space.settings(setup))
+        confirmed = self.fresh.run(winner.confirmed.source, str(setup), space.settings(setup))
         return None if confirmed.error else Choice("no mechanisms", _PLAIN_FILE, space, setup, confirmed)
 
-    def _with_work_ahead(self, winner: Choice) -> Iterator[Choice]:
-        experiment, parent = winner.space.given.experiment, winner
-        for ahead, name in _AHEAD.items():
-            if ahead == experiment.batches_ahead:
-                continue
-            try:
-                parent = self._best(
-                    name, _AHEAD_FILE.format(ahead), parent, with_batches_ahead(experiment, ahead)
-                )
-            except UserError as error:
-                self.notes.append(f"no setup with {name}: {error}")
-            else:
-                yield parent
+    def _with_work_ahead(self, winner: Choice, ahead: int) -> Choice | None:
+        changes = with_batches_ahead(winner.space.given.experiment, ahead)
+        try:
+            return self._best(_AHEAD[ahead], _AHEAD_FILE.format(ahead), winner, changes)
+        except UserError as error:
+            self.notes.append(f"no setup with {_AHEAD[ahead]}: {error}")
+            return None
 
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
         """Go down through the cluster's sizes by short runs, and up again until one holds on the fresh seeds."""
         experiment = parent.space.given.experiment
         prefix = f"{parent.name}, " if parent.changes else ""
-        self.progress.begin(f"{prefix}fewer GPUs", 0)
         sizes = [{**parent.changes, **each} for each in smaller_clusters(experiment)]
         promising: list[dict[str, Any]] = []
         misses: list[str] = []
@@ -102,7 +120,7 @@ class Chooser:
                 misses.append(miss)
             else:
                 promising, misses = [changes, *promising], []
-            if len(misses) == _MOST_MISSES:
+            if len(misses) == _MOST_MISSES or (miss and num_gpus_of(changes).bit_count() == 1):
                 break
         for changes in promising:
             try:
@@ -121,15 +139,17 @@ class Chooser:
         """Return why short runs on a smaller cluster do not promise enough, or an empty string if they do."""
         first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
-            space = VariedSpace(self.checked.trials.document, changes, self.scope)
-            setups = dict.fromkeys([*_like(parent, space), *space.first(len(FAMILIES))])
+            space = self._space(changes)
+            setups = list(dict.fromkeys([*_like(parent, space), *space.first(len(FAMILIES))]))
         except UserError as error:
             return f"{size}: {error}"
         reference = Trial(str(parent.setup), parent.space.settings(parent.setup), first.num_steps, first.seed)
-        whole, best = throughput(parent.confirmed.source.run([reference])), 0.0
-        for setup in setups:
-            trial = Trial(str(setup), space.settings(setup), first.num_steps, first.seed)
-            best = max(best, throughput(self._checked(space).run([trial])))
+        whole, best = throughput(self._checked(parent.space).trials.run([reference])), 0.0
+        for batch in (setups[:1], setups[1:]):  # The first is like the parent, and usually suffices.
+            trials = [
+                Trial(str(setup), space.settings(setup), first.num_steps, first.seed) for setup in batch
+            ]
+            best = max([best, *(throughput([each]) for each in self._checked(space).run(trials))])
             if best >= _PROMISING_SHARE * whole:
                 return ""
         return f"{size}, a first round keeps {100 * best / whole:.0f} % of it"
@@ -159,21 +179,26 @@ class Chooser:
 
     def _best(self, name: str, file: str, parent: Choice, changes: Mapping[str, Any]) -> Choice:
         """Search the changed job, beginning with setups like the parent's. Raises UserError."""
-        space = VariedSpace(self.checked.trials.document, changes, self.scope)
-        checked, rounds = self._checked(space), self._rounds(space)
-        confirming = len(self.fresh.seeds) * self.fresh.num_steps
-        self.progress.begin(name, confirming + sum(each.num_setups * each.num_steps for each in rounds))
-        standings = search(space, checked, rounds, also=_like(parent, space))
-        prefer_simplest(space, checked, standings, rounds)
+        space = self._space(changes)
+        is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode has paid for the parent.
+        race = Race(
+            space, self._rounds(space), self.fresh, self.progress, name, _like(parent, space), is_brief
+        )
+        standings, confirmed, _ = race.run(self._checked(space))
         setup = standings.ranking()[0]
-        confirmed = self.fresh.run(checked.trials, f"{name}, {setup}", space.settings(setup))
         if confirmed.error:
             raise UserError(f"the best ({setup}) failed on a fresh seed: {confirmed.error}")
         return Choice(name, file, space, setup, confirmed, changes)
 
+    def _space(self, changes: Mapping[str, Any]) -> Space:
+        key = hash_tree(dict(changes))
+        if key not in self._spaces:
+            self._spaces[key] = VariedSpace(self.checked.trials.document, changes, self.scope)
+        return self._spaces[key]
+
     def _rounds(self, space: Space) -> list[Round]:
         experiment = space.given.experiment
-        count, ahead = ceil(self.num_candidates / 3), ceil(experiment.batches_ahead)
+        count, ahead = ceil(self.num_candidates / 4), ceil(experiment.batches_ahead)
         return rounds_of(count, self.fresh.num_steps, ahead, experiment.seed)[:2]
 
     def _checked(self, space: Space) -> SameData:

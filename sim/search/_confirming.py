@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
 from libra.record.reader import Run
+from sim.search._batching import together
 from sim.search.trials import Measurement, Trial, Trials, throughput
-from sim.sweeps.config import CELLS
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +40,7 @@ class Confirmed:
 
     def record(self) -> Run:
         """Open the run of the first seed."""
-        return Run.open(self.source.output.directory / CELLS / self.trials[0].name)
-
-    def repeated(self, num_steps: int, num_seeds: int) -> "Confirmed":
-        """Return the setup on its first seeds, with another number of steps."""
-        trials = [replace(each, num_steps=num_steps) for each in self.trials[:num_seeds]]
-        return Confirmed(self.source, trials, self.source.run(trials))
+        return Run.open(self.source.folder(self.trials[0]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +55,15 @@ class FreshSeeds:
     ) -> Confirmed:
         """Simulate a setup on each seed. records: the first one keeps its tables. Raises UserError."""
         trials = [Trial(label, settings, self.num_steps, seed) for seed in self.seeds]
-        first = source.recording_all().run(trials[:1]) if records else []
-        return Confirmed(source, trials, [*first, *source.run(trials[len(first) :])])
+        recording = source.recording_all() if records else source
+        first, others = together(partial(recording.run, trials[:1]), partial(source.run, trials[1:]))
+        return Confirmed(source, trials, [*first, *others])
 
     def again(self, setup: Confirmed) -> Confirmed:
         """Simulate a setup again with these steps, and keep its first seed's tables."""
         first = setup.trials[0]
         return self.run(setup.source, first.label, first.settings, records=True)
+
+    def first(self, count: int) -> "FreshSeeds":
+        """Return only the first `count` seeds."""
+        return replace(self, seeds=self.seeds[:count])

@@ -1,44 +1,132 @@
-"""Simulates two setups of a search with each uncertain cost raised, for the range of the gain."""
+"""Finds the range of a search's gain, by simulating both setups with other costs and with other workloads."""
 
-from collections.abc import Collection
-from dataclasses import replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from math import exp, expm1, log
+from typing import Any
 
 from libra.config._findings.uncertain_costs import moves_of, notable_in_any
-from libra.config.schema import ExperimentConfig
-from sim.results._cost_range import CostRange, Effect, effect_of
-from sim.search._confirming import Confirmed
-from sim.search.trials import Trial, throughput
+from libra.config.resolve import Resolved
+from libra.core._names import listed
+from libra.core.errors import UserError
+from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
+from sim.search._batching import together
+from sim.search._confirming import Confirmed, FreshSeeds
+from sim.search._workload_doubts import workload_variants
+from sim.search.trials import Trials
 
 
-def range_of_gain(baseline: Confirmed, arm: Confirmed, num_steps: int, num_seeds: int) -> CostRange | None:
-    """Return the range of the arm's gain, or None if a run fails. Raises UserError.
+@dataclass(frozen=True, slots=True)
+class GainRange:
+    """The range of a gain, which covers that across the costs and the gain on each variant of the workload.
 
-    num_steps, num_seeds: of the runs with a raised cost. A cost's effect shows in fewer of both than a gain needs.
+    Attributes:
+        variants: The gain in percent on each variant, or None if that variant cannot run.
     """
-    if baseline.error or arm.error:
+
+    costs: CostRange
+    variants: Mapping[str, float | None]
+
+    @property
+    def _gains(self) -> dict[str, float]:
+        return {name: gain for name, gain in self.variants.items() if gain is not None}
+
+    @property
+    def low_percent(self) -> float:
+        """The lower end of the gain."""
+        return min([self.costs.low_percent, *self._gains.values()])
+
+    @property
+    def high_percent(self) -> float:
+        """The upper end of the gain."""
+        return max([self.costs.high_percent, *self._gains.values()])
+
+    @property
+    def margin_percent(self) -> float:
+        """The size that the gain needs for its range to leave out 0."""
+        return 100 * expm1(self.costs.log_gain - log(1 + self.low_percent / 100))
+
+    def content(self) -> dict[str, Any]:
+        """Return the range as `search.json` has it."""
+        ends = {"low_percent": self.low_percent, "high_percent": self.high_percent}
+        return self.costs.content() | ends | {"workloads": dict(self.variants)}
+
+    def across_workloads(self) -> str:
+        """Return a sentence with the gain on each variant of the workload, or an empty string if there is none."""
+        gains = [f"{gain:+z.1f} % with {name}" for name, gain in self._gains.items()]
+        return f"The workload is assumed, and the gain is {listed(gains)}." if gains else ""
+
+    def brief(self) -> str:
+        """Return the range, what it covers, and the workload that leaves the least gain."""
+        text = (
+            f"the gain is {self.low_percent:+z.1f} to {self.high_percent:+z.1f} % across the uncertain costs"
+        )
+        if gains := self._gains:
+            worst = min(gains, key=lambda name: gains[name])
+            text += f" and the varied workload, and {gains[worst]:+z.1f} % with {worst}"
+        else:
+            text += f", of which it depends most on {self.costs.largest.cost.name}"
+        failed = [name for name in self.variants if name not in gains]
+        return f"{text}; it cannot run with {' or '.join(failed)}" if failed else text
+
+
+def range_of_gain(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSeeds) -> GainRange | None:
+    """Return the range of the arm's gain, or None if a run with a raised cost fails.
+
+    Args:
+        trials: What runs the further simulations. They may have merged turns, since only their ratios count.
+        few: Their seeds and steps. An effect on the gain shows in fewer of both than the gain needs.
+    """
+    ratio, jobs = arm.rate / baseline.rate, [_job(each) for each in (baseline, arm)]
+    notable = notable_in_any(
+        (job.experiment, each.measurements[0].metrics)
+        for job, each in zip(jobs, (baseline, arm), strict=True)
+    )
+    variants = workload_variants(jobs[0].experiment)
+    # With work ahead, a small change reorders the batches, so one seed is too noisy.
+    seeds = few if jobs[0].experiment.batches_ahead else few.first(1)
+
+    def log_ratio(name: str, settings: Mapping[str, Any]) -> float | None:
+        try:
+            first, second = together(
+                *(partial(_varied, each, trials, seeds, name, settings) for each in (baseline, arm))
+            )
+        except UserError:  # For example, a drift's doubled lengths do not fit into the context.
+            return None
+        return None if first.error or second.error else log(second.rate / first.rate)
+
+    before, after, (unvaried, *varied) = together(
+        partial(_effects, baseline, trials, few, notable),
+        partial(_effects, arm, trials, few, notable),
+        lambda: together(*(partial(log_ratio, *each) for each in ({"": {}} | variants).items())),
+    )
+    if not (before and after) or unvaried is None:
         return None
-    notable = notable_in_any((_experiment(each), each.measurements[0].metrics) for each in (baseline, arm))
-    before, after = (_effects(each.repeated(num_steps, num_seeds), notable) for each in (baseline, arm))
-    return CostRange.of(arm.rate / baseline.rate, before, after) if before and after else None
+    gains = [None if each is None else 100 * (ratio * exp(each - unvaried) - 1) for each in varied]
+    costs = CostRange.of(ratio, before, after, of_policy=differ_in_policy(*(job.tree() for job in jobs)))
+    return GainRange(costs, dict(zip(variants, gains, strict=True)))
 
 
-def _experiment(setup: Confirmed) -> ExperimentConfig:
-    return setup.source.cell(setup.trials[0]).resolve().experiment
+def _job(setup: Confirmed) -> Resolved:
+    return setup.source.cell(setup.trials[0]).resolve()
 
 
-def _effects(setup: Confirmed, notable: Collection[str]) -> list[Effect]:
+def _varied(
+    setup: Confirmed, trials: Trials, few: FreshSeeds, change: str, settings: Mapping[str, Any]
+) -> Confirmed:
+    first = setup.trials[0]
+    return few.run(
+        trials, f"{first.label}, with {change}" if change else first.label, {**first.settings, **settings}
+    )
+
+
+def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collection[str]) -> list[Effect]:
     """Return the effect of each cost on one setup, or none at all if a run fails."""
-    moves = moves_of(_experiment(setup), notable)
-    moved = [_moved(trial, cost.name, settings) for cost, settings in moves for trial in setup.trials]
-    found = iter(setup.source.run(moved))  # One call, so that a cluster runs them side by side.
-    effects: list[Effect] = []
-    for cost, _ in moves:
-        effect = effect_of(cost, setup.rates, [throughput([next(found)]) for _ in setup.trials])
-        if effect is None:
-            return []
-        effects.append(effect)
-    return effects
-
-
-def _moved(trial: Trial, cost_name: str, settings: dict[str, object]) -> Trial:
-    return replace(trial, label=f"{trial.label}, with {cost_name} raised", settings=trial.settings | settings)
+    moves = moves_of(_job(setup).experiment, notable)
+    changes = {"": {}} | {f"{cost.name} raised": settings for cost, settings in moves}
+    unmoved, *moved = together(*(partial(_varied, setup, trials, few, *each) for each in changes.items()))
+    effects = [
+        effect_of(cost, unmoved.rates, each.rates) for (cost, _), each in zip(moves, moved, strict=True)
+    ]
+    return [] if None in effects else [each for each in effects if each is not None]

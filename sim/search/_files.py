@@ -2,11 +2,12 @@
 
 import json
 from collections.abc import Collection
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._completion.planned_file import planned_experiment, standing_alone
+from libra.config._completion.planned_file import dumped, planned_experiment, standing_alone
 from libra.config._reading.moved import with_origin
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import say
@@ -14,17 +15,21 @@ from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.policies._snapshots import move_to_files, spare_copies
 from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
+from libra.record.own_files import remove, report_files
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from sim.results._writing import write_whole
+from sim.search._given import GivenSetup
 from sim.search._report import rates_of
 from sim.search._result import RESULT_FILE, TRIALS
 from sim.search.halving import Standings
-from sim.search.setups import Setup
+from sim.search.setups import Setup, with_settings
 from sim.search.space import Space
 from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 
 _HEADER: Final = "# Written by `python -m sim search`"
+_DIGESTS: Final = ".written.json"
+"""The SHA-256 of each experiment file as a search wrote it."""
 
 
 def check_outputs(directory: Path, experiment: Path, names: Collection[str]) -> None:
@@ -41,13 +46,43 @@ def check_outputs(directory: Path, experiment: Path, names: Collection[str]) -> 
             )
 
 
+def _set_aside(path: Path) -> Path:
+    kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
+    return path.rename(kept)
+
+
 def _write_beside_earlier(path: Path, text: str) -> None:
     """The user may have edited the file that is there, so one that differs is kept under a free name."""
     if path.exists() and path.read_bytes() != text.encode():
-        kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
-        path.rename(kept)
-        say([f"note: the earlier {path.name} differs from the new one, and is kept as {kept}"])
+        say([f"note: the earlier {path.name} differs from the new one, and is kept as {_set_aside(path)}"])
     write_whole(path, text)
+    digests = _digests(path.parent) | {path.name: sha256(text.encode()).hexdigest()}
+    write_whole(path.with_name(_DIGESTS), json.dumps(digests))
+
+
+def _digests(directory: Path) -> dict[str, Any]:
+    try:
+        return {**json.loads((directory / _DIGESTS).read_bytes())}
+    except (OSError, ValueError, TypeError):  # Every file then counts as edited, and so is kept.
+        return {}
+
+
+def remove_earlier(directory: Path, names: Collection[str], experiment: Path) -> None:
+    """Remove an earlier search's report, and those of the named experiment files that it wrote.
+
+    A file that may have been edited since is kept under a free name.
+
+    Args:
+        experiment: The input of the new search, which stays.
+    """
+    remove(report_files(directory), directory)
+    digests = _digests(directory)
+    for path in (directory / name for name in names):
+        content = path.read_bytes() if path.is_file() and path.resolve() != experiment.resolve() else b""
+        if sha256(content).hexdigest() == digests.get(path.name):
+            path.unlink()
+        elif _HEADER.encode() in content:
+            say([f"note: the earlier {path.name} may have been edited, and is kept as {_set_aside(path)}"])
 
 
 def write_setup(file: Path, space: Space, setup: Setup) -> None:
@@ -62,20 +97,25 @@ def write_setup(file: Path, space: Space, setup: Setup) -> None:
     copies, spares = spare_copies(standing_alone(original.copy()))
     for name, pickled in (spares | saved).items():
         atomic.write_file(directory / name, pickled)
-    body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
+    if isinstance(setup, GivenSetup):
+        body = dumped(standing_alone(with_settings(original, space.settings(setup))))
+    else:
+        body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
     _write_beside_earlier(file, with_origin(f"{_HEADER}: {setup}.\n{body}", directory, copies))
 
 
-def write_result(directory: Path, space: Space, standings: Standings, confirmation: dict[str, Any]) -> None:
-    """Write the ranking and the confirmation."""
+def write_result(
+    directory: Path, space: Space, winner: Setup, standings: Standings[Setup], confirmation: dict[str, Any]
+) -> None:
+    """Write the ranking and the confirmation. If the given setup wins, it leads the ranking with no rounds."""
     rows = [
         {
             "setup": str(setup),
             "settings": space.settings(setup),
-            "tokens_per_s": rates_of(standings, setup),
-            "error": standings.measured[setup][-1].error,
+            "tokens_per_s": rates_of(standings, setup) if setup in standings.measured else [],
+            "error": standings.measured[setup][-1].error if setup in standings.measured else "",
         }
-        for setup in dict.fromkeys([*standings.ranking(), *standings.measured])
+        for setup in dict.fromkeys([winner, *standings.ranking(), *standings.measured])
     ]
     content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
     write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")

@@ -13,6 +13,7 @@ from sim.results.report import page
 from sim.results.report._parts import explanation, render
 from sim.results.report.pictures import Picture
 from sim.results.text import markup, paragraphs
+from sim.search._answer import INTERRUPTED
 from sim.search._tables import (
     CHANGES_TITLE,
     LEGEND,
@@ -32,20 +33,19 @@ def sections(
     found: Mapping[str, Any],
     directory: Path,
     answer: Sequence[str],
-    ranking: Sequence[Sequence[str]],
+    ranking: tuple[str, Sequence[Sequence[str]]],
     runs: Mapping[str, Run],
     files: dict[str, bytes],
 ) -> list[str]:
     """Return the parts of the page, and add its figures to `files`. found: the confirmation."""
-    head, *rows = ranking
-    particulars = paragraphs([*answer, found.get("training_data", ""), found.get("costs", "")])
+    unit, (head, *rows) = ranking
     # Earlier releases stored no choices.
     first = list(_first_screen(found, directory, files)) if "choices" in found else []
     return [
         *first,
-        page.section("The winner in detail", particulars),
+        page.section("The winner in detail", paragraphs(answer)),
         page.section("Why, on one seed", *explanation(runs, files)),
-        page.section("Setups", page.scroll(markup(head, rows, caption="Trained tokens/s"))),
+        page.section("Setups", page.scroll(markup(head, rows, caption=unit.capitalize()))),
     ]
 
 
@@ -53,18 +53,20 @@ def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, by
     choices, changes = found["choices"], found["changes"]
     winner = next(row for row in choices if "file" in row)
     is_close = found.get("verdict") == TOO_CLOSE
-    because = ", because the simulator's costs may be that far off" if is_close else ""
+    because = ", because its range includes 0" if is_close else ""
     statements = {
         "Baseline": "" if choices[0] is winner else f"{choices[0]['setup']} ({choices[0]['choice']}).",
         "Winner": f"{winner['setup']}. It keeps the job's GPUs and staleness, and takes {number(winner['hours'])} "
         f"hours. Its throughput: {found['comparison']}{because}.",
         "Main cause": main_cause(changes),
-        "Main doubt": _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", ""),
+        "Workload": f"It is {found['workload']}." if "workload" in found else "",
+        "Main doubt": _doubt(found),
         "With other limits": best_choices(choices),
         "Launch": launch_line(found["launch"], directory),
     }
     yield page.lead(found["sample"])
     yield page.warnings(found[key] for key in ("caveat", "data_difference") if key in found)
+    yield page.warnings([INTERRUPTED] * found.get("is_interrupted", False))
     yield page.statements({name: text for name, text in statements.items() if text})
     head, *rows = choices_table(choices)
     verdicts = [[*cells, row.get("verdict", "")] for cells, row in zip(rows, choices, strict=True)]
@@ -76,3 +78,9 @@ def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, by
     if changes:
         head, *rows = changes_table(changes)
         yield page.section(CHANGES_TITLE.capitalize(), page.scroll(markup(head, rows)))
+
+
+def _doubt(found: Mapping[str, Any]) -> str:
+    """Return the doubts about the gain. An assumed workload comes first."""
+    other = _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", "")
+    return f"{found.get('across_workloads', '')} {other}".strip()

@@ -1,42 +1,91 @@
-"""Shows a search's stage and leader on its progress bar, and says which setups drop out."""
+"""Shows a search's stage and leader, on a progress bar or as lines in a log, and says which setups drop out."""
 
 import sys
 from collections.abc import Sequence
-from typing import Any
+from time import monotonic  # noqa: TID251 - only for the lines in a log
+from typing import Any, Final
 
 from sim.search.halving import Round, Standings
 from sim.search.setups import Setup
 from sim.search.trials import Trial
 
+_LOG_PERIOD_S: Final = 60.0
+
 
 class Progress:
-    """The bar counts the simulated train steps of one stage."""
+    """Counts the simulated train steps of one stage.
+
+    If the bar is disabled, as it is in a log, each stage prints a line, and then another once a minute.
+
+    Attributes:
+        dropouts: A line for each setup that failed or was left out. Only the first of each kind is printed.
+    """
 
     def __init__(self, bar: Any) -> None:
         self._bar = bar
+        self._stage = self._leader = ""
+        self._num_steps = self._num_done = 0
+        self._began_s = self._logged_s = monotonic()
+        self.dropouts: list[str] = []
 
-    def begin(self, stage: str, num_steps: int) -> None:
-        """Start the bar anew. num_steps: as far as they are known."""
+    def begin(self, stage: str, num_steps: int, *, is_logged: bool = True) -> None:
+        """Start counting anew.
+
+        Args:
+            num_steps: The stage's simulated steps, as far as they are known.
+            is_logged: Whether a log gets a line now.
+        """
+        self._stage, self._leader, self._num_steps, self._num_done = stage, "", num_steps, 0
         self._bar.n, self._bar.total = 0, num_steps
         self._bar.set_description_str(stage, refresh=False)
+        if is_logged:
+            self._log(stage)
 
     def show_round(self, rounds: Sequence[Round], number: int, standings: Standings[Setup]) -> None:
         """Name the round that is about to continue, counted from 0, and the leader so far."""
-        self._bar.set_description_str(f"round {number + 1} of {len(rounds)}", refresh=False)
+        self._stage = f"round {number + 1} of {len(rounds)}"
+        self._bar.set_description_str(self._stage, refresh=False)
         if ranking := standings.ranking():
-            self._bar.set_postfix_str(f"leader: {ranking[0]}", refresh=False)
+            self._leader = f"leader: {ranking[0]}"
+            self._bar.set_postfix_str(self._leader, refresh=False)
 
     def on_trial(self, trial: Trial, error: str) -> None:
         """Count a trial that has ended."""
         if error:
-            self.say(f"failed: {trial.label}: {error}")
-        self._bar.total = max(self._bar.total, self._bar.n + trial.num_steps)
+            self._drop("failed", trial, error)
+        self._num_done += trial.num_steps
+        self._bar.total = self._num_steps = max(self._num_steps, self._num_done)
         self._bar.update(trial.num_steps)
+        if monotonic() - self._logged_s >= _LOG_PERIOD_S:
+            count = f"{self._num_done:,} of about {self._num_steps:,} simulated steps"
+            self._log("; ".join(filter(None, (f"{self._stage}, {count}", self._leader))))
 
     def on_barred(self, trial: Trial, reason: str) -> None:
-        """Say why a setup that ran is left out."""
-        self.say(f"left out: {trial.label}: {reason}")
+        """Note why a setup that ran is left out."""
+        self._drop("left out", trial, reason)
 
-    def say(self, line: str) -> None:
-        """Print a line above the bar."""
-        self._bar.write(line, file=sys.stderr)
+    def say(self, *lines: str, file: Any = None) -> None:
+        """Print lines above the bar at once, by default to standard error."""
+        file = file or sys.stderr
+        for line in lines:
+            self._bar.write(line, file=file)
+        file.flush()
+
+    def _drop(self, kind: str, trial: Trial, reason: str) -> None:
+        line = f"{kind}: {trial.label}: {reason}"
+        if not any(each.startswith(kind) for each in self.dropouts):
+            self.say(f"{line} (the report lists any others)")
+        if line not in self.dropouts:
+            self.dropouts.append(line)
+
+    def _log(self, text: str) -> None:
+        self._logged_s = monotonic()
+        if self._bar.disable:
+            self.say(f"progress: after {duration(self._logged_s - self._began_s)}, {text}")
+
+
+def duration(seconds: float) -> str:
+    """Return a time such as `40 s`, `12 min` or `2.5 h`."""
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"

@@ -1,9 +1,7 @@
-"""Prints the leaders of a search and the verdict on its winner."""
+"""Describes a search's winner and judges its gain, as `search.json` keeps both."""
 
-import sys
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
@@ -14,75 +12,68 @@ from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
 from sim.model.config import SimConfig
-from sim.results._cost_range import CostRange
 from sim.results._data.conditions import describe_costs
 from sim.results._data.job_differences import job_difference
 from sim.results._data.unused import warnings_of_seeds
 from sim.results._explaining.cause import cause
-from sim.results._explaining.summary import wrapped
 from sim.results._verdicts import (
     MARGIN_PERCENT,
     NEGLIGIBLE_PERCENT,
     DataDifference,
-    copies_warning,
     final_verdict,
     is_negligible,
-    seeds_are_copies,
 )
 from sim.results.stats import difference_of_pairs
-from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import OUTSIDE
 from sim.runner.inputs._checked import findings_of
+from sim.search._given import GivenSetup
 from sim.search._notes import has_no_split
+from sim.search._workload_doubts import workload_source
 from sim.search.halving import Standings
 from sim.search.setups import Setup, same_trajectories, with_settings
 from sim.search.space import Space
 from sim.search.trials import Measurement, throughput
 
-_SHOWN: Final = 5
-"""Setups in the printed ranking; `search.json` has all."""
 
-
-def report(
+def described_winner(
     space: Space,
     standings: Standings[Setup],
+    winner: Setup,
     given: Sequence[Measurement],
     best: Sequence[Measurement],
-    num_steps: int,
-    job: Path,
     notes: Sequence[str],
-    trainable: str = "",
-    across: CostRange | None = None,
 ) -> dict[str, Any]:
-    """Print the leaders, the winner, and last its verdict with cause and range. Return these for the file.
+    """Return the winner's job, duration and warnings, and what its figures rest on.
 
-    notes: what the search has printed at its start. trainable: see `best_trainable`. across: the gain's range.
+    Args:
+        notes: What the search has printed at its start, which no warning repeats.
     """
-    ranking, experiment = standings.distinct(), space.given.experiment
-    winner, costs = ranking[0], _costs(space, ranking[0])
-    print(costs, file=sys.stderr)
-    warnings = _warnings(given, best, notes)
-    for line in warnings:
-        print(f"warning: {line}", file=sys.stderr)
-    leaders = [(setup, rates_of(standings, setup)) for setup in ranking[:_SHOWN]]
-    print(*ranking_lines(leaders, len(standings.measured)), sep="\n")
-    described = {"policies": _policies(space, winner), "tie": _tie(standings), "costs": costs}
-    print(f"\nwinner: {winner}", *wrapped([described["policies"], described["tie"]]), sep="\n")
-    statement = _job_lines(space, winner)
-    baseline = "the planner's setup" if has_no_split(space) else "the experiment as given"
+    experiment, statement = space.given.experiment, _job_lines(space, winner)
+    is_given = isinstance(winner, GivenSetup)
     as_run = resolve(with_settings(space.document, same_trajectories(space.given)), {"sim": SimConfig})
-    if difference := job_difference(as_run.tree(), space.resolved(winner).tree()):
-        statement.append(f"it differs from {baseline} {difference}")
-    print(f"its experiment file is {job}", *wrapped([*statement, trainable]), sep="\n")
-    duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
-    is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
-    copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
-    confirmation = confirm(baseline, given, best, num_steps, across.margin_percent if across else 0.0, copies)
-    if confirmation.get("verdict", "equal") != "equal":
-        confirmation |= _across_costs(across)
-    return (
-        confirmation | duration | described | {"warnings": warnings, "job": statement, "trainable": trainable}
-    )
+    if not is_given and (difference := job_difference(as_run.tree(), space.resolved(winner).tree())):
+        statement.append(f"it differs from {baseline_name(space)} {difference}")
+    step_s = float(np.mean([each.metrics["step_s"] for each in best]))
+    hours = step_s * experiment.total_steps / 3600
+    gpu_hours = hours * experiment.cluster.num_gpus
+    return {
+        "policies": _policies(space, winner),
+        "tie": "" if is_given else _tie(standings),
+        "workload": workload_source(experiment),
+        "costs": _costs(space, winner),
+        "step_error_percent": error_of(space.resolved(winner).experiment)["percent"],
+        "warnings": _warnings(given, best, notes),
+        "job": statement,
+        "duration": f"it takes {step_s:,.1f} s a step: {hours:,.2f} h and {gpu_hours:,.1f} GPU-hours in all",
+        "step_s": step_s,
+        "hours": hours,
+        "gpu_hours": gpu_hours,
+    }
+
+
+def baseline_name(space: Space) -> str:
+    """Return what the output calls the setup that the winner is compared with."""
+    return "the planner's setup" if has_no_split(space) else "the experiment as given"
 
 
 def _job_lines(space: Space, winner: Setup) -> list[str]:
@@ -124,28 +115,21 @@ def rates_of(standings: Standings, setup: Setup) -> list[float]:
     return [throughput([each]) for each in standings.measured[setup]]
 
 
-def ranking_table(setups: Sequence[tuple[object, Sequence[float]]]) -> list[list[str]]:
-    """Return the table of these setups, each with its throughput by round."""
+def ranking_table(setups: Sequence[tuple[object, Sequence[float]]], *, relative: bool) -> list[list[str]]:
+    """Return the table of these setups, each with its throughput by round.
+
+    Args:
+        relative: Show percentages of each round's best, because merged turns give no exact throughputs.
+    """
+    best = [max((rates[n] for _, rates in setups if len(rates) > n), default=0.0) for n in range(3)]
     rows = [["setup", "round 1", "round 2", "round 3"]]
     for setup, rates in setups:
-        rows.append([str(setup), *(f"{rate:,.0f}" for rate in rates), *[""] * (3 - len(rates))])
+        cells = [
+            f"{100 * rate / (most or 1):.1f}" if relative else f"{rate:,.0f}"
+            for rate, most in zip(rates, best, strict=False)
+        ]
+        rows.append([str(setup), *cells, *[""] * (3 - len(rates))])
     return rows
-
-
-def ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
-    """Return that table as text."""
-    title = f"trained tokens/s of the best of {num_tried} setups"
-    return [title, *columns_of_text(ranking_table(setups), left=1, max_cell=120)]
-
-
-def _across_costs(across: CostRange | None) -> dict[str, Any]:
-    """Print the gain's range across the uncertain costs, and return it for the file."""
-    if across is None:
-        text = "Its interval covers only seeds, because a run with a raised cost failed."
-        print(text)
-        return {"across_costs": text}
-    print(*wrapped([str(across)]), sep="\n")
-    return {"across_costs": str(across), "cost_range": across.content()}
 
 
 def confirm(
@@ -156,21 +140,22 @@ def confirm(
     margin: float = 0.0,
     copies: str = "",
 ) -> dict[str, Any]:
-    """Print how the winner compares with the experiment as given, and return that for the file.
+    """Return how the winner compares with the experiment as given.
 
-    baseline: what to call that experiment. copies: the warning, if every seed gave the same run.
-    The seeds then count as one.
+    The key `gain` has the comparison without its verdict, which depends on `margin`.
+
+    Args:
+        baseline: What to call that experiment.
+        margin: The gain in percent that the range of the gain could account for.
+        copies: The warning, if every seed gave the same run. The seeds then count as one.
     """
     rates = np.array([throughput([each]) for each in best])
     done = int(min(each.metrics["num_train_steps"] for each in best))
     steps = f"{done} of {num_steps}" if done < num_steps else num_steps
     spread = f" ({rates.min():,.0f} to {rates.max():,.0f})" if len(best) > 1 else ""
     sample = "in one run" if copies else f"on {len(best)} fresh seeds{spread}"
-    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
-    if done < num_steps:
-        fix = "give the workload more prompts or num_epochs, or lower total_steps"
-        print(f"warning: the prompts ran out at step {done}; {fix}", file=sys.stderr)
     content: dict[str, Any] = {
+        "throughput": f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}",
         "num_steps_done": done,
         "winner_tokens_per_s": rates.tolist(),
         "given_tokens_per_s": None,
@@ -179,36 +164,30 @@ def confirm(
         content["training_data"] = f"training data: {trained_on}"
     if copies:
         content["caveat"] = copies
-        print(f"warning: {copies}", file=sys.stderr)
     if error := next((each.error for each in given if each.error), ""):
-        return content | _said(f"{baseline} fails: {error}")
+        return content | _without_gain(f"{baseline} fails: {error}")
     before = np.array([throughput([each]) for each in given])
     num_pairs = 1 if copies else len(rates)
     found = difference_of_pairs(before[:num_pairs], rates[:num_pairs], "higher")
     content["given_tokens_per_s"] = before.tolist()
     change, low, high = found["relative_percent"], found["low_percent"], found["high_percent"]
-    if is_negligible(found["verdict"], change):
+    if np.array_equal(before, rates) or is_negligible(found["verdict"], change):
         content["verdict"] = "equal"
-        return content | _said(f"no gain: {baseline} is as fast, within {NEGLIGIBLE_PERCENT} %")
+        return content | _without_gain(f"no gain: {baseline} is as fast, within {NEGLIGIBLE_PERCENT} %")
     pairs = [(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)]
     data = DataDifference.of(pairs)
     if data:
         content["data_difference"] = str(data)
-        print(f"warning: the winner trains on other data than the experiment: {data}", file=sys.stderr)
     verdict, _ = final_verdict(found["verdict"], change, margin, data)
     interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
-    if found["verdict"] == "worse" or (copies and change < 0):
-        print(f"warning: keep {baseline}, or search more with --candidates", file=sys.stderr)
     is_chance = verdict == "undecided" and bool(interval)
+    gain = f"{change:+.1f} %{interval} against {baseline}"
     reason = "" if is_chance else cause(pairs, "trained_tokens_per_s")
-    content["verdict"] = verdict
-    return content | _said(f"{change:+.1f} %{interval} against {baseline}: {verdict}", reason)
+    return content | {"gain": gain, "verdict": verdict, "comparison": f"{gain}: {verdict}", "cause": reason}
 
 
-def _said(comparison: str, reason: str = "") -> dict[str, str]:
-    """Print the last lines of a search, and return them for the file."""
-    print(comparison, *wrapped([reason]), sep="\n")
-    return {"comparison": comparison, "cause": reason}
+def _without_gain(text: str) -> dict[str, str]:
+    return {"gain": text, "comparison": text, "cause": ""}
 
 
 def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: Sequence[str]) -> list[str]:
@@ -216,17 +195,6 @@ def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: 
     of_baseline = [f"as given: {line}" for line in given[0].warnings if line.startswith(OUTSIDE)]
     of_winner = warnings_of_seeds([each.warnings for each in best])
     return [*of_baseline, *(f"the winner: {line}" for line in of_winner if line not in notes)]
-
-
-def _duration(best: Sequence[Measurement], total_steps: int, num_gpus: int) -> dict[str, float]:
-    """Print the winner's step time, and what the whole job takes at that pace; return that for the file."""
-    step_s = float(np.mean([each.metrics["step_s"] for each in best]))
-    hours = step_s * total_steps / 3600
-    print(
-        f"it takes {step_s:,.1f} s a step: {hours:,.2f} h and {hours * num_gpus:,.1f} GPU-hours for "
-        f"{total_steps:,} steps"
-    )
-    return {"step_s": step_s, "hours": hours, "gpu_hours": hours * num_gpus}
 
 
 def _costs(space: Space, winner: Setup) -> str:

@@ -19,10 +19,11 @@ from sim.results._report_folder import report_folder
 from sim.results.plots._choices import plot_choices
 from sim.results.report import page
 from sim.results.report._parts import write_page
-from sim.results.text import paragraphs
+from sim.results.text import columns_of_text
+from sim.search._answer import answer_lines, warning_lines
 from sim.search._page import sections
-from sim.search._report import ranking_lines, ranking_table
-from sim.search._tables import closing_lines
+from sim.search._report import ranking_table
+from sim.search._tables import detailed_lines
 from sim.sweeps.config import CELLS
 
 BEST_FILE: Final = "best.yaml"
@@ -38,7 +39,8 @@ class SearchResult:
     confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict`, its
     `cause`, and its `cost_range`. changes: what each change earns, step by step from the experiment as given.
     choices: that experiment, the winner and the setups beside it, each with its figures and the path of its `file`.
-    Printing the result gives all of these but the ranking.
+    Printing the result gives the short answer, and `details` the rest. If the search was interrupted after it had
+    found its winner, `confirmation` has `is_interrupted`, and may lack the verdict, the changes and the choices.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -58,10 +60,12 @@ class SearchResult:
                 self._runs[name] = Run.open(self.directory / TRIALS / CELLS / cell)
 
     def details(self) -> str:
-        """Every setup with its throughput in each round, the winner's training data, and the source of the costs."""
-        notes = [self.confirmation.get(key, "") for key in ("training_data", "costs")]
-        table = ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
-        return "\n".join([*table, *wrapped(notes)])
+        """Return all that the short answer leaves out, such as every setup with its throughput in each round."""
+        unit, table = self._ranking()
+        lines = [f"{len(self.ranking)} setups; {unit}", *columns_of_text(table, left=1, max_cell=120), ""]
+        return "\n".join(
+            [*lines, *wrapped(self._particulars()), *detailed_lines(self.confirmation, self.directory)]
+        )
 
     def plot_steps(
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
@@ -74,7 +78,7 @@ class SearchResult:
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
     def plot_choices(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """The throughput of each choice with its range across the costs, and its GPU-hours."""
+        """The throughput of each choice with its uncertainty, and its GPU-hours."""
         if "choices" not in self.confirmation:
             raise UserError(
                 f"{self.directory}: was searched by an earlier release, and has no choices; search again"
@@ -85,30 +89,51 @@ class SearchResult:
         """Write `report.html` into `out`, by default the search's folder, and return its path."""
         folder = report_folder(out, self.directory, "search")
         files: dict[str, bytes] = {}
-        ranking = ranking_table(list(self.ranking["tokens_per_s"].items()))
-        parts = sections(self.confirmation, self.directory, self._answer(), ranking, self._runs, files)
+        parts = sections(
+            self.confirmation, self.directory, self._particulars(), self._ranking(), self._runs, files
+        )
         return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
-    def _answer(self) -> list[str]:
-        """The files of earlier releases have only the verdict."""
+    def _ranking(self) -> tuple[str, list[list[str]]]:
+        """Return the unit of the ranking's table, and the table."""
+        is_merged = bool(self.confirmation.get("merged_turns"))
+        unit = "throughput with merged turns, in % of each round's best" if is_merged else "trained tokens/s"
+        return unit, ranking_table(list(self.ranking["tokens_per_s"].items()), relative=is_merged)
+
+    def _particulars(self) -> list[str]:
+        """Return the paragraphs on the winner. The files of earlier releases have only some of them."""
         found = self.confirmation
-        caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
-        caveats += [f"warning: {line}" for line in found.get("warnings", ())]
-        comparison = found.get("comparison", found.get("verdict", ""))
-        winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
-        winner += [*found.get("job", ()), found.get("trainable", "")]
-        return [*caveats, *winner, comparison, found.get("cause", ""), found.get("across_costs", "")]
+        winner = [
+            f"winner: {self.winner}",
+            found.get("policies", ""),
+            found.get("tie", ""),
+            *found.get("job", ()),
+        ]
+        texts = [found.get(key, "") for key in ("trainable", "throughput", "duration")]
+        texts.append(found.get("comparison", found.get("verdict", "")))
+        texts += [
+            found.get(key, "") for key in ("cause", "across_costs", "across_workloads", "training_data")
+        ]
+        texts += [f"workload: {found['workload']}" if "workload" in found else "", found.get("costs", "")]
+        return [*warning_lines(found), *winner, *texts, *found.get("dropouts", ())]
 
     def __fspath__(self) -> str:
         """The result stands for the winner's experiment, wherever a call takes one."""
         return str(self.job)
 
     def __str__(self) -> str:
-        return "\n".join([*wrapped(self._answer()), *closing_lines(self.confirmation, self.directory)])
+        found = self.confirmation
+        if not found.keys() >= {
+            "gain",
+            "changes",
+            "choices",
+            "launch",
+        }:  # An earlier release stored no short answer.
+            return "\n".join([*wrapped(self._particulars()), *detailed_lines(found, self.directory)])
+        return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
 
     def _repr_html_(self) -> str:
-        closing = "\n".join(closing_lines(self.confirmation, self.directory))
-        return paragraphs(self._answer()) + (closing and f"<pre>{escape(closing)}</pre>")
+        return f"<pre>{escape(str(self))}</pre>"
 
     def __repr__(self) -> str:
         return f"SearchResult({str(self.directory)!r})"

@@ -33,8 +33,10 @@ def prefer_simplest(
                 standings.measured[leader][: len(own)]
             ):
                 return False
-            this = rounds[len(own)]
-            own += trials.run([Trial(str(setup), space.settings(setup), this.num_steps, this.seed)])
+            due = rounds[len(own) : max(2, len(own) + 1)]  # No setup is hopeless after only one round.
+            own += trials.run(
+                [Trial(str(setup), space.settings(setup), each.num_steps, each.seed) for each in due]
+            )
         return standings.score(setup) >= TIE * standings.score(leader)
 
     def simplest_tie() -> Setup:

@@ -15,11 +15,12 @@ from sim.results.text import columns_of_text
 Row: TypeAlias = Mapping[str, Any]
 Table: TypeAlias = list[list[str]]
 
+_MOST_CAUSES: Final = 3
 CHANGES_TITLE: Final = "what each change adds to those above it"
 LEGEND: Final = (
-    "Gain: in trained tokens/s, against the first row, with its 95 % interval over seeds and its range if the "
-    "simulator's costs (the times of engines, training and sync) are off. Age: the mean of the trained samples, in "
-    "steps; its effect on learning is not simulated."
+    "Gain: in trained tokens/s, against the first row, with its 95 % interval over seeds. Range: of the winner's "
+    "gain, if the simulator's costs or a preset's times and lengths are off. Sandboxes: the most that are live at "
+    "once. Age: the mean of the trained samples, in steps; its effect on learning is not simulated."
 )
 
 
@@ -28,8 +29,17 @@ def changes_table(changes: Sequence[Row]) -> Table:
     table = [["change", "gain", "tokens/s"]]
     for row in changes:
         name = row["change"] + " (Libra's default)" * row["lifts_default"]
-        table.append([name, _percent(row["gain_percent"], 1), f"{row['tokens_per_s']:,.0f}"])
-    return table
+        table.append([name, _percent(row["gain_percent"], 1), _count(row["tokens_per_s"])])
+    return _without_empty_columns(table)
+
+
+def causes_line(changes: Sequence[Row]) -> str:
+    """Return the largest changes with their gains, or an empty string if there is none."""
+    ranked = sorted(changes, key=lambda row: -abs(row["gain_percent"]))
+    parts = [f"{name} {gain}" for name, gain, *_ in changes_table(ranked[:_MOST_CAUSES])[1:]]
+    if others := ranked[_MOST_CAUSES:]:
+        parts.append(f"{len(others)} more {_percent(_together(others), 1)}")
+    return f"causes: {'; '.join(parts)}" if parts else ""
 
 
 def main_cause(changes: Sequence[Row]) -> str:
@@ -72,17 +82,27 @@ def best_choices(choices: Sequence[Row]) -> str:
 
 def choices_table(choices: Sequence[Row]) -> Table:
     """Return the figures of the choices, with their head."""
-    table = [["choice", "GPUs", "tokens/s", "gain", "interval", "range", "age", "hours", "GPU-hours"]]
+    table = [
+        ["choice", "GPUs", "sandboxes", "tokens/s", "gain", "interval", "range", "age", "hours", "GPU-hours"]
+    ]
     for row in choices:
         gain = [_percent(row["gain_percent"], 0) if "gain_percent" in row else ""]
         gain += [
             _ends(row, "low_percent", "high_percent"),
             _ends(row, "cost_low_percent", "cost_high_percent"),
         ]
-        sizes = [f"{row['num_gpus']:,}", f"{row['tokens_per_s']:,.0f}"]
+        sizes = [f"{row['num_gpus']:,}", _count(row.get("live_sandboxes")), f"{row['tokens_per_s']:,.0f}"]
         times = [f"{row['staleness_mean']:.1f}", number(row["hours"]), number(row["gpu_hours"])]
         table.append([row["choice"], *sizes, *gain, *times])
-    return table
+    return _without_empty_columns(table)
+
+
+def short_choices_table(choices: Sequence[Row]) -> Table:
+    """Return the main figures of the choices and their files, with their head."""
+    table = choices_table(choices)
+    kept = [number for number, name in enumerate(table[0]) if name not in ("interval", "range", "hours")]
+    files = ["file", *(row.get("file", "") for row in choices)]
+    return [[row[0], file, *(row[n] for n in kept[1:])] for row, file in zip(table, files, strict=True)]
 
 
 def files_table(choices: Sequence[Row]) -> Table:
@@ -96,7 +116,7 @@ def launch_line(launch: Mapping[str, str], directory: Path) -> str:
     return launch["sentence"].replace("{}", quote(str(directory / launch["file"])))
 
 
-def closing_lines(confirmation: Row, directory: Path) -> list[str]:
+def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
     """Return the changes, the choices and the command as text. Earlier releases stored none of them."""
     lines: list[str] = []
     if len(changes := confirmation.get("changes", ())) > 1:
@@ -111,6 +131,15 @@ def closing_lines(confirmation: Row, directory: Path) -> list[str]:
         lines += wrapped(f"{file}: {setup}" for _, file, setup in files_table(choices)[1:])
         lines += wrapped([LEGEND, *confirmation["choice_notes"], best_choices(choices)])
     return [*lines, launch_line(confirmation["launch"], directory)] if "launch" in confirmation else lines
+
+
+def _without_empty_columns(table: Table) -> Table:
+    columns = [column for column in zip(*table, strict=True) if any(column[1:]) or len(column) == 1]
+    return [list(row) for row in zip(*columns, strict=True)]
+
+
+def _count(value: float | None) -> str:
+    return "" if value is None else f"{value:,.0f}"
 
 
 def _together(changes: Sequence[Row]) -> float:

@@ -12,7 +12,6 @@ from libra.core.errors import UserError
 from sim.model.config import SimConfig
 from sim.search._confirming import FreshSeeds
 from sim.search._result import BEST_FILE
-from sim.search.halving import Standings
 from sim.search.setups import Setup, with_settings
 from sim.search.space import Space
 from sim.search.trials import Trials
@@ -21,17 +20,15 @@ TRAINABLE_FILE: Final = "trainable.yaml"
 
 
 def best_trainable(
-    space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
+    space: Space, ranking: Sequence[Setup], trials: Trials, fresh: FreshSeeds
 ) -> tuple[Setup | None, str]:
     """Return the best setup that can be trained, if there is one, and a sentence on it.
 
-    Both are empty if that setup is the winner, or if the job has another framework's profile.
+    Both are empty if that setup is the winner, which leads `ranking`, or if the job has another framework's profile.
     """
-    ranking = standings.ranking()
     obstacle = _obstacle(space, ranking[0])
     if obstacle is None or obstacle.key == PROFILE:
         return None, ""
-    fresh = FreshSeeds(seeds, num_steps)
     for setup in _with_real_syncs(ranking):
         if not space.allows(setup) or _obstacle(space, setup) is not None:
             continue

@@ -134,10 +134,12 @@ def search(
     *,
     also: Sequence[_Setup] = (),
     on_batch: Callable[[int, Standings[_Setup]], None] = lambda number, standings: None,
+    is_brief: bool = False,
 ) -> Standings[_Setup]:
     """Run the rounds; the winner leads the ranking. Raises UserError if no setup can run.
 
     also: setups to begin with, beside the model's. on_batch: gets the round's number before each batch.
+    is_brief: stop after the rounds, and try the winner neither without mechanisms nor with other sync modes.
     """
     standings: Standings[_Setup] = Standings()
 
@@ -164,9 +166,15 @@ def search(
     for later in rounds[1:]:
         run(standings.advancing(later.num_setups), later)
     winner = standings.advancing(1)[0]
+    if is_brief:
+        return standings
     plain = space.plain(winner)  # so that mechanisms are kept only where they pay in the long runs
-    for missing in rounds[len(standings.measured.get(plain, ())) :] if space.allows(plain) else ():
-        run([plain], missing)
+    if space.allows(plain):
+        own = standings.measured.setdefault(plain, [])
+        settings = space.settings(plain)
+        own += trials.run(
+            [Trial(str(plain), settings, each.num_steps, each.seed) for each in rounds[len(own) :]]
+        )
     winner = standings.advancing(1)[0]
     for other in space.other_syncs(winner):  # the mode hardly changes which placement is best
         for this, rival in zip(rounds, standings.measured[winner], strict=True):

@@ -29,6 +29,7 @@ from libra.planner.step_model import StepModel
 from sim.model.config import SimConfig
 from sim.runner._verl_limits import check_host
 from sim.search import placements
+from sim.search._given import GivenSetup, given_settings
 from sim.search.setups import (
     FP8,
     FP8_KEYS,
@@ -92,6 +93,7 @@ class Space:
         self._kept = kept_settings(given, (*keep, *self._not_worth_trying()))
         self._static = static
         self._refusals: dict[Setup, UserError | None] = {}
+        self._split_orders: dict[frozenset[Mechanism], list[Plan]] = {}
         unsearched = {KEEPABLE[name] for name in self._kept} | (ROUTERS if "router" in self._kept else set())
         self.mechanisms = [
             each for each in MECHANISMS if (fp8 if each is FP8 else not (static or each in unsearched))
@@ -173,6 +175,8 @@ class Space:
 
     def settings(self, setup: Setup) -> dict[str, Any]:
         """Key paths and values that make the experiment this setup."""
+        if isinstance(setup, GivenSetup):
+            return given_settings(self.given) | sync_setting(setup.sync, self.document, self.given)
         settings = settings_of(setup, self.given, self._kept, static=self._static)
         if FP8 in self.mechanisms and FP8 not in setup.mechanisms:
             settings |= {key: "auto" for key in FP8_KEYS if value_at(self.document, key) == "fp8"}
@@ -312,11 +316,17 @@ class Space:
 
     def _ranked_splits(self, mechanisms: Collection[Mechanism]) -> Iterator[Setup]:
         """Yield splits in the order of the step model for an experiment with these mechanisms."""
-        modelled = set(mechanisms) - {LENDING}
+        modelled = frozenset(mechanisms) - {LENDING}
+        if modelled not in self._split_orders:
+            self._split_orders[modelled] = self._split_order(modelled)
+        for plan in self._split_orders[modelled]:
+            yield self.setup(plan, colocated=False, mechanisms=mechanisms)
+
+    def _split_order(self, modelled: Collection[Mechanism]) -> list[Plan]:
         setups = (self.setup(plan, colocated=False, mechanisms=modelled) for plan in self.splits)
         example = next(filter(self.allows, setups), None)
         if example is None:
-            return
+            return []
         own, problem = self.model.problem, problem_of(self.resolved(example))
         with_drafts = {(cost.tp, cost.attention_ranks): cost for cost in problem.replicas if cost.draft_steps}
         problem = replace(
@@ -326,8 +336,7 @@ class Space:
             train_scale=own.train_scale,
             max_concurrent_rollouts=own.max_concurrent_rollouts,
         )
-        for plan in placements.ranked(self.splits, StepModel(problem, self._sizes)):
-            yield self.setup(plan, colocated=False, mechanisms=mechanisms)
+        return placements.ranked(self.splits, StepModel(problem, self._sizes))
 
     def _concurrency(self, wanted: float) -> int:
         """The nearest number of whole groups that staleness lets start."""

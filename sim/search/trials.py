@@ -3,7 +3,8 @@ a search that is started again, even with a larger budget, finds what it has alr
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from math import ceil, nan
 from pathlib import Path
 
@@ -18,10 +19,11 @@ from sim.runner.endings import cells_cut_off
 from sim.runner.provenance import provenance
 from sim.search._measurements import Measurement, Trial
 from sim.search._measurements import throughput as throughput
+from sim.search._simulations import Simulations, Wanted
 from sim.search.setups import with_settings
 from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 from sim.sweeps.config import SweepConfig
-from sim.sweeps.execute import CELLS, Backend, CellResult, Output, is_finished, run_cells
+from sim.sweeps.execute import CELLS, Backend, Output
 from sim.sweeps.grid import Cell, Grid
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import opened_sweep
@@ -32,7 +34,12 @@ ONLY_ARM = "as given"
 
 @dataclass(frozen=True, slots=True)
 class Trials:
-    """Runs trials of one experiment. on_trial: is called for each as it ends, or is found finished."""
+    """Runs trials of one experiment.
+
+    Attributes:
+        on_trial: Called for each trial as it ends, or is found finished.
+        merged_turns: The `sim.merged_turns` of every trial; 0 keeps all turns.
+    """
 
     document: Document
     given: Resolved
@@ -40,6 +47,8 @@ class Trials:
     inputs: Inputs
     backend: Callable[[Inputs], Backend]
     on_trial: Callable[[Trial, str], None]
+    merged_turns: int = 0
+    _shared: Simulations | None = field(default=None, repr=False, compare=False)
 
     def recording_all(self) -> "Trials":
         """Return the same trials, whose new cells keep their tables and not only their summaries."""
@@ -47,24 +56,26 @@ class Trials:
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
         """Simulate those that are not finished, and return the measurement of each. Raises UserError."""
-        by_name, directory = {trial.name: trial for trial in trials}, self.output.directory
-        errors: dict[str, str] = {}
+        simulations = self._shared or Simulations(self.output, self.inputs, self.backend)
+        trials = list(map(self._as_run, trials))
+        wanted: list[Wanted] = []
+        for name, trial in {trial.name: trial for trial in trials}.items():
+            if not simulations.has_ended(name):
+                cell, keeps_tables = self.cell(trial), self.output.level == "full"
+                wanted.append(Wanted(cell, cell.resolve(), keeps_tables, partial(self.on_trial, trial)))
+        simulations.run(wanted)
+        names = [trial.name for trial in trials]
+        return [self._measurement(simulations.owner_of(name), simulations.error_of(name)) for name in names]
 
-        def on_result(result: CellResult) -> None:
-            errors[result.name] = result.error
-            self.on_trial(by_name[result.name], result.error)
+    def folder(self, trial: Trial) -> Path:
+        """Return the folder of a trial's record, which belongs to another trial if that ran the same job first."""
+        name = self._as_run(trial).name
+        return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)
 
-        cells: list[Cell] = []
-        for name, trial in by_name.items():
-            if is_finished(directory, name):
-                self.on_trial(trial, "")
-            else:
-                cells.append(self.cell(trial))
-        if cells:
-            now = Inputs.of([cell.resolve() for cell in cells])
-            backend = self.backend(Inputs({**now.digests, **self.inputs.digests}))
-            run_cells(self.output, cells, backend, on_result)
-        return [self._measurement(trial.name, errors.get(trial.name, "")) for trial in trials]
+    def _as_run(self, trial: Trial) -> Trial:
+        if not self.merged_turns:
+            return trial
+        return replace(trial, settings=trial.settings | {"sim.merged_turns": self.merged_turns})
 
     def cell(self, trial: Trial) -> Cell:
         """The trial's experiment. A shorter run gets fewer prompts, so that it still sees the whole of a drift."""
@@ -129,4 +140,6 @@ def opened_trials(
         sampled = document.copy()
         if not began_in_file_order(directory):
             sample_trace(sampled)
-        yield Trials(sampled, given, output, Inputs.of([given]), backend, on_trial)
+        inputs = Inputs.of([given])
+        shared = Simulations(output, inputs, backend)
+        yield Trials(sampled, given, output, inputs, backend, on_trial, _shared=shared)

@@ -28,6 +28,8 @@ _CHEAP_TURNS: Final = 200_000
 """A range is cheap if its runs have at most so many turns, which take about ten CPU seconds."""
 _TURNS_OF_A_START: Final = 2_000
 """What building and summing up a run costs, in turns."""
+_WHOLE_STEP: Final = "the engines' step"
+"""The cost that earlier releases raised. Decoding and prefill replace it, so that its error counts only once."""
 
 
 class Moved(NamedTuple):
@@ -94,7 +96,10 @@ def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_
                 sys.stderr.write(f"warning: {line}\n")
                 incomplete.add(task.key)
             else:
-                stored.setdefault(task.key, []).append(Moved(task.cost, _times_of(Run.open(place))))
+                kept = [
+                    each for each in stored.get(task.key, ()) if not each.cost.name.startswith(_WHOLE_STEP)
+                ]
+                stored[task.key] = [*kept, Moved(task.cost, _times_of(Run.open(place)))]
     _write(output.directory, {key: rows for key, rows in stored.items() if key not in incomplete})
 
 

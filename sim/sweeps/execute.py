@@ -80,7 +80,8 @@ class Output:
     """Where and how the cells of a sweep are recorded.
 
     directory: the sweep's own. files: the SHA-256 by path of the files that it began with. stamps: what each arm's
-    cells are marked with, in a sweep that may grow.
+    cells are marked with, in a sweep that may grow. full_cells: the names of the cells that keep all their tables,
+    whatever `level` says.
     """
 
     directory: Path
@@ -88,6 +89,7 @@ class Output:
     provenance: Provenance
     files: Mapping[str, str] = field(default_factory=dict)
     stamps: Mapping[str, str] = field(default_factory=dict)
+    full_cells: frozenset[str] = frozenset()
 
 
 class Backend(Protocol):
@@ -237,7 +239,7 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
         simulate(
             own.resolved,
             final,
-            level=output.level,
+            level="full" if cell.name in output.full_cells else output.level,
             provenance=replace(output.provenance, cell=place),
             host=host,
             keep_stalled=False,

@@ -20,6 +20,9 @@ _SYNC: Final = "the weight sync"
 _CHUNKS: Final = "the wait for a chunk"
 _STARTS: Final = "starting engines and trainers"
 
+_PHASES: Final = {"decoding": (0, 1, 3), "prefill": (2,)}
+"""The entries of `cost.rollout.step_time_factors` that scale each phase of an engine's work."""
+
 _NOTABLE_SHARE: Final = 0.01
 """A cost that takes a smaller share of a step is not moved."""
 _FITTED: Final = 1.10
@@ -50,6 +53,7 @@ class UncertainCost:
 
     identity: is equal in two jobs for which this is one and the same cost, so that its error is the same in both.
     doubt: what the factor rests on. measure: how to measure the cost. layout: of the trainer, for `TRAINING`.
+    family: is equal for the same engine cost at different TP sizes, which share most of their error.
     """
 
     name: str
@@ -58,6 +62,7 @@ class UncertainCost:
     doubt: str
     measure: str
     layout: str = ""
+    family: str = ""
 
 
 Move = tuple[UncertainCost, dict[str, Any]]
@@ -91,7 +96,7 @@ def notable_in_any(runs: Iterable[tuple[ExperimentConfig, Mapping[str, float]]])
 
 
 def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:
-    """Return the moves of the engines' steps at each TP size, and of the notable costs."""
+    """Return the moves of decoding and of prefill at each TP size, and of the notable costs."""
     others = [each for each in _other_moves(experiment) if each[0].name in notable]
     return [*_engine_moves(experiment), *others]
 
@@ -110,14 +115,17 @@ def _engine_moves(experiment: ExperimentConfig) -> Iterator[Move]:
         if experiment.cost.fitted_sizes and tp in rollout.step_time_factors:
             factor, doubt = min(factor, _FITTED), "fitted to a run"
         model = experiment.model
-        identity = _identity(
-            experiment, tp, replica.attention_ranks, model.weight_dtype, model.kv_dtype, factor
-        )
         measure = _MEASURE.format(f"the job with replicas of TP {tp}")
         factors = {size: list(rollout.factors_at(size)) for size in rollout.step_time_factors}
-        factors[tp] = [min(factor * each, 100.0) for each in rollout.factors_at(tp)]
-        cost = UncertainCost(f"the engines' step at TP {tp}", identity, factor, doubt, measure)
-        yield cost, {"cost.rollout.step_time_factors": factors}
+        for phase, entries in _PHASES.items():
+            family = _identity(experiment, phase, model.weight_dtype, model.kv_dtype)
+            identity = _identity(experiment, family, tp, replica.attention_ranks, factor)
+            raised = [
+                min(factor * each, 100.0) if entry in entries else each
+                for entry, each in enumerate(rollout.factors_at(tp))
+            ]
+            cost = UncertainCost(f"{phase} at TP {tp}", identity, factor, doubt, measure, family=family)
+            yield cost, {"cost.rollout.step_time_factors": factors | {tp: raised}}
 
 
 def _other_moves(experiment: ExperimentConfig) -> Iterator[Move]:

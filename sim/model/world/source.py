@@ -26,6 +26,7 @@ class SimSource:
 
     live_groups: those that may still be requeued; without it every chunk is kept. columns_of: a prompt's columns.
     max_prompts: the supply ends after this many groups, not counting requeued ones.
+    reshape: applied to each chunk before it is played.
     """
 
     def __init__(
@@ -40,7 +41,9 @@ class SimSource:
         live_groups: Container[int] | None = None,
         columns_of: Callable[[int], str] | None = None,
         max_prompts: int | None = None,
+        reshape: Callable[[Chunk], Chunk] | None = None,
     ) -> None:
+        self._reshape = reshape
         self._prompts_left = max_prompts
         self._resampler = Resampler(workload)
         self._live_groups = live_groups
@@ -128,6 +131,8 @@ class SimSource:
         return [each for each in arrivals if each[1].group_id in kept]
 
     def _open(self, chunk: Chunk) -> list[Opened]:
+        if self._reshape is not None:
+            chunk = self._reshape(chunk)
         arrivals, columns = open_chunk(chunk, self._block_size, self._tool_faults)
         if self._on_open is not None:
             self._on_open(chunk, columns)

@@ -12,19 +12,20 @@ from libra.record.results._plots.style import ink, label_rows, legend_below, mut
 
 @styled
 def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes] | None) -> Figure:
-    """Draw a row for each choice. A whisker is the range of its gain across the costs, on the first row's scale."""
+    """Draw a row for each choice. A whisker is the range of its gain, or else its interval over seeds."""
     figure, (speed, cost) = panels(ax, [1.0 + 0.26 * len(choices)], 8.0, num_columns=2)
     places = range(len(choices))
     colours = [palette()[0] if "file" in row else muted() for row in choices]
     speed.barh(places, [row["tokens_per_s"] for row in choices], color=colours)
     cost.barh(places, [row["gpu_hours"] for row in choices], color=colours)
-    whiskers = []
+    whiskers: dict[str, Any] = {}
     for place, row in enumerate(choices):
-        if "cost_low_percent" in row:
-            ends = [
-                choices[0]["tokens_per_s"] * (1 + row[f"cost_{end}_percent"] / 100) for end in ("low", "high")
-            ]
-            whiskers = speed.plot(ends, [place, place], color=ink(), marker="|", linewidth=1)
+        prefix = "cost_" if "cost_low_percent" in row else ""
+        if f"{prefix}low_percent" in row:
+            gains = (max(-100, row[f"{prefix}{end}_percent"]) for end in ("low", "high"))
+            ends = [choices[0]["tokens_per_s"] * (1 + gain / 100) for gain in gains]
+            name, style = ("range of the gain", "-") if prefix else ("95 % interval over seeds", ":")
+            (whiskers[name],) = speed.plot(ends, [place, place], style, color=ink(), marker="|", linewidth=1)
     label_rows(speed, places, [row["choice"] for row in choices])
     cost.set_yticks([])
     for each in (speed, cost):
@@ -33,5 +34,5 @@ def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes]
     speed.set_xlabel("Trained tokens/s")
     cost.set_xlabel("GPU-hours of the job")
     if whiskers:
-        legend_below(figure, whiskers, ["range of the gain across the uncertain costs"], 8.0, cost)
+        legend_below(figure, list(whiskers.values()), list(whiskers), 8.0, cost)
     return figure

@@ -54,7 +54,7 @@ def test_the_readme_names_the_winner_and_the_cause_of_its_study():
     search = read_results()["search"]
     _, shown = section("README.md", "Find the fastest")
     assert shown.text.strip() == f"winner: {search.values['winner']}"
-    assert search.values["main_change"] == "start_ahead", "rewrite the README's first screen"
+    assert search.values["main_change"].startswith("replicas 2 x TP 4"), "rewrite the README's first screen"
 
 
 def test_the_tutorial_goes_from_a_table_to_the_cause_of_a_win(tmp_path):

@@ -114,25 +114,30 @@ def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, mon
         assert (moved in short, moved in both.getvalue()) == (False, True)
 
 
-def test_a_search_ends_with_its_verdict_cause_range_and_command(tmp_path, capsys):
+def test_a_search_begins_with_its_winner_and_ends_with_its_command(tmp_path, capsys):
     found = sim.search(
         write_experiment(tmp_path, VARIED), candidates=7, seeds=3, choices=False, out=tmp_path / "out"
     )
     out, err = capsys.readouterr()
-    ending = f"against the experiment as given: better {found.confirmation['cause']}"
-    ending += f" {found.confirmation['across_costs']}"
-    assert "less GPU time" in ending
-    assert "Across the uncertain costs" in ending
-    for text in (squeezed(out), squeezed(str(found))):
-        assert f"To simulate the winner, run `libra run {found.job}`" in text.partition(ending)[2]
-    assert found.confirmation["cause"] in found._repr_html_()
-    assert (num_tables(out), "\r" in err, "training data:" in out) == (
-        1 + (len(found.changes) > 1),
-        False,
-        False,
-    )
+    assert out.startswith(f"winner: {found.winner}\n")
+    assert str(found).endswith(out.rstrip())
+    parts = [
+        "against the experiment as given",
+        "workload: ",
+        "causes: ",
+        "verdict: better; the gain is",
+        "best.yaml",
+    ]
+    places = [out.index(each) for each in parts]
+    assert places == sorted(places)
+    assert out.splitlines()[-1].startswith(f"To simulate the winner, run `libra run {found.job}`")
+    assert "verdict: better" in found._repr_html_()
+    assert (num_tables(out), "\r" in err, "training data:" in out) == (1, False, False)
+    details = squeezed(found.details())
+    assert "less GPU time" in details
+    assert "Across the uncertain costs" in details
     policies = r"its router (least_connections|weighted|cmlfq_cost), and its admission policy \w+ "
-    assert re.search(rf"its trainer is [^,]*DP \d+, {policies}", squeezed(out))
+    assert re.search(rf"its trainer is [^,]*DP \d+, {policies}", details)
     rates = found.confirmation["winner_tokens_per_s"]
     assert f"on 3 fresh seeds ({min(rates):,.0f} to {max(rates):,.0f})" in out
     assert "training data:" in found.details()

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
+from benchmarks._policy_gains import ByGroup
 from libra.core.errors import UserError
 from sim.results.labels import sentence
 from sim.sweeps import _moved_costs
@@ -115,3 +116,42 @@ def test_a_search_gives_the_range_of_its_gain(tmp_path):
     gain = 100 * (sum(confirmation["winner_tokens_per_s"]) / sum(confirmation["given_tokens_per_s"]) - 1)
     assert confirmation["cost_range"]["low_percent"] < gain < confirmation["cost_range"]["high_percent"]
     assert confirmation["cost_range"]["cost"] in " ".join(str(found).split())
+
+
+def test_a_routers_range_covers_a_slower_prefill_beside_the_same_decoding(tmp_path):
+    """A router that scatters a group prefills its long prompt on each replica."""
+    rows = (f"{n // 4},{8000 + 10 * (n // 4)},{100 + 7 * n % 90}\n" for n in range(64))
+    (tmp_path / "long.csv").write_text("prompt_id,prompt_tokens,output_tokens\n" + "".join(rows))
+    job = {
+        "hardware_config": "H20",
+        "model_arch_config": "Qwen3-8B",
+        "cluster": {"num_nodes": 1, "gpus_per_node": 4},
+        "train_gpus": 0,
+        "n_samples": 4,
+        "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 4}], "max_model_len": 16384},
+        "workload": {"kind": "turns", "path": str(tmp_path / "long.csv"), "order": "sample"},
+        "sweep": {"cost_range": "always", "metric": "output_tokens_per_s"},
+    }
+    slower = {"cost.rollout.step_time_factors": {1: [1, 1, 1.15]}, "sweep.cost_range": "never"}
+    (given,), (moved,) = (
+        sim.sweep(job, ["round_robin", ByGroup], seeds=3, jobs=1, set=each, out=tmp_path / name).differences()
+        for name, each in (("given", {}), ("moved", slower))
+    )
+    assert given.relative_percent + 1 < moved.relative_percent < given.cost_high_percent
+    assert "depends most on" in given.across_costs
+    stored = _moved_costs.read_moved(tmp_path / "given")
+    assert {each.cost.name for rows in stored.values() for each in rows} == {
+        "decoding at TP 1",
+        "prefill at TP 1",
+    }
+
+
+def test_a_continued_sweep_replaces_the_whole_step_of_an_earlier_release(gpus, tmp_path):
+    file = shutil.copytree(gpus.directory, tmp_path / "sweep") / "moved_costs.json"
+    content = json.loads(file.read_text())
+    for rows in content["cells"].values():
+        del rows[1:], rows[0]["cost"]["family"]
+        rows[0]["cost"]["name"] = "the engines' step at TP 2"
+    file.write_text(json.dumps(content))
+    assert "the engines' step" in sim.reopen(file.parent).differences()[0].across_costs
+    assert swept(tmp_path, GPUS).differences() == gpus.differences()

@@ -138,7 +138,7 @@ def test_a_gain_on_a_poor_layout_is_said_not_to_last_with_the_figure_that_the_be
 
 def test_a_search_is_an_experiment_whose_winner_is_the_baseline(tmp_path):
     found = sim.search(JOB, candidates=2, steps=2, seeds=1, choices=False, out=tmp_path / "search")
-    assert "it differs from the experiment as given" in flat(found)
+    assert "it differs from the experiment as given" in flat(found.details())
     on_winner = sim.sweep(found, [TailAwareRouter], seeds=1, record="summary")
     assert on_winner.file.axes == {"policy": ["winner", "TailAwareRouter"]}
     assert on_winner.run("winner").summary.equals(sim.run(found, record="summary").summary)

@@ -9,6 +9,7 @@ from executor.startup._checks.memory import trainer_fit
 from libra.config.document import load_document
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
+from sim.search._answer import warning_lines
 from sim.search._report import confirm
 from sim.search._result import SearchResult
 from sim.search.space import Space
@@ -52,6 +53,9 @@ def test_the_written_experiment_repeats_the_winners_confirmation(tmp_path, capsy
     assert summary["trained_tokens_per_s"] == pytest.approx(confirmed["winner_tokens_per_s"][1], rel=1e-12)
     trained: dict[int, set[float]] = {}
     for path in tmp_path.glob("out/trials/cells/*/summary.json"):
+        workload = json.loads(path.with_name("manifest.json").read_text())["config"]["workload"]
+        if workload["length_scale"] != 0.2:  # The range halves and doubles the lengths.
+            continue
         seed = int(path.parent.name.rpartition("=")[2])
         trained.setdefault(seed, set()).add(json.loads(path.read_text())["trained_output_tokens"])
     assert [len(tokens) for tokens in trained.values()] == [1] * 5
@@ -193,16 +197,16 @@ def test_if_every_setup_fails_the_first_reason_is_given(tmp_path, capsys):
     ("tokens", "verdict", "words"),
     [(10_004, "equal", "no gain"), (9_996, "equal", "no gain"), (10_010, "better", "+0.1 %")],
 )
-def test_the_confirmation_claims_only_the_gain_and_the_steps_that_there_were(capsys, tokens, verdict, words):
+def test_the_confirmation_claims_only_the_gain_and_the_steps_that_there_were(tokens, verdict, words):
     given, best = (
         [Measurement({"trained_output_tokens": each, "makespan_s": 1.0, "num_train_steps": 1.0})] * 5
         for each in (10_000, tokens)
     )
     found = confirm("the experiment as given", given, best, 3)
     assert (found["verdict"], found["num_steps_done"]) == (verdict, 1)
-    rate, comparison = capsys.readouterr().out.splitlines()
-    assert "over 1 of 3 steps" in rate
-    assert comparison.startswith(words)
+    assert "over 1 of 3 steps" in found["throughput"]
+    assert found["comparison"].startswith(words)
+    assert "the prompts ran out at step 1" in warning_lines(found | {"num_steps": 3})[0]
 
 
 def test_a_winner_that_may_know_its_lengths_from_an_earlier_epoch_is_flagged(tmp_path, capsys):

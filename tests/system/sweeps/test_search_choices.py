@@ -68,7 +68,8 @@ def test_work_ahead_and_fewer_gpus_stand_beside_a_winner_that_keeps_the_jobs_lim
         assert rows.loc[name, "tokens_per_s"] >= 0.9 * rows.loc[parent, "tokens_per_s"]
     assert rows.loc["fewer GPUs", "num_gpus"] == 1, "fewer than the given trainer alone has"
     assert (rows["gpu_hours"] == rows["hours"] * rows["num_gpus"]).all()
-    assert "mostly shell; halving that time would give at most" in " ".join(str(found).split())
+    assert "mostly shell; halving that time would give at most" in " ".join(found.details().split())
+    assert rows.loc[["winner", "1 batch ahead"], "live_sandboxes"].tolist() == [8, 16]
 
 
 def test_each_choices_file_runs_with_its_figures(found):
@@ -93,7 +94,7 @@ def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found)
 def test_the_bar_names_the_round_and_the_leader(found, bars):
     last_round = next(line for line in bars if line.startswith("round 3 of 3"))
     assert any(f"leader: {setup}" in last_round for setup in found.ranking.index)
-    assert any(line.startswith("2 batches ahead") for line in bars)
+    assert any(line.startswith("searching the choices") for line in bars)
 
 
 def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path):
@@ -130,7 +131,8 @@ def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tm
     winner = found.choices.loc["winner", "gain_percent"]
     assert prod(1 + found.changes["gain_percent"] / 100) == pytest.approx(1 + winner / 100)
     assert list(found.choices.index) == ["as given", "winner"]
-    for text in (str(found), text_of(found.report().read_text())):
+    assert "causes: 128 in flight instead of 64 (Libra's default) +" in str(found)
+    for text in (found.details(), text_of(found.report().read_text())):
         assert "Libra's own defaults held the baseline back: 128 in flight instead of 64" in text
 
 

@@ -3,10 +3,13 @@
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from libra.config.document import apply_sets, load_document
+from sim.search import _budget
+from sim.search._confirming import FreshSeeds
 from sim.search._same_data import SameData
 from sim.search._simplest import prefer_simplest
 from sim.search.halving import fresh_seeds, rounds_of, search
@@ -232,3 +235,18 @@ def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_
     checked = SameData(refusing(refused), ("as given", {}), lambda *_: None, True, refusing(2.0))
     (found,) = checked.run([Trial("any", {}, 1, 0)])
     assert found.error == "it refuses 3 trajectories as too long, and the experiment as given 2" * is_barred
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "staleness", "num_steps", "num_choice_seeds"),
+    [(16, 0, 30, 5), (128, 0, 12, 3), (4096, 0, 4, 3), (4096, 1, 12, 3)],
+)
+def test_an_agent_with_large_batches_gets_fewer_steps_and_its_choices_fewer_seeds(
+    batch_size, staleness, num_steps, num_choice_seeds
+):
+    experiment = SimpleNamespace(batch_size=batch_size, batches_ahead=staleness, total_steps=200)
+    space = SimpleNamespace(given=SimpleNamespace(experiment=experiment), trial_steps=200)
+    with patch.object(_budget, "_mean_turns", return_value=20.0):
+        assert _budget.default_steps(space) == num_steps
+        runs = _budget.choice_runs(space, FreshSeeds(range(5), num_steps), keeps_steps=False)
+    assert (len(runs.seeds), runs.num_steps) == (num_choice_seeds, max(12, num_steps))

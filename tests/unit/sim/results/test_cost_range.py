@@ -56,3 +56,25 @@ def test_the_text_names_the_deciding_cost_where_the_gain_vanishes_and_how_to_mea
 @pytest.mark.parametrize("value", [0.0, float("nan"), float("inf")])
 def test_a_metric_without_a_ratio_has_no_effect(value):
     assert effect_of(effect("a").cost, [1.0], [value]) is None
+
+
+def engine(tp, *logs):
+    name = f"decoding at TP {tp}"
+    return Effect(UncertainCost(name, name, 1.3, "assumed", "time it", family="decoding"), logs)
+
+
+def test_two_tp_sizes_share_most_of_their_error():
+    assert CostRange.of(1.2, [engine(2, -0.2)], [engine(4, -0.2)]).spread == pytest.approx(
+        0.55 * hypot(0.2, 0.2)
+    )
+    assert CostRange.of(1.2, [engine(2, -0.2)], [engine(2, -0.1)]).spread == pytest.approx(0.1)
+    alone = CostRange.of(1.2, [engine(2, 0.0)], [engine(4, -0.2)])
+    assert (alone.spread, alone.largest.cost.name) == (pytest.approx(0.2), "decoding at every TP size")
+
+
+@pytest.mark.parametrize(
+    ("ratio", "spread"), [(1.0, 0.0), (1.04, 0.75 * log(1.04)), (2.0, log(1.15)), (0.5, log(1.15))]
+)
+def test_a_policys_gain_has_a_least_width_even_if_no_cost_moves_it(ratio, spread):
+    same = [effect("a", -0.2)]
+    assert CostRange.of(ratio, same, same, of_policy=True).spread == pytest.approx(spread)

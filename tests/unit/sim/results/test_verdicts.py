@@ -93,10 +93,9 @@ def test_a_win_needs_a_plain_verdict_and_one_percent(verdict, change, half_width
         ({"tokens": 12_000, "length": 1100}, "better, other data"),
     ],
 )
-def test_a_search_confirms_its_winner_by_the_rules_of_a_sweep(capsys, changes, verdict):
+def test_a_search_confirms_its_winner_by_the_rules_of_a_sweep(changes, verdict):
     given, best = [Measurement(metrics())] * 3, [Measurement(metrics(**changes))] * 3
     assert confirm("the experiment as given", given, best, 1, margin=10.0)["verdict"] == verdict
-    assert ("keep the experiment as given" in capsys.readouterr().err) == (changes["tokens"] < 10_000)
 
 
 @pytest.mark.parametrize(

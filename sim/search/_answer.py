@@ -1,0 +1,49 @@
+"""The short answer of a search, which fits one screen. A running search prints it in three parts."""
+
+from pathlib import Path
+from typing import Final
+
+from sim.results._explaining.summary import wrapped
+from sim.results.text import columns_of_text
+from sim.search._tables import Row, causes_line, launch_line, short_choices_table
+
+INTERRUPTED: Final = "the search was interrupted after it had found its winner; run it again to continue"
+
+
+def warning_lines(found: Row) -> list[str]:
+    """Return the warnings of a confirmation, as `search.json` has it."""
+    lines = [*found.get("warnings", ()), found.get("caveat", "")]
+    if "data_difference" in found:
+        lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
+    if found.get("num_steps_done", 0) < found.get("num_steps", 0):
+        fix = "give the workload more prompts or num_epochs, or lower total_steps"
+        lines.append(f"the prompts ran out at step {found['num_steps_done']}; {fix}")
+    return [f"warning: {line}" for line in lines if line]
+
+
+def winner_lines(winner: str, found: Row) -> list[str]:
+    """Return the winner, its gain, and what both rest on."""
+    basis = f"workload: {found['workload']}"
+    simulated = f"{found['throughput']}; simulated times may be {found['step_error_percent']:g} % off"
+    return [f"winner: {winner}", *wrapped([found["gain"], simulated, basis])]
+
+
+def reason_lines(found: Row) -> list[str]:
+    """Return the causes of the gain, and its verdict with its range."""
+    verdict = f"verdict: {found['verdict']}; {found['range']}" if "range" in found else ""
+    return wrapped([causes_line(found["changes"]), verdict])
+
+
+def closing_lines(found: Row, directory: Path) -> list[str]:
+    """Return the table of the choices, and the command that launches the winner."""
+    table = columns_of_text(short_choices_table(found["choices"]), left=2, max_cell=40)
+    steps, seeds = found["choice_steps"], found["choice_seeds"]
+    is_same = (steps, seeds) == (found["num_steps"], found["seeds"])
+    title = "" if is_same else f"the choices are simulated for {steps} steps on {len(seeds)} of those seeds"
+    return [title, *table, *wrapped([found["trainable"]]), launch_line(found["launch"], directory)]
+
+
+def answer_lines(winner: str, found: Row, directory: Path) -> list[str]:
+    """Return all three parts."""
+    lines = [*winner_lines(winner, found), *reason_lines(found), *closing_lines(found, directory)]
+    return [*lines, INTERRUPTED] if found.get("is_interrupted") else lines

@@ -1,0 +1,114 @@
+"""Advances independent parts of a search in lockstep, so that their simulations share batches.
+
+Each part is ordinary blocking code in a thread of its own. Only one thread runs at a time, in a fixed order, so the
+parts need no locks and the result is deterministic. Every batch runs in the thread that called `together` first.
+"""
+
+import threading
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar, copy_context
+from typing import Any, Final, NamedTuple, TypeVar, overload
+
+_A = TypeVar("_A")
+_B = TypeVar("_B")
+_C = TypeVar("_C")
+
+
+class _Request(NamedTuple):
+    run: Callable[[Sequence[Any]], None]
+    items: Sequence[Any]
+
+
+class _Cancelled(BaseException):
+    """Unwinds a part after another part or a batch has failed."""
+
+
+class _Part:
+    """One call, which pauses whenever it needs a batch."""
+
+    def __init__(self, call: Callable[[], Any]) -> None:
+        self.requests: Sequence[_Request] = ()
+        self.result: Any = None
+        self.is_done = self._is_cancelled = False
+        self._error: BaseException | None = None
+        self._resumed, self._paused = threading.Semaphore(0), threading.Semaphore(0)
+        self._thread = threading.Thread(target=copy_context().run, args=(self._main, call), daemon=True)
+        self._thread.start()
+
+    def advance(self) -> None:
+        """Run the part until it pauses or returns, and raise what it raises."""
+        self._resumed.release()
+        self._paused.acquire()
+        if self._error is not None:
+            raise self._error
+
+    def pause(self, requests: Sequence[_Request]) -> None:
+        """Block the part's own thread until these requests have run."""
+        self.requests = requests
+        self._paused.release()
+        self._wait()
+
+    def close(self) -> None:
+        """End the part's thread, and cancel its call if that has not returned."""
+        self._is_cancelled = True
+        self._resumed.release()
+        self._thread.join()
+
+    def _wait(self) -> None:
+        self._resumed.acquire()
+        if self._is_cancelled:
+            raise _Cancelled
+
+    def _main(self, call: Callable[[], Any]) -> None:
+        _CURRENT.set(self)
+        try:
+            self._wait()
+            self.result = call()
+        except BaseException as error:  # `advance` raises it in the caller's thread.
+            self._error = error
+        self.is_done = True
+        self._paused.release()
+
+
+_CURRENT: Final[ContextVar[_Part | None]] = ContextVar("part", default=None)
+
+
+def in_next_batch(run: Callable[[Sequence[_A]], None], items: Sequence[_A]) -> None:
+    """Call `run` on these items, together with those that other parts pass to the same `run`."""
+    _submit([_Request(run, items)])
+
+
+def _submit(requests: Sequence[_Request]) -> None:
+    if (part := _CURRENT.get()) is not None:
+        part.pause(requests)
+        return
+    for run in dict.fromkeys(each.run for each in requests):
+        run([item for each in requests if each.run == run for item in each.items])
+
+
+@overload
+def together(first: Callable[[], _A], second: Callable[[], _B], /) -> tuple[_A, _B]: ...
+@overload
+def together(
+    first: Callable[[], _A], second: Callable[[], _B], third: Callable[[], _C], /
+) -> tuple[_A, _B, _C]: ...
+@overload
+def together(*calls: Callable[[], _A]) -> tuple[_A, ...]: ...
+def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
+    """Return the results of calls that do not depend on each other. A call may use `together` itself.
+
+    The first error of a call or a batch cancels all other calls, and is raised here.
+    """
+    parts: list[_Part] = []
+    try:
+        parts.extend(map(_Part, calls))
+        waiting = parts
+        while waiting:
+            for part in waiting:
+                part.advance()
+            if waiting := [part for part in waiting if not part.is_done]:
+                _submit([request for part in waiting for request in part.requests])
+    finally:
+        for part in parts:
+            part.close()
+    return tuple(part.result for part in parts)

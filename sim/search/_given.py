@@ -1,0 +1,78 @@
+"""The experiment as given, as a candidate of its own search."""
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.planning import plan_settings
+from libra.config.resolve import Resolved
+from libra.config.unchecked import value_at
+from libra.planner.plan import Plan
+from sim.search.setups import (
+    COST_ROUTER,
+    KEEPABLE,
+    KV_AWARE,
+    LENDING,
+    MECHANISMS,
+    Mechanism,
+    Setup,
+    kept_settings,
+    same_trajectories,
+)
+
+AS_GIVEN: Final = "as given"
+
+
+class GivenSetup(Setup):
+    """The experiment's own setup. Its fields only describe it, so it keeps settings that no other setup can have."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return f"given setup: {Setup.__str__(self)}"
+
+
+def given_setup(given: Resolved) -> GivenSetup:
+    """Describe an experiment's own placement, concurrency, mechanisms and sync mode."""
+    experiment, rollout = given.experiment, given.experiment.heterogeneous_rollout
+    sizes, dedicated = rollout.tp_list(), experiment.dedicated_replicas
+    lent = tuple(size for number, size in enumerate(sizes) if dedicated and number not in dedicated)
+    own = [sizes[number] for number in dedicated] or sizes
+    plan = Plan(experiment.train_layout(), tuple(sorted(own, reverse=True)), rollout.attention_dp)
+    return GivenSetup(
+        plan,
+        colocated=experiment.colocate and not dedicated,
+        concurrency=experiment.max_concurrent_rollouts,
+        mechanisms=_mechanisms(given),
+        lent_tp=lent,
+        sync=experiment.cost.sync.mode,
+    )
+
+
+def given_settings(given: Resolved) -> dict[str, Any]:
+    """Return settings that spell out the experiment's own setup, as those of every other setup do."""
+    experiment, planner = given.experiment, given.experiment.global_resource_planner
+    if planner.enabled and planner.initial_allocation_strategy != "configured":
+        return same_trajectories(given)  # The run chooses its first placement itself.
+    settings = plan_settings(given_setup(given).plan)
+    del settings["trainer.micro_batch_tokens"]
+    instances = "heterogeneous_rollout.instances"
+    settings[instances] = value_at(given.document, instances) or settings[instances]
+    limits = {"colocate": experiment.colocate, "max_concurrent_rollouts": experiment.max_concurrent_rollouts}
+    return settings | limits | same_trajectories(given)
+
+
+def is_static(given: Resolved, keep: Collection[str]) -> bool:
+    """Return whether the experiment uses no mechanism that a static search would switch off."""
+    kept = {KEEPABLE[name] for name in kept_settings(given, keep)}
+    return _mechanisms(given) <= kept and not given.experiment.global_resource_planner.enabled
+
+
+def _mechanisms(given: Resolved) -> frozenset[Mechanism]:
+    tree, kinds = Document(given.tree()), {each.entry.kind for each in given.policies.values()}
+    found = {each for each in MECHANISMS if each.key and value_at(tree, each.key)}
+    found |= {each for each in (KV_AWARE, COST_ROUTER) if each.name in kinds}
+    found |= {LENDING} if given.experiment.dedicated_replicas else set()
+    if "share_prompts" in kept_settings(given, ()):  # No other setup names a default either.
+        found.discard(KEEPABLE["share_prompts"])
+    return frozenset(found)

@@ -1,0 +1,108 @@
+"""Runs the cells of a search in batches, and each distinct job only once."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from libra.config.resolve import Resolved, hash_tree
+from libra.policies.routing.load_balance import LoadBalanceConfig
+from sim.search._batching import in_next_batch
+from sim.sweeps.execute import Backend, CellResult, Output, is_finished, run_cells
+from sim.sweeps.grid import Cell
+from sim.sweeps.inputs import Inputs
+
+_MERGED_SPEEDUP: Final = 5
+"""About how much faster a run is with merged turns. It only orders a batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """A cell that a search needs.
+
+    Attributes:
+        resolved: The cell's experiment.
+        keeps_tables: Whether its record needs its tables, and not only its summary.
+        on_end: Called with the cell's error, or an empty string, once its result is known.
+    """
+
+    cell: Cell
+    resolved: Resolved
+    keeps_tables: bool
+    on_end: Callable[[str], None]
+
+
+class Simulations:
+    """The cells in one folder. A cell whose job another cell has already run shares that cell's result."""
+
+    def __init__(self, output: Output, inputs: Inputs, backend: Callable[[Inputs], Backend]) -> None:
+        self._output, self._inputs, self._backend = output, inputs, backend
+        self._by_job: dict[tuple[str, bool], str] = {}
+        self._owners: dict[str, str] = {}
+        self._errors: dict[str, str] = {}
+
+    def run(self, wanted: Sequence[Wanted]) -> None:
+        """Simulate what is missing, in one batch with the cells that other parts of the search want.
+
+        Raises:
+            UserError: If the backend itself fails.
+        """
+        in_next_batch(self._run_batch, wanted)
+
+    def has_ended(self, name: str) -> bool:
+        """Return whether the named cell's result is known."""
+        return self.owner_of(name) in self._errors
+
+    def owner_of(self, name: str) -> str:
+        """Return the name of the cell that holds the named cell's result."""
+        return self._owners.get(name, name)
+
+    def error_of(self, name: str) -> str:
+        """Return why the named cell failed, or an empty string."""
+        return self._errors[self.owner_of(name)]
+
+    def _run_batch(self, wanted: Sequence[Wanted]) -> None:
+        waiting: dict[str, list[Wanted]] = {}
+        for each in wanted:
+            owner = self._owners[each.cell.name] = self._owner(each)
+            waiting.setdefault(owner, []).append(each)
+
+        def on_result(result: CellResult) -> None:
+            self._errors[result.name] = result.error
+            for each in waiting.pop(result.name):
+                each.on_end(result.error)
+
+        for name in list(waiting):
+            if name in self._errors or is_finished(self._output.directory, name):
+                on_result(CellResult(name, self._errors.get(name, "")))
+        if not waiting:
+            return
+        # The longest go first, so that no worker starts one while the others run out of work.
+        missing = sorted((each[0] for each in waiting.values()), key=_cost, reverse=True)
+        full = frozenset(name for name, asked in waiting.items() if any(each.keeps_tables for each in asked))
+        now = Inputs.of([each.resolved for each in missing])
+        backend = self._backend(Inputs({**now.digests, **self._inputs.digests}))
+        run_cells(replace(self._output, full_cells=full), [each.cell for each in missing], backend, on_result)
+        for name in list(waiting):  # Another process has finished these in the meantime.
+            on_result(CellResult(name))
+
+    def _owner(self, wanted: Wanted) -> str:
+        name, job = wanted.cell.name, _job_of(wanted.resolved)
+        first = self._by_job.setdefault((job, wanted.keeps_tables), name)
+        self._by_job.setdefault((job, False), first)
+        return name if is_finished(self._output.directory, name) else first
+
+
+def _job_of(resolved: Resolved) -> str:
+    """Return a hash that is equal for experiments that differ only in settings without an effect on a simulation."""
+    experiment, tree = resolved.experiment, resolved.tree()
+    if experiment.colocate and not experiment.dedicated_replicas and experiment.cost.sync.mode == "host":
+        tree["cost"]["sync"]["mode"] = "direct"  # Both are the same handover in GPU memory.
+    if type(router := resolved.policies["routing"].config) is LoadBalanceConfig:
+        limit = min(router.max_queue_length, experiment.max_concurrent_rollouts)
+        tree["heterogeneous_rollout"]["scheduling"]["max_queue_length"] = limit
+    return hash_tree(tree)
+
+
+def _cost(wanted: Wanted) -> int:
+    is_merged = wanted.resolved.private["sim"].merged_turns > 0
+    return wanted.resolved.experiment.total_steps * (1 if is_merged else _MERGED_SPEEDUP)

@@ -1,0 +1,214 @@
+"""The stages of a search. Each writes and prints its result before the next begins, so an interrupt loses none."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config._findings.uncertain_costs import NUM_SEEDS
+from libra.core.errors import UserError
+from sim.results._verdicts import NEGLIGIBLE_PERCENT, copies_warning, seeds_are_copies
+from sim.search._answer import closing_lines, reason_lines, warning_lines, winner_lines
+from sim.search._batching import together
+from sim.search._changes import changes_of
+from sim.search._choice_rows import overview_of
+from sim.search._choices import Choice, Chooser
+from sim.search._confirming import Confirmed, FreshSeeds
+from sim.search._cost_range import GainRange, range_of_gain
+from sim.search._files import write_result, write_setup
+from sim.search._given import AS_GIVEN, GivenSetup, given_setup, is_static
+from sim.search._progress import Progress
+from sim.search._racing import Race, Raced
+from sim.search._report import baseline_name, confirm, described_winner
+from sim.search._result import BEST_FILE
+from sim.search._same_data import SameData
+from sim.search._trainable import TRAINABLE_FILE, best_trainable, launch_of
+from sim.search._variants import Scope
+from sim.search.halving import Round
+from sim.search.setups import same_trajectories
+from sim.search.space import Space
+from sim.search.trials import Trials
+
+_USUAL_EXPLAINING_RUNS: Final = 50
+_NO_RANGE: Final = "its interval covers only seeds, because a run with a raised cost failed"
+
+
+@dataclass(slots=True)
+class Found:
+    """What the stages have found so far.
+
+    Attributes:
+        given: The experiment as given, on the fresh seeds.
+        content: The `confirmation` of `search.json`.
+        across: The range of the winner's gain, if it has one.
+    """
+
+    raced: Raced
+    given: Confirmed
+    winner: Choice
+    content: dict[str, Any] = field(default_factory=dict[str, Any])
+    across: GainRange | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Stages:
+    """One search. Its methods are called in the order in which they stand, and raise UserError."""
+
+    directory: Path
+    space: Space
+    scope: Scope
+    rounds: Sequence[Round]
+    fresh: FreshSeeds
+    progress: Progress
+
+    def find_winner(self, ranking: Trials, notes: Sequence[str], *, allows_other_data: bool) -> Found:
+        """Rank the setups and confirm the leader, which wins unless the experiment as given is as fast.
+
+        Args:
+            ranking: What runs the rounds.
+            notes: What the search has printed at its start.
+        """
+        space, whole, as_given = (
+            self.space,
+            replace(ranking, merged_turns=0),
+            same_trajectories(self.space.given),
+        )
+        checked = SameData(ranking, (AS_GIVEN, as_given), self.progress.on_barred, allows_other_data)
+        given, raced = together(
+            partial(self.fresh.run, whole, AS_GIVEN, as_given, records=True),
+            partial(Race(space, self.rounds, self.fresh, self.progress).run, checked),
+        )
+        found = Found(raced, given, self._winner(raced, given))
+        setup, best = found.winner.setup, found.winner.confirmed
+        described = described_winner(
+            space, raced.standings, setup, given.measurements, best.measurements, notes
+        )
+        found.content = described | self._compared(found)
+        found.content |= {
+            "seeds": self.fresh.seeds,
+            "num_steps": self.fresh.num_steps,
+            "choice_seeds": self.fresh.seeds,
+            "choice_steps": self.fresh.num_steps,
+            "merged_turns": raced.checked.trials.merged_turns,
+            "cells": {each.trials[0].label: whole.folder(each.trials[0]).name for each in (given, best)},
+            "changes": [],
+            "trainable": "",
+            "launch": launch_of(space, setup, None),
+            **overview_of(given, [found.winner], None, []),
+        }
+        write_setup(self.directory / BEST_FILE, space, setup)
+        self._write(found, is_interrupted=True, has_verdict=False)
+        self.progress.say(*warning_lines(found.content))
+        self.progress.say(*winner_lines(str(setup), found.content), file=sys.stdout)
+        return found
+
+    def explain(self, found: Found) -> None:
+        """Find the causes and the range of the winner's gain, and the best setup that the executor can train."""
+        space, given, (setup, best) = self.space, found.given, (found.winner.setup, found.winner.confirmed)
+        rough, ranking = (
+            found.raced.checked.trials,
+            list(dict.fromkeys([setup, *found.raced.standings.ranking()])),
+        )
+        has_gain = not given.error and best.rates != given.rates
+        few = replace(self.fresh.first(NUM_SEEDS), num_steps=self.rounds[1].num_steps)
+        self.progress.begin("explaining the gain", _USUAL_EXPLAINING_RUNS * few.num_steps, is_logged=False)
+        changes, found.across, (trainable, on_training) = together(
+            lambda: changes_of(space, setup, given, best, rough, self.fresh) if has_gain else [],
+            lambda: range_of_gain(given, best, rough, few) if has_gain else None,
+            partial(best_trainable, space, ranking, best.source, self.fresh),
+        )
+        if trainable is not None:
+            write_setup(self.directory / TRAINABLE_FILE, space, trainable)
+        found.content |= self._compared(found) | overview_of(given, [found.winner], found.across, [])
+        found.content |= {
+            "changes": [asdict(each) for each in changes],
+            "trainable": on_training,
+            "launch": launch_of(space, setup, trainable),
+        }
+        if found.content.get("verdict", "equal") != "equal":
+            found.content |= _range_content(found.across)
+        self._write(found, is_interrupted=True)
+        self.progress.say(*reason_lines(found.content), file=sys.stdout)
+
+    def choose(self, found: Found, steady: FreshSeeds) -> None:
+        """Search the choices beside the winner, and write their files.
+
+        Args:
+            steady: The seeds and steps of the choices, on which the winner and its baseline run again.
+        """
+        given, winner, fresh = found.given, found.winner, self.fresh
+        if steady != fresh:
+            num_steps = 2 * len(steady.seeds) * steady.num_steps
+            self.progress.begin("repeating the winner for the choices", num_steps, is_logged=False)
+            longer = together(partial(steady.again, given), partial(steady.again, winner.confirmed))
+            if not any(each.error for each in longer):
+                given, winner, fresh = longer[0], replace(winner, confirmed=longer[1]), steady
+        chooser = Chooser(found.raced.checked, self.scope, self.rounds[0].num_setups, fresh, self.progress)
+        others = chooser.choices(winner, found.raced.standings)
+        for choice in others:
+            write_setup(self.directory / choice.file, choice.space, choice.setup)
+        found.content |= overview_of(given, [winner, *others], found.across, chooser.notes)
+        found.content |= {"choice_seeds": fresh.seeds, "choice_steps": fresh.num_steps}
+
+    def finish(self, found: Found) -> None:
+        """Mark the result as complete, and print the choices and the launch command."""
+        self._write(found, is_interrupted=False)
+        self.progress.say(*closing_lines(found.content, self.directory), file=sys.stdout)
+
+    def _winner(self, raced: Raced, given: Confirmed) -> Choice:
+        setup, best = raced.standings.ranking()[0], raced.confirmed
+        # A static search asks for a baseline without mechanisms, which an experiment with them cannot be.
+        may_win = not given.error and (not self.scope.static or is_static(self.space.given, self.scope.keep))
+        if may_win and (best.error or best.rate <= (1 + NEGLIGIBLE_PERCENT / 100) * given.rate):
+            setup, best = given_setup(self.space.given), given
+        if error := next((each.cause or each.error for each in best.measurements if each.error), ""):
+            raise UserError((f"the winner ({setup}) failed on a fresh seed: ", error))
+        return Choice("winner", BEST_FILE, self.space, setup, best)
+
+    def _compared(self, found: Found) -> dict[str, Any]:
+        """Return the winner's comparison with the experiment as given, judged by the range if that is known."""
+        given, best, baseline = found.given, found.winner.confirmed, baseline_name(self.space)
+        pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, best.measurements, strict=True)]
+        copies = copies_warning(self.space.given.tree()["workload"]) if seeds_are_copies(pairs) else ""
+        margin = found.across.margin_percent if found.across else 0.0
+        content = confirm(
+            baseline, given.measurements, best.measurements, self.fresh.num_steps, margin, copies
+        )
+        if isinstance(found.winner.setup, GivenSetup):
+            content["gain"] = content["comparison"] = _unbeaten(found, baseline)
+        elif best.rate < given.rate:
+            content["gain"] += f", which has mechanisms; keep {baseline} unless you need a static setup"
+        return content
+
+    def _write(self, found: Found, *, is_interrupted: bool, has_verdict: bool = True) -> None:
+        content = found.content | {"dropouts": self.progress.dropouts}
+        if not has_verdict:
+            content = {key: value for key, value in content.items() if key != "verdict"}
+            content["comparison"] = content["gain"]
+            content["choices"] = [row | {"verdict": ""} for row in content["choices"]]
+        if is_interrupted:
+            content["is_interrupted"] = True
+        write_result(self.directory, self.space, found.winner.setup, found.raced.standings, content)
+
+
+def _unbeaten(found: Found, baseline: str) -> str:
+    """Return the line which says that the experiment as given has won."""
+    standings, leader, _ = found.raced
+    change = 100 * (leader.rate / found.given.rate - 1)
+    nearest = "failed on a fresh seed" if leader.error else f"has {change:+z.1f} %"
+    count = len(standings.measured)
+    others = f"the best of {count} setup{'s' * (count > 1)} {nearest}"
+    return f"no gain: nothing beats {baseline}, so keep it; {others}"
+
+
+def _range_content(across: GainRange | None) -> dict[str, Any]:
+    if across is None:
+        return {"range": _NO_RANGE, "across_costs": f"{_NO_RANGE.capitalize()}."}
+    return {
+        "range": across.brief(),
+        "across_costs": str(across.costs),
+        "across_workloads": across.across_workloads(),
+        "cost_range": across.content(),
+    }
