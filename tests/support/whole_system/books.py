@@ -59,6 +59,7 @@ class StepEntry:
     samples: tuple
     started_s: float
     finished_s: float
+    has_signal: bool
 
 
 @dataclass

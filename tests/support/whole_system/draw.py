@@ -1,6 +1,7 @@
 """Draws a whole job and its faults from one seed. `keys.py` lists the scheduling keys that are left out."""
 
 import random
+from dataclasses import replace
 
 from tests.support.whole_system import faults, speeds
 from tests.support.whole_system.job import Script, Turn, plain_job
@@ -179,6 +180,9 @@ def _engines(job, dice):
     )
     if not job.must_agree:
         job.set({"heterogeneous_rollout.engine.kv_transfer": dice.pick("none", "none", "copy")})
+        if dice.maybe(0.25):  # The mock engines accept no draft.
+            rows = {"num_speculative_tokens": 3, "num_speculative_tokens_per_batch_size": [[1, 1, 3]]}
+            job.set({"heterogeneous_rollout.engine.speculation": {"enabled": True, **rows}})
 
 
 def _policies(job, dice):
@@ -280,18 +284,29 @@ def _outputs(job, dice):
     if dice.maybe(0.4):
         overlong = dice.pick({"mask": True}, {"mask_endings": ["turns", "context"]}, {"penalty": 0.25})
         job.set({"executor.overlong": overlong})
+    else:
+        job.set({"executor.trainer.grpo.max_empty_batches": 2})
 
 
 def _faults(job, dice):
     if dice.maybe(0.15):
         return
-    kinds = dice.choices(faults.ENGINE_FAULTS, k=dice.pick(0, 1, 2, 3))
+    kinds = dice.choices(faults.ENGINE_FAULTS, k=dice.pick(0, 2, 3, 4))
     kinds += dice.choices(faults.RUN_FAULTS, k=dice.pick(0, 1, 3, 4))
     num_ticks = 6 * job.get("total_steps") * job.get("batch_size") + 40
     job.faults = sorted((dice.randint(1, num_ticks), kind) for kind in kinds)
     job.episode_faults = tuple(dice.sample(faults.EPISODE_FAULTS, dice.pick(0, 1, 1, 3)))
+    if dice.maybe(0.2):
+        _copy_first_turns(job)
     losses = {"mean_time_between_losses_s": dice.pick(0, 60, 200)}
     job.set({"sim.faults": {"replica_loss": losses, "slow_tool": {"hang_fraction": dice.pick(0, 0.05)}}})
+
+
+def _copy_first_turns(job):
+    job.samples_copies = True
+    for group in job.scripts:
+        first = Turn(14, group[0].turns[0].wait_s)
+        group[:] = [replace(each, turns=(first, *each.turns[1:])) for each in group]
 
 
 def _playback(job, dice):

@@ -56,14 +56,20 @@ class Engine:
         """An engine gets no machinery that its job does not use."""
         job = self.scene.job
         may_sleep = job.get("colocate") or job.get("global_resource_planner") or not job.get("train_gpus")
+        rows = job.get("heterogeneous_rollout.engine.speculation.num_speculative_tokens_per_batch_size")
         is_direct = job.get("executor.weight_sync.mode") == "direct"
         for flag, is_needed in (
             ("--enable-sleep-mode", may_sleep),
             ("--worker-extension-cls", may_sleep or is_direct),
             ("--weight-transfer-config", is_direct),
-            ("--speculative-config", False),
+            ("--speculative-config", rows),
+            ("--enforce-eager", False),
         ):
             self.scene.require(is_needed or flag not in self.argv, f"an engine has {flag} without need")
+        if rows:  # Batches beyond the job's last row must not speculate.
+            found = json.loads(self.flag("--speculative-config")).get("num_speculative_tokens_per_batch_size")
+            wanted = [*rows, [rows[-1][1] + 1, int(self.flag("--max-num-seqs")), 0]]
+            self.scene.require(found == wanted, "an engine has other draft lengths than its job", found)
 
     def flag(self, name):
         return self.argv[self.argv.index(name) + 1]
@@ -150,6 +156,7 @@ class Engine:
                 return (
                     f"vllm:num_requests_running {len(self.scheduler.running)}\n"
                     f"vllm:num_requests_waiting {len(self.scheduler.waiting)}\n"
+                    f"vllm:generation_tokens_total {self.scheduler.num_generated}\n"
                     "vllm:kv_cache_usage_perc 0.1\n"
                     'vllm:cache_config_info{block_size="16",num_gpu_blocks="4096"} 1\n'
                 )
@@ -198,7 +205,9 @@ class Engine:
         self.scene.require(self.scheduler.is_paused, "an engine loads weights while it generates")
         self.scene.require("weights" not in self.discarded, "an engine loads weights into freed memory")
         await self.scheduler.at_rest.wait()
-        await self._work(None if self.fault == "load_hangs" else speeds.LOAD_S)
+        await self._work(
+            {"load_hangs": None, "load_is_slow": speeds.SLOW_LOAD_S}.get(self.fault, speeds.LOAD_S)
+        )
         if self.fault == "load_fails":
             self.fault = ""
             raise Refusal("the load was made to fail")

@@ -41,6 +41,8 @@ class Chores:
         self.config, self.scene = config, CURRENT.get()
         job = self.scene.job
         self.tasks = [Task(each, job.prompt_text(each, config.task_seed)) for each in range(config.num_tasks)]
+        if self.scene.has_other_tasks:
+            self.tasks.reverse()
         self._num_resets = 0
         limits = job.get("workload.slots", {})
         self.call_slots = _slots(limits.get("calls"))

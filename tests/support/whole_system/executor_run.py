@@ -69,19 +69,34 @@ class ExecutorRun:
                 raise StuckError from None
             if ending and ending.status is Exit.DONE:
                 return
+            if not ending and "data_changes" in scene.happened and not scene.job.is_playback:
+                self._try_other_tasks()
             if ending and ending.status is Exit.FAILED and not scene.happened:
                 scene.require(False, "the run fails without a fault", ending.why)
                 raise StuckError
         scene.require(False, "the run never ends", *(each.why if each else "killed" for each in self.endings))
         raise StuckError
 
-    def command(self):
-        """Do what `executor run` does, without the checks of the machine. Return its `Ending`, or None if killed."""
+    def _try_other_tasks(self):
+        """A checkpoint knows its prompts by position, so a resume must reject other ones."""
         scene = self._scene
-        CURRENT.set(scene)
+        if any(self.root.glob("checkpoints/step-*")):
+            scene.has_other_tasks = True
+            with contextlib.suppress(UserError):
+                self._checked_plan()
+                scene.require(False, "a resume accepts other tasks")
+            scene.has_other_tasks = False
+
+    def _checked_plan(self):
+        CURRENT.set(self._scene)
         arguments = argparse.Namespace(experiment=self._file, sets=[], launcher=None, out=self.root)
         plan = make_plan(load(arguments), self.root)
         check_folder(plan, self.root, fresh=False)
+        return plan
+
+    def command(self):
+        """Do what `executor run` does, without the checks of the machine. Return its `Ending`, or None if killed."""
+        scene, plan = self._scene, self._checked_plan()
         self.plans.append(plan)
         self._cluster, self._loop, self._ticked_s = Cluster(scene), JumpingLoop(), 0.0
         with contextlib.closing(self._loop):
@@ -176,7 +191,8 @@ class ExecutorRun:
         scene, (fault, _, replica_id) = self._scene, fault.partition("@")
         scene.happened.append(fault)
         match fault:
-            case "kill":  # A copy of the folder is just what SIGKILL would leave.
+            case "kill" | "data_changes":  # A copy of the folder is just what SIGKILL would leave.
+                scene.happened.append("kill")
                 scene.is_killed = True
                 shutil.copytree(
                     self.root, self.root.with_name("killed"), ignore=shutil.ignore_patterns("*.deleted")
@@ -188,6 +204,9 @@ class ExecutorRun:
                 self._loop.send_signal(signal.SIGINT if fault == "interrupt" else signal.SIGUSR1)
             case "report":
                 self._loop.call_soon(self._read_result)
+            case "no_signal":
+                scene.arm(fault)
+                scene.arm(fault)
             case "trainer_dies" | "publish_fails" | "launch_fails" | "gap_jumps" | "gain_lost":
                 scene.arm(fault)
             case _:

@@ -13,10 +13,11 @@ ENGINE_FAULTS = [
     "hiccup",  # It rejects one turn.
     "slow",
     "load_fails",
+    "load_is_slow",
     "load_hangs",
     "launch_fails",  # The next engine that is launched exits at once.
 ]
-HARMLESS = {"hiccup", "slow", "breaks"}
+HARMLESS = {"hiccup", "slow", "breaks", "load_is_slow"}
 """An engine with one of these faults must stay in service."""
 
 RUN_FAULTS = [
@@ -27,6 +28,8 @@ RUN_FAULTS = [
     "trainer_dies",
     "publish_fails",
     "gap_jumps",  # In one step, the trainer's log-probs are far from the engines'.
+    "no_signal",  # In two steps, no group has anything to learn from.
+    "data_changes",  # The run is killed, and the user first tries to resume it with other tasks.
     "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]

@@ -53,6 +53,7 @@ class Job:
         episode_faults: The faults that strike episodes at random.
         has_weight_versions: Whether the engines stamp their tokens, which older vLLM releases do not.
         reports_queue_time: Whether the engines report how long a request was queued.
+        samples_copies: Whether the engines share one random stream, so that a group's first turns are copies.
         must_agree: Whether the simulator models all that the job does, so that both sides must agree.
         further_steps: By how many steps the user extends the finished run.
     """
@@ -63,6 +64,7 @@ class Job:
     episode_faults: tuple[str, ...] = ()
     has_weight_versions: bool = True
     reports_queue_time: bool = False
+    samples_copies: bool = False
     must_agree: bool = False
     further_steps: int = 0
     seed: int = 0
@@ -89,6 +91,10 @@ class Job:
     @property
     def is_playback(self):
         return self.get("executor.playback", False)
+
+    def random_stream(self, trajectory_id):
+        """Return the number that makes a trajectory's tokens differ from those of others."""
+        return 0 if self.samples_copies else trajectory_id
 
     def is_long(self, prompt):
         """Return whether a prompt is longer than any context."""

@@ -24,7 +24,9 @@ NOT_DRAWN = {
     "It changes only durations or memory, and the mocks have fixed speeds and no memory.": [
         *("cost", "trainer", "executor.trainer", "heterogeneous_rollout.gpu_memory_utilization"),
         *_under(_ENGINE, "max_num_batched_tokens enforce_eager quantization kv_cache_dtype"),
-        *_under(_ENGINE, "num_redundant_experts speculation"),
+        *_under(_ENGINE, "num_redundant_experts"),
+        *_under(f"{_ENGINE}.speculation", "method prompt_lookup_min prompt_lookup_max acceptance"),
+        *_under(f"{_ENGINE}.speculation", "group_drafts draft_model"),
         *_under("executor.engines", "dtype extra_args omp_threads sleeping_gib transport"),
     ],
     "The mock engines have no KV cache.": [

@@ -61,7 +61,7 @@ def plant(file, number, line):
 
 def _first_failure(num_jobs, folder):
     for seed in range(num_jobs):
-        if broken := play(draw(seed), folder / f"{os.getpid()}-{seed}").broken:
+        if broken := play(draw(seed), folder / f"{os.getpid()}-{seed}", always_simulates=False).broken:
             return f"seed {seed}: {next(iter(broken))}"
     return ""
 

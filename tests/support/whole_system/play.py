@@ -17,7 +17,7 @@ from tests.support.whole_system.properties.agreement import check_agreement
 from tests.support.whole_system.properties.engines import check_engines
 from tests.support.whole_system.properties.evaluations import check_evaluations
 from tests.support.whole_system.properties.folder import check_folder, check_plans, trained_batches
-from tests.support.whole_system.properties.messages import check_messages
+from tests.support.whole_system.properties.messages import check_endings, check_messages
 from tests.support.whole_system.properties.record import Record, check_replay, check_tables
 from tests.support.whole_system.properties.simulation import check_batch_sizes, check_simulation
 from tests.support.whole_system.scene import Scene
@@ -51,12 +51,15 @@ class Played:
         return "\n".join([*lines, str(self.job), again])
 
 
-def play(job, folder):
-    """Play a job in a new folder, and return a `Played`. A broken property raises nothing."""
+def play(job, folder, *, always_simulates=True):
+    """Play a job in a new folder, and return a `Played`. A broken property raises nothing.
+
+    always_simulates: False simulates only a job that must agree, which saves a third of the time.
+    """
     scene, file = Scene(job), job.write(folder)
     played = Played(job, scene.broken)
     with captured_output() as said, scene.must_not_raise("the job"), contextlib.suppress(StuckError):
-        _play(scene, file, played, said)
+        _play(scene, file, played, said, always_simulates)
     played.said = said.getvalue()
     (folder / "said.txt").write_text(played.said)
     return played
@@ -82,7 +85,7 @@ def captured_output():
         logging.getLogger().removeHandler(handler)
 
 
-def _play(scene, file, played, said):
+def _play(scene, file, played, said, always_simulates):
     job, run, out = scene.job, ExecutorRun(scene, file), file.parent / "simulated"
     try:
         run.complete()
@@ -96,12 +99,13 @@ def _play(scene, file, played, said):
         scene.happened.append("extended")
         run.complete()
     check_messages(scene, said.getvalue())
+    check_endings(scene, run.endings)
     records = _check_executor(scene, run)
     played.executed = Run.open(last_attempt(run.root))
     if job.must_agree:
         played.simulated = simulate_at_mock_speed(file, out)
         played.needed_jitter = not check_agreement(scene, played.executed, played.simulated, file)
-    elif simulated := check_simulation(scene, file, out):
+    elif always_simulates and (simulated := check_simulation(scene, file, out)):
         played.simulated = simulated
         check_batch_sizes(scene, simulated, trained_batches(run.root), records)
     if played.simulated and job.seed % 11 == 10:

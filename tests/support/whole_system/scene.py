@@ -22,6 +22,7 @@ class Scene:
         happened: The faults that have been injected so far.
         struck: Those of the armed faults that a mock has had.
         is_killed: Whether the run has been killed. What the mocks see while it unwinds does not count.
+        has_other_tasks: Whether an environment that is built now has its tasks in another order.
         on_tick: Called for each call of a mock.
     """
 
@@ -31,7 +32,7 @@ class Scene:
         self.attempts = [Books()]
         self.broken = {}
         self.happened, self.struck = [], set()
-        self.is_killed = False
+        self.is_killed = self.has_other_tasks = False
         self.on_tick = lambda: None
         self.open_episodes = set()
         self._armed = Counter()

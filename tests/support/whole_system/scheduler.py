@@ -31,7 +31,7 @@ class Sequence:
         self.entry = RequestEntry(trajectory_id, turn, replica_id, len(self.context), _now())
         if ids and ids.end() == len(body["request_id"]):
             scene.books.requests.append(self.entry)
-        self._digest = tokens.digest(self.context, trajectory_id)
+        self._digest = tokens.digest(self.context, scene.job.random_stream(trajectory_id))
         self.prompt = self._turn = None
         text = "".join("w" if tokens.is_generated(each) else chr(each) for each in self.context)
         if not body["sampling_params"].get("ignore_eos") and (found := _PROMPT.match(text)):
@@ -64,7 +64,7 @@ class Scheduler:
         self._engine, self._step_s = engine, step_s
         self._max_num_seqs, self._stream_interval = max_num_seqs, stream_interval
         self.waiting, self.running = [], []
-        self.is_paused = False
+        self.is_paused, self.num_generated = False, 0
         self.at_rest = asyncio.Event()
         self.at_rest.set()
 
@@ -117,6 +117,7 @@ class Scheduler:
 
     def _end_step(self):
         engine = self._engine
+        self.num_generated += len(self.running)
         for sequence in list(self.running):
             if error := engine.stream_error(sequence):
                 self._end(sequence, {"error": {"message": error, "code": 500}})

@@ -80,11 +80,12 @@ class Trainer(StandInCore):
         )
         started_s, self._streamed = clock(), {}
         await self._work(speeds.train_s(num_tokens, updates=True))
+        self.signal = not scene.strikes("no_signal")
         result = await super().step(batch, version)
         self.trained = [*self.trained, groups]
-        scene.books.steps.append(StepEntry(version, batch.samples, started_s, clock()))
+        scene.books.steps.append(StepEntry(version, batch.samples, started_s, clock(), self.signal))
         # An on-policy job explains the rounding of bfloat16, and no more.
-        is_far = not self._experiment.max_head_offpolicyness and scene.strikes("gap_jumps")
+        is_far = not self._experiment.max_head_offpolicyness and self.signal and scene.strikes("gap_jumps")
         return dataclasses.replace(result, lr=1e-6, logprob_diff_mean=0.5 if is_far else 0.02)
 
     def _check_gpus(self):

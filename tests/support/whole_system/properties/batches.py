@@ -36,7 +36,7 @@ def script_of(job, sample):
 
 
 def _check_tokens(scene, sample, version):
-    job, context, versions = scene.job, sample.trajectory_id, set()
+    job, context, versions = scene.job, scene.job.random_stream(sample.trajectory_id), set()
     is_masked = not sample.loss_mask.any()
     scene.require(not is_masked or job.get("executor.overlong"), "a sample is masked without a reason")
     scene.require(not sample.is_fork, "a trajectory's only sample counts as a fork")

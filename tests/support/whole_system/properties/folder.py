@@ -63,6 +63,8 @@ def _check_step_row(scene, row, books, step):
     }
     if scene.job.is_playback:
         del expected["num_mixed_groups"], expected["group_reward_s"]
+    if "tokens_per_engine_step" in row:
+        expected["tokens_per_engine_step"] = 1
     for name, value in expected.items():
         scene.require_close(row[name], value, f"{name} in steps.jsonl")
     # A stop token does not name its weights, but it is never older than the word before it.

@@ -1,16 +1,24 @@
 """A warning appears only if the job gives it a cause, and some causes must be warned of."""
 
+import itertools
+import re
+from collections import defaultdict
+
+from tests.support.whole_system import tokens
 from tests.support.whole_system.faults import ENGINE_FAULTS
 
 _EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails", "grader_hangs", "node_lost"}
+_ENOUGH_COPIES, _SURE_TOKENS = 3, 12
 _CAUSES = {
     "no prediction": set(),
-    "began as copies": set(),
+    "began as copies": {"copies"},
     "log-probs differ": {"gap_jumps"},
-    "s to load weights, where its median": set(),
+    "s to load weights, where its median": {"load_is_slow"},
     "of the gain is confirmed": {"gain_lost"},
     "was not checked": set(),
-    "no step changed a weight": set(),
+    "no step changed a weight": {"no_signal"},
+    "speculation does not pay": {"speculation"},
+    "the training data changed": set(),
     "showed different first prompts": set(),
     "cannot be continued exactly": set(),
     "running into a limit can pay": set(),
@@ -19,23 +27,61 @@ _CAUSES = {
     "did not end within": set(),
     "an episode failed and was dropped": _EPISODE_FAILURES,
     "skipped as too long": {"long_prompt"},
-    "a turn failed": {*ENGINE_FAULTS, "bad_prompt"},
+    "a turn failed": {*ENGINE_FAULTS, "bad_prompt"} - {"load_is_slow"},
     "a turn broke off": {*ENGINE_FAULTS},
     "weight sync failed": {"load_fails", "publish_fails", "trainer_dies"},
 }
 """For a part of each warning, the faults that can cause it. Many warn of what the mocks never do."""
 
 
+def check_endings(scene, endings):
+    """A run ends for lack of a signal exactly if `max_empty_batches` steps in a row had none."""
+    most = scene.job.get("executor.trainer.grpo.max_empty_batches")
+    signals = ["".join(str(int(step.has_signal)) for step in books.steps) for books in scene.attempts]
+    whys = [each.why for each in endings if each and "nothing to learn from" in each.why]
+    scene.require(
+        all("all rewards were equal" in each for each in whys), "a run ends for a wrong reason", whys
+    )
+    scene.require(
+        not whys or any("0" * most in each for each in signals), "a run ends although it has a signal"
+    )
+    scene.require(
+        not any(re.search(f"0{{{most}}}.", each) for each in signals), "a run goes on without a signal"
+    )
+
+
+def _num_sure_copies(books):
+    """Count the samples that repeat an earlier one of their group, in groups where chance cannot explain that."""
+    count = 0
+    for step in books.steps[:-1]:  # The last may not have been logged.
+        beginnings = defaultdict(list)
+        for sample in step.samples:
+            beginnings[sample.group_id].append(_first_turn(sample))
+        if any(len(each) < _SURE_TOKENS for turns in beginnings.values() for each in turns):
+            break
+        count += sum(len(turns) - len(set(turns)) for turns in beginnings.values())
+    return count
+
+
+def _first_turn(sample):
+    after_prompt = itertools.dropwhile(lambda each: not tokens.is_generated(each), sample.tokens.tolist())
+    return tuple(itertools.takewhile(tokens.is_generated, after_prompt))
+
+
 def check_messages(scene, said):
     """said: all that the run printed and logged."""
     job = scene.job
     faults = {*scene.happened, *job.episode_faults}
+    faults |= {"copies"} if job.samples_copies else set()
+    faults |= {"speculation"} if job.get("heterogeneous_rollout.engine.speculation") else set()
     for warning, causes in _CAUSES.items():
         line = next((each for each in said.splitlines() if warning in each), "")
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
     for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults
         scene.require(not is_missing, f"a missing warning: {warning}")
+    if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
+        scene.require(job.is_playback or "began as copies" in said, "a missing warning: began as copies")
     has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
     is_due = bool(has_slow_resets and not job.is_playback)
     scene.require(("async reset" in said) == is_due, "the warning of an async reset is missing or false")

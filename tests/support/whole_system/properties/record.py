@@ -68,7 +68,8 @@ def _check_turns(scene, books, turns):
 
 def _check_recomputation(scene, books, request, row):
     """Each weight load under a turn computes its prompt again, and at most all its output."""
-    num_loads = sum(request.received_s < at_s <= request.finished_s for _, _, at_s in books.loads)
+    last_s = request.finished_s + speeds.LOAD_S + 1e-4  # A turn can end in the step that a pause waits for.
+    num_loads = sum(request.received_s < at_s <= last_s for _, _, at_s in books.loads)
     least = 0 if scene.job.get("executor.evaluation") or books.engine_faults else request.num_cache_resets
     scene.require(
         least <= row.num_preemptions <= num_loads or books.engine_faults,
