@@ -47,6 +47,7 @@ def simulate_at_mock_speed(file, out, jitter_seed=0):
 def _at_mock_speed(replica, jitter):
     step_s, spec = speeds.engine_step_s(replica.replica_id) * (1 + 0.03 * jitter()), replica.spec
     cost = ReplicaCost("mock", "mock", 1, step_s, 0, 0, step_s, 0, 0, 0, 0, 1 << 24, async_scheduling=False)
+    cost = replace(cost, resubmission_s=0.0, resubmission_wait_s=0.0)
     return replace(
         replica,
         cost=CostTable.from_cost(cost, spec.max_num_seqs),
