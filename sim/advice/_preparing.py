@@ -18,7 +18,7 @@ from libra.config._completion.real_job import is_smallest_job
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config._findings.unpriced import unpriced_warnings
 from libra.config._reading.origin import assignment
-from libra.config._runnable.marks import faults, refusal_warnings
+from libra.config._runnable.rules import faults, refusal_warnings
 from libra.config._workload import episode_limits
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides

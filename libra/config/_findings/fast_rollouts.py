@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from libra.config._runnable.fp8 import fp8_keys, why_no_fp8
-from libra.config._runnable.marks import refusal_warnings
+from libra.config._runnable.rules import refusal_warnings
 from libra.config._runnable.speculation import check_draft_model
 from libra.config._runnable.vllm import vllm_on_paper
 from libra.config.resolve import Resolved

@@ -10,7 +10,7 @@ combinations of its settings, vLLM's version and command line, and the nodes' me
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from libra.config._launchers import abilities_of
 from libra.config._reading.origin import DEFAULT
@@ -24,19 +24,26 @@ from libra.config._runnable import (
     tasks,
     trainer,
 )
+from libra.config._runnable.data_parallel import dp_obstacle
 from libra.config._runnable.vllm import Device, Installed, check_block_size, vllm_on_paper
 from libra.config.job._algorithm import SECTION
 from libra.config.job._executor_block import lacks_sync_waiver
 from libra.config.job._origins import fill
-from libra.config.job._profiles import check_real_profile
+from libra.config.job._profiles import PROFILE, check_real_profile
 from libra.config.job.trainer_spec import SYNC_MODE, check_real_values
 from libra.config.resolve import Resolved
-from libra.core.errors import UserError
+from libra.core._parts import Place
+from libra.core.errors import UserError, changed
 from libra.cost.hardware import Model, find_model
 from libra.system._usercode.loading import located
 
 Rule: TypeAlias = Callable[[], object]
 """A check of one job, which raises UserError if the job breaks it."""
+
+_REFUSES: Final = "the executor would refuse this"
+_NO_MODEL: Final = "no model to train"
+_FORESIGHT: Final = "foresight"
+"""A policy that asks for this is meant as a yardstick, so it is no fault of the job."""
 
 
 def require_settings(resolved: Resolved) -> None:
@@ -175,3 +182,43 @@ def _check_sync_waiver(resolved: Resolved) -> None:
             "none loads no weights; confirm that with executor.weight_sync.required: false, or use disk or direct",
             key="executor.weight_sync.mode",
         )
+
+
+def faults(resolved: Resolved) -> list[UserError]:
+    """Return the broken rules that make a simulation misleading.
+
+    A job that names a model to train is meant for the executor, and one that is priced as the executor's stands for
+    such a job. Any other may describe another framework, of which only vLLM is known.
+    """
+    if resolved.executor.model_path:
+        return obstacles(resolved, [_FORESIGHT])
+    if resolved.experiment.trainer.implementation == "libra":
+        return setup_obstacles(resolved, [_FORESIGHT])
+    return engine_obstacles(resolved)
+
+
+def refusal_warnings(errors: list[UserError]) -> list[str]:
+    """Return a warning for each of a job's `faults`. It names no file, so that equal jobs have equal records."""
+    return [
+        f"{_REFUSES}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
+        for each in errors
+    ]
+
+
+def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
+    """Return in a few words each reason why the job cannot be trained as it stands. errors: its `faults`."""
+    cost = resolved.experiment.cost
+    reasons = [each.key or "see the warnings" for each in errors if each.key not in (SYNC_MODE, PROFILE)]
+    if cost.profile not in (None, "libra"):
+        reasons.append(f"the profile {cost.profile}")
+    elif cost.sync.mode == "host" and resolved.experiment.training:
+        reasons.append("host sync")
+    if max(resolved.experiment.heterogeneous_rollout.tp_list()) > resolved.experiment.cluster.gpus_per_node:
+        reasons.append("engines over several nodes")
+    if resolved.experiment.heterogeneous_rollout.attention_dp and (found := dp_obstacle(resolved)):
+        reasons = [*(each for each in reasons if each != found.key), f"{found.key} with dp"]
+    if resolved.asks_for(_FORESIGHT):
+        reasons.append("a policy that knows the future")
+    if not resolved.executor.model_path:
+        reasons.append(_NO_MODEL)
+    return list(dict.fromkeys(reasons))
