@@ -19,8 +19,7 @@ from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
 from libra.config._completion.resuming import pool_change
-from libra.config._findings.bucket_cost import bucket_warnings
-from libra.config._findings.unmodelled import unmodelled_warnings
+from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config._launchers import abilities_of
 from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
 from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module

@@ -16,7 +16,7 @@ from libra._frameworks.settings import holding
 from libra.config._completion.job import complete
 from libra.config._completion.real_job import is_smallest_job
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
-from libra.config._findings.unpriced import unpriced_warnings
+from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._reading.origin import assignment
 from libra.config._runnable.rules import faults, refusal_warnings
 from libra.config._workload import episode_limits

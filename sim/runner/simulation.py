@@ -11,10 +11,9 @@ from typing import Protocol
 
 import numpy as np
 
-from libra.config._findings.bucket_cost import bucket_warnings
 from libra.config._findings.concurrency import concurrency_warnings
 from libra.config._findings.margins import error_of
-from libra.config._findings.unmodelled import unmodelled_warnings
+from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
 from libra.config.resolve import Resolved

@@ -14,10 +14,9 @@ from libra.config._completion.candidates import cluster_of
 from libra.config._completion.job import Job, job_of
 from libra.config._completion.planned_file import may_replace, planned_experiment
 from libra.config._completion.real_job import INSTANCES
-from libra.config._findings.bucket_cost import bucket_cost
 from libra.config._findings.concurrency import queue_warnings, staleness_window
 from libra.config._findings.margins import error_of
-from libra.config._findings.unmodelled import unmodelled_warnings
+from libra.config._findings.planner_limits import bucket_cost, unmodelled_warnings
 from libra.config._sources.arguments import say
 from libra.config._workload_facts import kept_share, with_mean_skipping
 from libra.config.document import Document, apply_overrides

@@ -7,8 +7,8 @@ from libra.config._completion.forms import staleness_warnings
 from libra.config._completion.table import contradictions
 from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._findings.idle import layout_warnings
+from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._findings.statement import job_lines, marks_of
-from libra.config._findings.unpriced import unpriced_warnings
 from libra.config._runnable.rules import faults, refusal_warnings, simulated_only
 from libra.config.job.priced_model import model_warnings
 from libra.config.resolve import Resolved
