@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, Final
 
 from libra.config._reading.origin import Origin
-from libra.config._workload_facts import kept_share, opened_workload, with_mean_skipping
-from libra.config._workload_facts import (
+from libra.config._workload import kept_share, opened_workload, with_mean_skipping
+from libra.config._workload import (
     preset_for_episodes as preset_for_episodes,  # released under this module
 )
 from libra.config.document import Tree, apply_overrides

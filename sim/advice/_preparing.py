@@ -19,8 +19,7 @@ from libra.config._findings.concurrency import concurrency_warnings, staleness_w
 from libra.config._findings.key_effects import unpriced_warnings
 from libra.config._reading.origin import assignment
 from libra.config._runnable.rules import faults, refusal_warnings
-from libra.config._workload import episode_limits
-from libra.config._workload_facts import opened_workload, start_latencies, trained_share
+from libra.config._workload import episode_limits, opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
 from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._origins import is_chosen

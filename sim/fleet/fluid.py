@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.config._workload_facts import with_mean_skipping
+from libra.config._workload import with_mean_skipping
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved
 from libra.fleet.member import Ended, Work

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from libra.config._workload_facts import with_mean_skipping
+from libra.config._workload import with_mean_skipping
 from libra.config.fleet import ResolvedPipeline
 from libra.config.resolve import Resolved, resolve
 from libra.core import events as ev

@@ -9,8 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from libra.config._workload import workload_of
-from libra.config._workload_facts import has_single_turns
+from libra.config._workload import has_single_turns, workload_of
 from libra.config.planning import solver_of
 from libra.config.policies._start_ahead import evaluation_limit
 from libra.config.resolve import Resolved

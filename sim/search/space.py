@@ -11,7 +11,7 @@ from libra.config._completion.table import trial_steps
 from libra.config._findings.fast_rollouts import fp8_problem
 from libra.config._runnable.engines import check_engine_tp
 from libra.config._runnable.rules import faults
-from libra.config._workload_facts import opened_workload, start_latencies, trained_share
+from libra.config._workload import opened_workload, start_latencies, trained_share
 from libra.config.document import Document
 from libra.config.job._origins import FROM_TABLE, PLANNED
 from libra.config.planning import problem_of, workload_sizes

@@ -20,7 +20,7 @@ from libra.config._executor.engines import EnginesConfig
 from libra.config._executor.sampling import SamplingConfig
 from libra.config._executor.trainer import GrpoConfig
 from libra.config._runnable.sampling import check_sampling
-from libra.config._workload_facts import opened_workload
+from libra.config._workload import opened_workload
 from libra.config.job.trainer_spec import ALIASES
 from libra.core._parts import Place
 from libra.core.errors import UserError

@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from libra.config._launchers import abilities_of
-from libra.config._workload_facts import opened_workload
+from libra.config._workload import opened_workload
 from libra.config.job._origins import is_chosen
 from libra.config.resolve import Resolved
 from libra.core import events as ev

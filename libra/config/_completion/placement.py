@@ -14,9 +14,9 @@ from libra.config._completion.candidates import (
     tried,
 )
 from libra.config._completion.real_job import INSTANCES
-from libra.config._completion.remedies import REMEDIES, with_remedies
+from libra.config._completion.refusal import REMEDIES, with_remedies
 from libra.config._sampling import keep_file_order
-from libra.config._workload_facts import with_mean_skipping
+from libra.config._workload import with_mean_skipping
 from libra.config.document import Document
 from libra.config.job._memory import without_savings
 from libra.config.job._origins import PLANNED, RESUMED, RESUMED_PLAN, fill

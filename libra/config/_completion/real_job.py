@@ -10,7 +10,7 @@ from libra.config._completion import this_machine
 from libra.config._completion.context import one_turn_context, turn_sizes
 from libra.config._launchers import abilities_of
 from libra.config._reading.short_keys import short_key_errors
-from libra.config._workload_facts import DEFAULT_CONTEXT, own_preset, preset_context
+from libra.config._workload import DEFAULT_CONTEXT, own_preset, preset_context
 from libra.config.document import Document
 from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._executor_block import executor_settings

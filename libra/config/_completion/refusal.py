@@ -1,4 +1,7 @@
-"""Finds the first placement that fits, or says why none does without blaming one that Libra merely tried."""
+"""Finds the first placement that fits, if need be with the settings that save a trainer's memory.
+
+If none fits, the error says why, without blaming a placement that Libra merely tried.
+"""
 
 import re
 from collections import Counter
@@ -21,7 +24,7 @@ from libra.config._models.hub_config import locate_model
 from libra.config._runnable.trainer import check_trainable
 from libra.config.document import Document
 from libra.config.job._executor_block import executor_settings
-from libra.config.job._origins import CHOSEN, given_size
+from libra.config.job._origins import CHOSEN, PLANNED, fill, given_size
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Place, Subject
@@ -35,6 +38,12 @@ _MORE_GPUS: Final = (2, 4, 8, 16, 32, 64)
 """The cluster sizes that a refusal may name, in nodes of up to 8."""
 _PLACED: Final = re.compile(rf"train_gpus|trainer|cluster|{INSTANCES}|{SEQUENCES}|.*buckets")
 """The keys under which a placement is refused for its own sake."""
+
+REMEDIES: Final[Settings] = {
+    "trainer.optimizer.optimizer_cpu_offload": True,
+    "trainer.logits_chunk_tokens": 1024,
+}
+"""Neither changes what is learnt. They are switched on in this order, until a placement fits."""
 
 
 def first_fitting(document: Document, placements: Iterable[Settings]) -> Settings:
@@ -137,3 +146,22 @@ def _fits_with(document: Document, key: str, value: Any) -> bool:
             choose_layout(trainer, experiment.model, smaller, "trainer")
             return True
     return False
+
+
+def with_remedies(document: Document, placements: Sequence[Settings]) -> Settings:
+    """Return the first placement that fits, after filling in the remedies that it needs. Raises UserError."""
+    try:
+        return first_fitting(document, placements)
+    except UserError as error:
+        refusal = error
+    leaner, tried = document.copy(), dict[str, Any]()
+    for key, value in REMEDIES.items():
+        if not fill(leaner, {key: value}, PLANNED):  # The user has decided on it.
+            continue
+        tried[key] = value
+        for settings in placements:
+            with suppress(UserError):
+                fitting(leaner, settings)
+                fill(document, tried, PLANNED)
+                return settings
+    raise refusal

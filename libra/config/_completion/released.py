@@ -16,7 +16,7 @@ from libra.config._completion.recorded_job import fill_from_record
 from libra.config._completion.refusal import first_fitting
 from libra.config._reading.origin import DEFAULT
 from libra.config._reading.short_keys import A_TABLE
-from libra.config._workload_facts import DEFAULT_CONTEXT
+from libra.config._workload import DEFAULT_CONTEXT
 from libra.config.document import Document
 from libra.config.job._origins import FROM_TABLE, PLANNED, fill, given_size, is_chosen
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model

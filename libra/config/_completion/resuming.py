@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from libra.config._completion.candidates import SEQUENCES, cluster_of, tried
 from libra.config._completion.real_job import CONTEXT, IN_FLIGHT, INSTANCES, QUEUE
-from libra.config._completion.remedies import REMEDIES
+from libra.config._completion.refusal import REMEDIES
 from libra.config._completion.table import TABLE_KEYS, has_table
 from libra.config._reading.origin import Origin, Rank
 from libra.config._reading.tree import copied

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from libra.config._workload_facts import filters_groups, with_mean_skipping
+from libra.config._workload import filters_groups, with_mean_skipping
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved

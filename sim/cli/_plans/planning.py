@@ -18,7 +18,7 @@ from libra.config._findings.concurrency import queue_warnings, staleness_window
 from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_cost, unmodelled_warnings
 from libra.config._sources.arguments import say
-from libra.config._workload_facts import kept_share, with_mean_skipping
+from libra.config._workload import kept_share, with_mean_skipping
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import PLANNED
 from libra.config.job.trainer_spec import ready_for_plan

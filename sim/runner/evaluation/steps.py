@@ -10,7 +10,7 @@ from functools import cached_property
 from math import inf
 from typing import Any, Final
 
-from libra.config._workload_facts import kept_share
+from libra.config._workload import kept_share
 from libra.config.document import apply_overrides
 from libra.config.planning import plan_settings
 from libra.config.resolve import Resolved, resolve
