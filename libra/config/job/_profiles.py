@@ -20,6 +20,7 @@ VERSIONS: Final = {
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}
 _COMPUTE: Final = "cost.train.compute"
 _RESUBMISSION_WAIT: Final = "cost.rollout.resubmission_wait_s"
+_B200: Final = "cost.rollout.full_b200_bandwidth"
 _ADDED: Final = (
     (_COMPUTE, "fused_kernels"),
     (_COMPUTE, "bounded"),
@@ -28,6 +29,7 @@ _ADDED: Final = (
     ("cost.rollout", "bounded"),
     ("cost.rollout", "slow_kernels"),
     ("cost.rollout", "network_latency"),
+    ("cost.rollout", "full_b200_bandwidth"),
 )
 """Switches that are on by default, and were off in effect before they existed."""
 
@@ -67,6 +69,9 @@ def with_recorded_costs(config: Tree) -> Tree:
     if value_at(document, "cost.rollout") is not None and _is_open(config, _RESUBMISSION_WAIT):
         document.replace(_RESUBMISSION_WAIT, 0.0, DEFAULT)
     hardware = value_at(document, "hardware_config")
+    has_own_factor = isinstance(hardware, dict) and "engine_bandwidth_factor" in hardware
+    if has_own_factor and value_at(document, "cost.rollout") is not None and _is_open(config, _B200):
+        document.replace(_B200, True, DEFAULT)  # The record's own factor counted then, too.
     if isinstance(hardware, dict) and _is_open(config, "cost.rollout.bounded"):
         document.tree["hardware_config"] = _matched_exactly(cast(Tree, hardware))
     for key in ("workload", "workload.simulated"):

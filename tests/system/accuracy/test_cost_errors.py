@@ -5,11 +5,13 @@ import pytest
 import sim
 from libra.config.document import Document
 from libra.config.job._profiles import VERSIONS, with_profile, with_recorded_costs
+from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost._accuracy import cost_error
 from libra.cost.hardware import catalogue, find_gpu, find_model
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from sim.cli.main import main
+from sim.model.config import SimConfig
 from sim.results._data.conditions import setting
 from tests.system.tiny import write_experiment
 
@@ -146,6 +148,21 @@ def test_a_configuration_from_before_the_corrected_costs_keeps_the_earlier_ones(
     earlier = with_recorded_costs(stored)["cost"]
     assert earlier["train"]["weighted_attention"] is earlier["train"]["compute"]["fitted_to_ranks"] is False
     assert earlier["rollout"]["resubmission_wait_s"] == 0
+
+
+@pytest.mark.parametrize(
+    ("gpu", "factor"),
+    [("B200", 0.8), ({"base": "B200"}, 0.8), ({"base": "B200", "engine_bandwidth_factor": 1}, 1.0)],
+)
+def test_a_record_from_before_a_b200_had_its_full_bandwidth_keeps_its_costs(tmp_path, gpu, factor):
+    def context_token_s(config):
+        (cost,) = resolve(Document(config), {"sim": SimConfig}).experiment.rollout_costs().values()
+        return cost.decode_per_context_token_s
+
+    stored = run(tmp_path, hardware_config=gpu).record.config
+    today = context_token_s(stored)
+    del stored["cost"]["rollout"]["full_b200_bandwidth"]
+    assert context_token_s(with_recorded_costs(stored)) == pytest.approx(today / factor)
 
 
 def test_settings_that_are_not_priced_are_named(tmp_path):
