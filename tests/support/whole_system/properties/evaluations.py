@@ -34,8 +34,14 @@ def _check_row(scene, row):
         scene.require(not row["num_too_long"], "an evaluation counts prompts as too long", row)
         num_episodes = job.get("executor.evaluation.max_tasks") * job.get("executor.evaluation.n_samples", 1)
         scene.require(sum(row["endings"].values()) == num_episodes, "an evaluation lacks episodes", row)
-    if not (row["num_failed"] or row["num_too_long"]):
-        scene.require_close(row["reward_mean"], held_out_reward(row["version"]), "reward_mean in eval.jsonl")
+    if not row["num_too_long"]:
+        num_tasks = job.get("executor.evaluation.max_tasks")
+        scene.require(row["num_tasks"] == num_tasks, "an evaluation leaves tasks out", row)
+        solved = 1 - row["num_failed"] / (num_tasks * job.get("executor.evaluation.n_samples", 1))
+        expected = solved * held_out_reward(row["version"]) + (1 - solved) * job.get(
+            "executor.limit_reward", 0
+        )
+        scene.require_close(row["reward_mean"], expected, "reward_mean in eval.jsonl")
     longest_s = max(each.steps[-1].finished_s for each in scene.attempts if each.steps)
     scene.require(0 < row["duration_s"] < longest_s + 1000, "duration_s in eval.jsonl is wrong", row)
 
@@ -47,6 +53,9 @@ def _check_best(scene, root, rows):
     is_named_right = all(name == f"best-{version:06d}" for name, version in kept.items())
     scene.require(is_named_right, "best/ has other weights than it says", kept)
     scene.require(len(kept) == 1, "not exactly one best model is kept", kept)
-    if kept and not any(row["num_failed"] or row["num_too_long"] for row in rows):
-        best = max(held_out_reward(row["version"]) for row in rows if row["version"])
-        scene.require(held_out_reward(max(kept.values())) >= best, "the best weights are not kept", kept)
+    if kept:
+        means = {row["version"]: row["reward_mean"] for row in rows if row["version"]}
+        # A resume repeats steps, and the best of an earlier attempt may since have been evaluated with failures.
+        is_best = held_out_reward(max(kept.values())) >= max(means.values()) - 1e-9
+        is_best &= len(scene.attempts) > 1 or means[max(kept.values())] == max(means.values())
+        scene.require(is_best, "the best weights are not kept", kept, means)

@@ -67,6 +67,10 @@ def _check_step_row(scene, row, books, step):
         expected["tokens_per_engine_step"] = 1
     for name, value in expected.items():
         scene.require_close(row[name], value, f"{name} in steps.jsonl")
+    if not row["masked_fraction"]:
+        trained = fmean(int(each.loss_mask.sum()) for each in step.samples)
+        before_actions = row["output_tokens_mean"] - row["after_action_tokens_mean"]
+        scene.require_close(before_actions, trained, "output_tokens_mean less the tokens after actions")
     # A stop token does not name its weights, but it is never older than the word before it.
     oldest = step.version - 1 - min(map(tokens.version_of, words))
     scene.require(0 <= row["staleness_mean"] <= oldest, "staleness_mean in steps.jsonl is wrong", row)

@@ -105,13 +105,13 @@ def _check_samples(scene, books, record):
         scene.require(row.forked_tokens == 0, "trajectories.forked_tokens is wrong", row)
         if not scene.job.get("executor.overlong.penalty"):
             scene.require_close(row.reward, sample.reward, "trajectories.reward")
-        num_trained = int(sample.loss_mask.sum())
-        if scene.job.get(
-            "workload.environment.reads_actions"
-        ):  # The record counts the text after an action too.
-            scene.require(row.output_tokens >= num_trained, "trajectories.output_tokens is too small", row)
-        elif num_trained:
-            scene.require_close(row.output_tokens, num_trained, "trajectories.output_tokens")
+        if num_trained := int(sample.loss_mask.sum()):
+            before_actions = row.output_tokens - row.after_action_tokens
+            scene.require_close(
+                before_actions, num_trained, "trajectories.output_tokens less those after actions"
+            )
+        if not scene.job.get("workload.environment.reads_actions"):
+            scene.require(row.after_action_tokens == 0, "tokens follow actions that nobody reads", row)
 
 
 def _check_steps(scene, books, rows):
