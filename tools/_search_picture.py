@@ -12,7 +12,8 @@ from libra.record.results._plots import style
 _CAUSE: Final = "replicas 2 x TP 4 instead of 4 x TP 2"
 _LABELS: Final = {
     "as given": "Before the search",
-    "winner": "Winner: larger replicas",
+    "no mechanisms": "Larger replicas",
+    "winner": "Winner: larger replicas, and streaming",
     "fewer GPUs": "On-policy, on {GPUs} GPUs",
     "1 batch ahead": "Asynchronous, 1 batch ahead",
     "2 batches ahead": "Asynchronous, 2 batches ahead",
@@ -51,7 +52,7 @@ def draw(search: Result) -> Figure:
     panels[0].invert_yaxis()
     handles = [Patch(color=colour, label=kind) for kind, colour in colours.items()]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), frameon=False)
-    figure.suptitle("A coding agent with Qwen3-8B on up to 8 H100, simulated; means over five seeds")
+    figure.suptitle("A coding agent with Qwen3-8B on up to 8 H100, simulated; means over three seeds")
     return figure
 
 

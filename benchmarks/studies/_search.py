@@ -37,6 +37,9 @@ def search(folder: Path, jobs: int) -> Result:
         differences=[f"The winner differs from the job as given {job_difference(before, after)}."],
         values={
             **_gains({row["choice"]: row for row in confirmation["choices"]}),
+            "gain": percent(
+                sum(confirmation["winner_tokens_per_s"]) / sum(confirmation["given_tokens_per_s"]) - 1
+            ),
             "main_change": main_change["change"],
             "main_change_gain": percent(main_change["gain_percent"] / 100),
             "num_setups": str(len(found.ranking)),
@@ -57,7 +60,6 @@ def _gains(choices: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
     ratios = {name: row["tokens_per_s"] / given for name, row in choices.items()}
     return {
         "winner": choices["winner"]["setup"],
-        "gain": percent(ratios["winner"] - 1),
         "fewer_gpus": f"{ratios['fewer GPUs']:.2f}",
         "num_fewer_gpus": str(choices["fewer GPUs"]["num_gpus"]),
         "one_ahead": f"{ratios['1 batch ahead']:.1f}",

@@ -20,7 +20,7 @@ _AFFORDABLE_TURNS: Final = 30_000
 _MOST_TURNS: Final = 300_000
 """An on-policy run, whose steps hardly depend on each other, gets fewer than `_STEADY_STEPS` beyond this."""
 _FEWEST_STEPS: Final = 4
-_LONG_RUN_TURNS: Final = 20_000
+_LONG_RUN_TURNS: Final = 4_000
 _LONG_RUN_SEEDS: Final = 0.6
 """Choices whose runs have `_LONG_RUN_TURNS` or more get only this fraction of the fresh seeds."""
 _FEWEST_SEEDS: Final = 3

@@ -11,15 +11,20 @@ from sim.search._batching import together
 from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search._progress import Progress
 from sim.search._same_data import SameData
-from sim.search._simplest import prefer_simplest
+from sim.search._simplest import TIE, prefer_simplest
 from sim.search.halving import Round, Standings, search
 from sim.search.setups import Setup
 from sim.search.space import Space
-from sim.search.trials import Trial, Trials
+from sim.search.trials import Trial, Trials, throughput
 
 MERGED_TURNS: Final = 2
-_MOST_OVERSTATED: Final = 1.1
+_MOST_OVERSTATED: Final = 1.05
 """If merged turns overstate a leader's throughput by more than this factor, they hide a cost such as evictions."""
+_NEAR_RIVAL: Final = 0.92
+"""With work ahead, one short run cannot rank two placements whose throughputs are closer than this."""
+_PLAYOFF_SEEDS: Final = 3
+_UNUSED_SEED: Final = 2_000
+"""This far above the job's seed, the play-off meets neither a round nor a fresh seed."""
 
 
 def merged_turns_of(space: Space) -> int:
@@ -108,4 +113,25 @@ class Race:
             self.progress.begin("ranking the setups", num_steps, is_logged=False)
             standings = ranked(on_batch=partial(self.progress.show_round, self.rounds))
         prefer_simplest(self.space, checked, standings, self.rounds)
+        if self.space.given.experiment.batches_ahead:
+            self._play_off(checked, standings)
         return standings
+
+    def _play_off(self, checked: SameData, standings: Standings[Setup]) -> None:
+        """Let further seeds decide between the leader and a close rival with the other kind of placement."""
+        leader, *others = standings.ranking()
+        rival = next((each for each in others if each.colocated != leader.colocated), None)
+        if rival is None or len(standings.measured[rival]) < len(self.rounds):
+            return
+        if standings.score(rival) < _NEAR_RIVAL * standings.score(leader):
+            return
+        seeds = [self.rounds[0].seed + _UNUSED_SEED + number for number in range(_PLAYOFF_SEEDS)]
+
+        def rate(setup: Setup) -> float:
+            trials = [
+                Trial(str(setup), self.space.settings(setup), self.fresh.num_steps, seed) for seed in seeds
+            ]
+            return throughput([*standings.measured[setup][-2:], *checked.run(trials)])
+
+        own, other = together(partial(rate, leader), partial(rate, rival))
+        standings.preferred = rival if own < TIE * other else leader

@@ -8,7 +8,7 @@ from sim.search.halving import Round, Standings
 from sim.search.setups import Setup
 from sim.search.space import Space
 
-TIE: Final = 0.98
+TIE: Final = 0.99
 """A setup ties from this share of the leader's throughput on. No mechanism is priced more exactly than that."""
 _HOPELESS: Final = 0.94
 """A setup that is this far behind in a round of middle length does not get a longer one."""

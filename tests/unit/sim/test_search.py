@@ -211,9 +211,9 @@ class Rates:
 
 @pytest.mark.parametrize(
     ("alone", "streaming", "kept"),
-    [(98.5, 99.0, set()), (97.0, 98.5, {STREAMING}), (90.0, 97.0, {STREAMING, PACE})],
+    [(99.2, 99.5, set()), (98.5, 99.2, {STREAMING}), (90.0, 98.5, {STREAMING, PACE})],
 )
-def test_the_simplest_setup_within_two_percent_of_the_leader_wins(tmp_path, alone, streaming, kept):
+def test_the_simplest_setup_within_one_percent_of_the_leader_wins(tmp_path, alone, streaming, kept):
     space = Space(load_document(write_experiment(tmp_path)))
     plain = space.setup(space.colocations[-1], colocated=True)
     rates = {(): alone, (STREAMING,): streaming, (PACE,): 60.0, (STREAMING, PACE): 100.0}
@@ -239,7 +239,7 @@ def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_
 
 @pytest.mark.parametrize(
     ("batch_size", "staleness", "num_steps", "num_choice_seeds"),
-    [(16, 0, 30, 5), (128, 0, 12, 3), (4096, 0, 4, 3), (4096, 1, 12, 3)],
+    [(4, 0, 30, 5), (128, 0, 12, 3), (4096, 0, 4, 3), (4096, 1, 12, 3)],
 )
 def test_an_agent_with_large_batches_gets_fewer_steps_and_its_choices_fewer_seeds(
     batch_size, staleness, num_steps, num_choice_seeds
