@@ -71,7 +71,7 @@ class Attempts:
             self.fault = self.fault or f"it has sent {why}"  # A trial would only wait as long again.
             raise EngineTimeout(f"{self._client.base_url}: {why}") from None
 
-    async def judge(self, generation: Generation, error: str, *, is_last_try: bool) -> bool:
+    async def judge(self, generation: Generation, error: str, *, is_last_try: bool = False) -> bool:
         """Judge the engine after a failed attempt. If it is at fault, the caller is cancelled with the replica.
 
         Args:

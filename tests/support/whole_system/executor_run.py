@@ -18,6 +18,7 @@ from executor.runtime.supervisor import Supervisor
 from executor.runtime.world.planner import RealPlanner
 from executor.startup.plan import make_plan
 from executor.tasks._prompts.chat import ChatTokens
+from libra.core.actions import SleepReplica
 from libra.core.errors import RunFinished, UserError
 from libra.record.results._attempts import last_attempt
 from sim.results.run import RunResult
@@ -250,6 +251,14 @@ def _parts(cluster):
 
         def _planner(self, spawn):
             return RealPlanner(self._plan.solve, self.clock, self.driver.emit, spawn, solve_in_process)
+
+        def _on_step(self, step):
+            """The simulator ends the turns of a replica that can sleep at once, so its mock must know of that."""
+            super()._on_step(step)
+            sleepers = {each.replica_id for each in step.actions if isinstance(each, SleepReplica)}
+            for engine in cluster.alive if sleepers else ():
+                if engine.replica_id in sleepers and not self.engines.is_held(engine.replica_id):
+                    engine.scheduler.is_going_to_sleep = True
 
         def _joiner_launcher(self, launcher):
             return cluster.trainer.start

@@ -38,7 +38,8 @@ class Sequence:
             self.prompt = int(found[1])
             group = scene.job.scripts[self.prompt]
             script = group[trajectory_id % REQUEUE_ID_STEP % len(group)]
-            self._turn = script.turns[len(re.findall(f"{tokens.PAYLOAD}+", text))]
+            # A trial does not name its trajectory, so its script may be another sample's, with fewer turns.
+            self._turn = script.turns[len(re.findall(f"{tokens.PAYLOAD}+", text)) % len(script.turns)]
             self._num_before = len(text) - len(text.rstrip("w"))
 
     def generate(self, version, stamp):
@@ -63,7 +64,8 @@ class Scheduler:
     def __init__(self, engine, step_s, max_num_seqs, stream_interval):
         self._engine, self._step_s = engine, step_s
         self._max_num_seqs, self._stream_interval = max_num_seqs, stream_interval
-        self.waiting, self.running = [], []
+        self.waiting, self.running, self._aborted = [], [], []
+        self.is_going_to_sleep = False
         self.is_paused, self.num_generated = False, 0
         self.at_rest = asyncio.Event()
         self.at_rest.set()
@@ -71,7 +73,9 @@ class Scheduler:
     def add(self, sequence):
         self.waiting.append(sequence)
         sequence.entry.waited_for_pause = self.is_paused
-        self._wake()
+        if self.at_rest.is_set():  # An idle engine starts at once, so the next request joins the second step.
+            self.at_rest.clear()
+            self._begin_step(settled_s=0.0)
 
     def remove(self, sequence):
         for queue in (self.waiting, self.running):
@@ -79,9 +83,14 @@ class Scheduler:
                 queue.remove(sequence)
 
     def abort(self, names=None):
-        """End the named sequences, or all. vLLM's front end answers at once, without waiting for the step."""
+        """End the named sequences, or all: at once like vLLM's front end, or with the step like the simulator."""
+        waits = self._engine.scene.job.must_agree and not (self.is_going_to_sleep or self.at_rest.is_set())
         for sequence in (*self.running, *self.waiting):
-            if names is None or sequence.name in names:
+            if names is not None and sequence.name not in names:
+                continue
+            if waits and sequence in self.running:
+                self._aborted.append(sequence)
+            else:
                 self._end(sequence, self._message(sequence, "abort"))
 
     def pause(self):
@@ -91,20 +100,17 @@ class Scheduler:
             sequence.entry.waited_for_pause = True
 
     def resume(self):
-        self.is_paused = False
-        self._wake()
+        self.is_paused = self.is_going_to_sleep = False
+        if self.at_rest.is_set() and (self.running or self.waiting):
+            self.at_rest.clear()
+            asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
 
     def disconnect(self):
         for sequence in (*self.running, *self.waiting):
             sequence.messages.put_nowait(ConnectionResetError("the engine has exited"))
         self.running, self.waiting = [], []
 
-    def _wake(self):
-        if self.at_rest.is_set():
-            self.at_rest.clear()
-            asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
-
-    def _begin_step(self):
+    def _begin_step(self, settled_s=_SETTLE_S):
         fault = self._engine.fault
         if self.is_paused or fault in ("silent", "hangs") or not (self.running or self.waiting):
             self.at_rest.set()
@@ -113,7 +119,7 @@ class Scheduler:
             self.running.append(self.waiting.pop(0))
             self.running[-1].entry.started_s = _now()
         step_s = self._step_s * (10 if fault == "slow" else 1)
-        asyncio.get_running_loop().call_later(step_s - _SETTLE_S, self._end_step)
+        asyncio.get_running_loop().call_later(step_s - settled_s, self._end_step)
 
     def _end_step(self):
         engine = self._engine
@@ -127,6 +133,9 @@ class Scheduler:
                 not sequence.num_sent or len(sequence.generated) - sequence.num_sent >= self._stream_interval
             ):
                 sequence.messages.put_nowait(self._message(sequence, None))
+        while self._aborted:
+            if (sequence := self._aborted.pop(0)) in self.running:
+                self._end(sequence, self._message(sequence, "abort"))
         asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
 
     def _end(self, sequence, message):

@@ -1,9 +1,8 @@
 """Without faults, and at equal speeds, the executor and the simulator give the same figures.
 
-The two sides differ below one engine step: they order the events of one instant differently, and a simulated abort
-waits for the end of the step. In a job of a few dozen trajectories, that can send a turn to another replica or a
-group into another batch. So a figure that misses must lie within the tolerance of the range that the simulator itself
-gives when its engines' times move by that little.
+The two sides differ below one engine step: they order the events of one instant differently. In a job of a few dozen
+trajectories, that can send a turn to another replica or a group into another batch. So a figure that misses must lie
+within the tolerance of the range that the simulator itself gives when its engines' times move by that little.
 """
 
 import math
