@@ -1,7 +1,9 @@
 """Episodes in real Apptainer on the separate hosts of a job."""
 
+import contextlib
 import signal
 
+import psutil
 import pytest
 
 from libra.core import events as ev
@@ -25,6 +27,16 @@ def containers(hosts, node):
     return [path for path in hosts.local_path(node, "/tmp/scratch").glob("libra-episodes-*/*/libra-*")]
 
 
+def runs_a_command(hosts, node):
+    """A container has process ids of its own, so its commands are only descendants of the node's processes."""
+    own = {each.pid for each in hosts.processes(node)}
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if process.cmdline() == ["sleep", "1"] and own & {each.pid for each in process.parents()}:
+                return True
+    return False
+
+
 def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
     with hosts_with_apptainer() as hosts:
         run = StandInRun(hosts, hosts.shared, model.rename(hosts.shared / "model"))
@@ -42,6 +54,9 @@ def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
         # Before the first step, the containers may be those that try each node's runtime.
         run.until(lambda: run.steps() and all(containers(hosts, node) for node in NODES))
         assert run.node_of("replica-0") == "node2"  # The loss of a trainer's node would restart the run.
+        run.until(
+            lambda: runs_a_command(hosts, "node2")
+        )  # A container that is still starting would just move.
         hosts.fail_node("node2")
         live = [node for node in NODES if node != "node2"]
 
