@@ -20,19 +20,20 @@ nemo_rl:
   cost.train.compute.moe_launch_s: 7.6e-3
   cost.train.fixed_s: 3.3
 nemo_rl_0.8:
-  # As `nemo_rl`, but with the asynchronous scheduling of its newer vLLM. No value is fitted to this version.
+  # With the asynchronous scheduling of its newer vLLM. No value is fitted to this version. They are those of the same
+  # fit with a pull of 0.05, which is 11 % off on this version's steps in the median, where `nemo_rl`'s are 17 % off.
   trainer.implementation: generic
   trainer.reference_model: true
   trainer.reference_offload: true
   trainer.logits_chunk_tokens: 1024
   cost.sync.mode: direct
   cost.sync.sharded: true
-  cost.sync.stream_gib_per_s: 20.1
-  cost.sync.handover_fixed_s: 3.4
-  cost.rollout.host_per_token_s: 10.0e-6
-  cost.train.compute.trainer_efficiency: 0.8
-  cost.train.compute.moe_launch_s: 7.6e-3
-  cost.train.fixed_s: 3.3
+  cost.sync.stream_gib_per_s: 24.0
+  cost.sync.handover_fixed_s: 3.9
+  cost.rollout.host_per_token_s: 8.4e-6
+  cost.train.compute.trainer_efficiency: 0.85
+  cost.train.compute.moe_launch_s: 10.4e-3
+  cost.train.fixed_s: 5.2
 verl:
   # The sync is fitted to nine of verl's published broadcasts, and the last three settings to its logs.
   trainer.implementation: generic

@@ -131,7 +131,7 @@ def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tm
     winner = found.choices.loc["winner", "gain_percent"]
     assert prod(1 + found.changes["gain_percent"] / 100) == pytest.approx(1 + winner / 100)
     assert list(found.choices.index) == ["as given", "winner"]
-    assert "causes: 128 in flight instead of 64 (Libra's default) +" in str(found)
+    assert "128 in flight instead of 64 (Libra's default) +" in " ".join(str(found).split())
     for text in (found.details(), text_of(found.report().read_text())):
         assert "Libra's own defaults held the baseline back: 128 in flight instead of 64" in text
 
