@@ -73,9 +73,7 @@ class Scheduler:
     def add(self, sequence):
         self.waiting.append(sequence)
         sequence.entry.waited_for_pause = self.is_paused
-        if self.at_rest.is_set():  # An idle engine starts at once, so the next request joins the second step.
-            self.at_rest.clear()
-            self._begin_step(settled_s=0.0)
+        self._wake()
 
     def remove(self, sequence):
         for queue in (self.waiting, self.running):
@@ -101,16 +99,19 @@ class Scheduler:
 
     def resume(self):
         self.is_paused = self.is_going_to_sleep = False
-        if self.at_rest.is_set() and (self.running or self.waiting):
-            self.at_rest.clear()
-            asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
+        self._wake()
 
     def disconnect(self):
         for sequence in (*self.running, *self.waiting):
             sequence.messages.put_nowait(ConnectionResetError("the engine has exited"))
         self.running, self.waiting = [], []
 
-    def _begin_step(self, settled_s=_SETTLE_S):
+    def _wake(self):
+        if self.at_rest.is_set():
+            self.at_rest.clear()
+            asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
+
+    def _begin_step(self):
         fault = self._engine.fault
         if self.is_paused or fault in ("silent", "hangs") or not (self.running or self.waiting):
             self.at_rest.set()
@@ -119,7 +120,7 @@ class Scheduler:
             self.running.append(self.waiting.pop(0))
             self.running[-1].entry.started_s = _now()
         step_s = self._step_s * (10 if fault == "slow" else 1)
-        asyncio.get_running_loop().call_later(step_s - settled_s, self._end_step)
+        asyncio.get_running_loop().call_later(step_s - _SETTLE_S, self._end_step)
 
     def _end_step(self):
         engine = self._engine

@@ -34,6 +34,7 @@ def check_folder(scene, root, records):
     _check_final_model(scene, root, len(trained))
     if "kill" not in scene.happened:
         _check_prompts(scene, trained, records)
+        _check_progress(scene, root, trained, records)
     if len(scene.attempts) == 2:  # The first holds only what happened before the run began.
         _check_only_attempt(scene, rows, records[0])
 
@@ -106,6 +107,19 @@ def _check_prompts(scene, trained, records):
         )
         wanted = set(map(str, range(job.get("workload.max_prompts", 0))))
         scene.require(known == wanted, "a prompt is lost, or beyond max_prompts", sorted(known ^ wanted))
+
+
+def _check_progress(scene, root, trained, records):
+    """The last checkpoint marks a prompt as done only if it was trained on, or all its samples were dropped."""
+    progress = json.loads((max(root.glob("checkpoints/step-*")) / "progress.json").read_text())
+    done = {*range(progress["watermark"]), *progress["beyond"]}
+    gone = {int(each) for step in trained for each in step}
+    scene.require(gone <= done, "a resume would train on a prompt again", gone - done)
+    for record in records:
+        alive = {row.group_id for row in record.trajectories if not row.drop_reason}
+        gone |= {row.group_id for row in record.trajectories} - alive
+    if "long_prompt" not in scene.job.episode_faults:  # Those are skipped without a row.
+        scene.require(done <= gone, "a resume would skip a prompt", done - gone)
 
 
 def _check_only_attempt(scene, rows, record):
