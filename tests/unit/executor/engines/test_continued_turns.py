@@ -53,7 +53,7 @@ def test_an_engine_does_not_run_on_after_a_split_stop_string(tmp_path, is_lost):
             server.faults.error_after_tokens = 11
             server.faults.failing.add("/inference/v1/abort_requests")
             failed = await world.rollout.end_of(submit(world, 0))
-            assert (failed.kind, failed.output_tokens) == (FailureKind.ENGINE_ERROR, 2)
+            assert (failed.kind, failed.output_tokens) == (FailureKind.ABORTED, 2)
             server.faults.error_after_tokens = None
             server.faults.failing.clear()
         server.engine.hold(31)  # Only an abort ends the request.
