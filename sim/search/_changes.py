@@ -58,12 +58,22 @@ class _Step(NamedTuple):
 
 
 def changes_of(
-    space: Space, winner: Setup, given: Confirmed, best: Confirmed, trials: Trials, fresh: FreshSeeds
+    space: Space,
+    winner: Setup,
+    given: Confirmed,
+    best: Confirmed,
+    fresh: FreshSeeds,
+    trials: Trials | None = None,
 ) -> list[Change]:
     """Return the changes that have an effect. One that cannot run without the next is joined with it.
 
-    If `trials` merge turns, the changes run on only two seeds, and are then scaled to the confirmed gain.
+    Args:
+        trials: What runs the simulations, by default the source of `given`. If it merges turns, the changes run on
+            only two seeds, and are then scaled to the confirmed gain.
     """
+    if given.error:
+        return []
+    trials = trials or given.source
     steps = _effective_steps(space, winner, given.trials[0].settings)
     if len(steps) < 2:
         return _changes(steps, given, [best] * len(steps))
@@ -98,11 +108,10 @@ def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
     """Return the changes with gains that multiply to `ratio`. Each takes up the difference by its size."""
     factors = [1 + each.gain_percent / 100 for each in changes]
     missing, total = ratio / prod(factors), sum(abs(log(each)) for each in factors)
+    weights = [abs(log(each)) / total if total else 1 / len(factors) for each in factors]
     return [
-        replace(
-            each, tokens_per_s=None, gain_percent=100 * (factor * missing ** (abs(log(factor)) / total) - 1)
-        )
-        for each, factor in zip(changes, factors, strict=True)
+        replace(each, tokens_per_s=None, gain_percent=100 * (factor * missing**weight - 1))
+        for each, factor, weight in zip(changes, factors, weights, strict=True)
     ]
 
 

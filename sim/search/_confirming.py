@@ -42,6 +42,11 @@ class Confirmed:
         """Open the run of the first seed."""
         return Run.open(self.source.folder(self.trials[0]))
 
+    def repeated(self, num_steps: int, num_seeds: int) -> "Confirmed":
+        """Simulate the setup on its first seeds with another number of steps. This is kept for released callers."""
+        trials = [replace(each, num_steps=num_steps) for each in self.trials[:num_seeds]]
+        return Confirmed(self.source, trials, self.source.run(trials))
+
 
 @dataclass(frozen=True, slots=True)
 class FreshSeeds:

@@ -71,7 +71,7 @@ class GainRange:
         return f"{text}; it cannot run with {' or '.join(failed)}" if failed else text
 
 
-def range_of_gain(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSeeds) -> GainRange | None:
+def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSeeds) -> GainRange | None:
     """Return the range of the arm's gain, or None if a run with a raised cost fails.
 
     Args:
@@ -106,6 +106,15 @@ def range_of_gain(baseline: Confirmed, arm: Confirmed, trials: Trials, few: Fres
     gains = [None if each is None else 100 * (ratio * exp(each - unvaried) - 1) for each in varied]
     costs = CostRange.of(ratio, before, after, of_policy=differ_in_policy(*(job.tree() for job in jobs)))
     return GainRange(costs, dict(zip(variants, gains, strict=True)))
+
+
+def range_of_gain(baseline: Confirmed, arm: Confirmed, num_steps: int, num_seeds: int) -> CostRange | None:
+    """Return the range across the costs alone, or None if a run fails. This is kept for released callers."""
+    if baseline.error or arm.error:
+        return None
+    few = FreshSeeds([trial.seed for trial in arm.trials[:num_seeds]], num_steps)
+    found = gain_range(baseline, arm, arm.source, few)
+    return found.costs if found else None
 
 
 def _job(setup: Confirmed) -> Resolved:

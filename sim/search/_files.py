@@ -105,9 +105,18 @@ def write_setup(file: Path, space: Space, setup: Setup) -> None:
 
 
 def write_result(
-    directory: Path, space: Space, winner: Setup, standings: Standings[Setup], confirmation: dict[str, Any]
+    directory: Path,
+    space: Space,
+    standings: Standings[Setup],
+    confirmation: dict[str, Any],
+    winner: Setup | None = None,
 ) -> None:
-    """Write the ranking and the confirmation. If the given setup wins, it leads the ranking with no rounds."""
+    """Write the ranking and the confirmation.
+
+    Args:
+        winner: The setup that leads the ranking. It has no rounds if it is the experiment as given.
+    """
+    leaders = [] if winner is None else [winner]
     rows = [
         {
             "setup": str(setup),
@@ -115,7 +124,7 @@ def write_result(
             "tokens_per_s": rates_of(standings, setup) if setup in standings.measured else [],
             "error": standings.measured[setup][-1].error if setup in standings.measured else "",
         }
-        for setup in dict.fromkeys([winner, *standings.ranking(), *standings.measured])
+        for setup in dict.fromkeys([*leaders, *standings.ranking(), *standings.measured])
     ]
     content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
     write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")

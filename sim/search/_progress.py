@@ -64,7 +64,11 @@ class Progress:
         """Note why a setup that ran is left out."""
         self._drop("left out", trial, reason)
 
-    def say(self, *lines: str, file: Any = None) -> None:
+    def say(self, line: str) -> None:
+        """Print a line above the bar, to standard error."""
+        self.print_lines([line])
+
+    def print_lines(self, lines: Sequence[str], file: Any = None) -> None:
         """Print lines above the bar at once, by default to standard error."""
         file = file or sys.stderr
         for line in lines:

@@ -16,7 +16,7 @@ from sim.search._changes import changes_of
 from sim.search._choice_rows import overview_of
 from sim.search._choices import Choice, Chooser
 from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._cost_range import GainRange, range_of_gain
+from sim.search._cost_range import GainRange, gain_range
 from sim.search._files import write_result, write_setup
 from sim.search._given import AS_GIVEN, GivenSetup, given_setup, is_static
 from sim.search._progress import Progress
@@ -24,7 +24,7 @@ from sim.search._racing import Race, Raced
 from sim.search._report import baseline_name, confirm, described_winner
 from sim.search._result import BEST_FILE
 from sim.search._same_data import SameData
-from sim.search._trainable import TRAINABLE_FILE, best_trainable, launch_of
+from sim.search._trainable import TRAINABLE_FILE, first_trainable, launch_of
 from sim.search._variants import Scope
 from sim.search.halving import Round
 from sim.search.setups import same_trajectories
@@ -100,8 +100,8 @@ class Stages:
         }
         write_setup(self.directory / BEST_FILE, space, setup)
         self._write(found, is_interrupted=True, has_verdict=False)
-        self.progress.say(*warning_lines(found.content))
-        self.progress.say(*winner_lines(str(setup), found.content), file=sys.stdout)
+        self.progress.print_lines(warning_lines(found.content))
+        self.progress.print_lines(winner_lines(str(setup), found.content), file=sys.stdout)
         return found
 
     def explain(self, found: Found) -> None:
@@ -115,9 +115,9 @@ class Stages:
         few = replace(self.fresh.first(NUM_SEEDS), num_steps=self.rounds[1].num_steps)
         self.progress.begin("explaining the gain", _USUAL_EXPLAINING_RUNS * few.num_steps, is_logged=False)
         changes, found.across, (trainable, on_training) = together(
-            lambda: changes_of(space, setup, given, best, rough, self.fresh) if has_gain else [],
-            lambda: range_of_gain(given, best, rough, few) if has_gain else None,
-            partial(best_trainable, space, ranking, best.source, self.fresh),
+            lambda: changes_of(space, setup, given, best, self.fresh, rough) if has_gain else [],
+            lambda: gain_range(given, best, rough, few) if has_gain else None,
+            partial(first_trainable, space, ranking, best.source, self.fresh),
         )
         if trainable is not None:
             write_setup(self.directory / TRAINABLE_FILE, space, trainable)
@@ -130,7 +130,7 @@ class Stages:
         if found.content.get("verdict", "equal") != "equal":
             found.content |= _range_content(found.across)
         self._write(found, is_interrupted=True)
-        self.progress.say(*reason_lines(found.content), file=sys.stdout)
+        self.progress.print_lines(reason_lines(found.content), file=sys.stdout)
 
     def choose(self, found: Found, steady: FreshSeeds) -> None:
         """Search the choices beside the winner, and write their files.
@@ -155,7 +155,7 @@ class Stages:
     def finish(self, found: Found) -> None:
         """Mark the result as complete, and print the choices and the launch command."""
         self._write(found, is_interrupted=False)
-        self.progress.say(*closing_lines(found.content, self.directory), file=sys.stdout)
+        self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed
@@ -190,7 +190,7 @@ class Stages:
             content["choices"] = [row | {"verdict": ""} for row in content["choices"]]
         if is_interrupted:
             content["is_interrupted"] = True
-        write_result(self.directory, self.space, found.winner.setup, found.raced.standings, content)
+        write_result(self.directory, self.space, found.raced.standings, content, found.winner.setup)
 
 
 def _unbeaten(found: Found, baseline: str) -> str:

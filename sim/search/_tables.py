@@ -133,6 +133,10 @@ def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
     return [*lines, launch_line(confirmation["launch"], directory)] if "launch" in confirmation else lines
 
 
+closing_lines: Final = detailed_lines
+"""The released name of `detailed_lines`."""
+
+
 def _without_empty_columns(table: Table) -> Table:
     columns = [column for column in zip(*table, strict=True) if any(column[1:]) or len(column) == 1]
     return [list(row) for row in zip(*columns, strict=True)]

@@ -12,6 +12,7 @@ from libra.core.errors import UserError
 from sim.model.config import SimConfig
 from sim.search._confirming import FreshSeeds
 from sim.search._result import BEST_FILE
+from sim.search.halving import Standings
 from sim.search.setups import Setup, with_settings
 from sim.search.space import Space
 from sim.search.trials import Trials
@@ -19,7 +20,7 @@ from sim.search.trials import Trials
 TRAINABLE_FILE: Final = "trainable.yaml"
 
 
-def best_trainable(
+def first_trainable(
     space: Space, ranking: Sequence[Setup], trials: Trials, fresh: FreshSeeds
 ) -> tuple[Setup | None, str]:
     """Return the best setup that can be trained, if there is one, and a sentence on it.
@@ -39,6 +40,13 @@ def best_trainable(
     # Another sync mode is no way out, so the reason is what remains with it.
     obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"
+
+
+def best_trainable(
+    space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
+) -> tuple[Setup | None, str]:
+    """Call `first_trainable` on the ranking of `standings`. This is kept for released callers."""
+    return first_trainable(space, standings.ranking(), trials, FreshSeeds(seeds, num_steps))
 
 
 def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:

@@ -17,7 +17,7 @@ from libra.config._completion.table import TABLE_KEYS, has_table
 from libra.config._reading.origin import Origin, Rank
 from libra.config._reading.tree import copied
 from libra.config.document import Document
-from libra.config.job._memory import PLANS_MEMORY, earlier_memory_settings, is_left_to_plan
+from libra.config.job._memory import PLANS_MEMORY, is_left_to_plan, kept_memory_choices
 from libra.config.job._origins import OUT_OF_MEMORY, PLANNED, RESUMED, RESUMED_PLAN, choices_of, fill
 from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.schema import ExperimentConfig
@@ -91,7 +91,7 @@ class Resume:
             if (value := value_at(before, key)) is not None:
                 self._values[kind][key] = copied(value)
         if recorded is None:
-            self._values["job"] |= earlier_memory_settings(document, before)
+            self._values["job"] |= kept_memory_choices(document, stored)
         # The router's queue is sized for the trajectories in flight, and not every router has one.
         has_same_load = value_at(document, IN_FLIGHT) in (None, value_at(before, IN_FLIGHT))
         if not (has_same_load and "max_queue_length" in router_defaults(document)):

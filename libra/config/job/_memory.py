@@ -1,5 +1,6 @@
 """The defaults of Libra's own trainer: a memory plan and shared prompts. Earlier runs keep what they ran with."""
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from libra.config._executor.block import ExecutorConfig
@@ -153,11 +154,12 @@ def is_left_to_plan(document: Document, key: str) -> bool:
     return is_chosen(document, key) or value == "auto" or (type(value) is int and value == 0)
 
 
-def earlier_memory_settings(document: Document, before: Document) -> dict[str, Any]:
+def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the memory settings of a run that did not record its choices, as far as the job leaves them open.
 
     The plan itself is not stored. It follows from these keys and the job's sizes, so it comes out the same.
     """
+    before = Document(dict(stored))
     had_plan = bool(value_at(before, PLANS_MEMORY))
     if value_at(document, PLANS_MEMORY) not in (None, had_plan):
         return {}

@@ -120,7 +120,8 @@ AGENT = {
         ({"workload.preset": "dapo_math"}, [], False),
         ({}, ["concurrency"], False),
         ({"start_ahead.max_environments": 12}, ["concurrency"], True),
-        ({"executor.evaluation.interval_steps": 5}, [], False),
+        ({"executor.evaluation.interval_steps": 5}, [], True),
+        ({"executor.evaluation.interval_steps": 5, "start_ahead.max_environments": 12}, [], False),
     ],
 )
 def test_the_search_starts_slow_environments_ahead_where_there_is_room(tmp_path, changes, keep, starts_ahead):
