@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar, copy_context
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
-_A = TypeVar("_A")
-_B = TypeVar("_B")
-_C = TypeVar("_C")
+_First = TypeVar("_First")
+_Second = TypeVar("_Second")
+_Third = TypeVar("_Third")
 
 
 class _Request(NamedTuple):
@@ -73,7 +73,7 @@ class _Part:
 _CURRENT: Final[ContextVar[_Part | None]] = ContextVar("part", default=None)
 
 
-def in_next_batch(run: Callable[[Sequence[_A]], None], items: Sequence[_A]) -> None:
+def in_next_batch(run: Callable[[Sequence[_First]], None], items: Sequence[_First]) -> None:
     """Call `run` on these items, together with those that other parts pass to the same `run`."""
     _submit([_Request(run, items)])
 
@@ -87,13 +87,13 @@ def _submit(requests: Sequence[_Request]) -> None:
 
 
 @overload
-def together(first: Callable[[], _A], second: Callable[[], _B], /) -> tuple[_A, _B]: ...
+def together(first: Callable[[], _First], second: Callable[[], _Second], /) -> tuple[_First, _Second]: ...
 @overload
 def together(
-    first: Callable[[], _A], second: Callable[[], _B], third: Callable[[], _C], /
-) -> tuple[_A, _B, _C]: ...
+    first: Callable[[], _First], second: Callable[[], _Second], third: Callable[[], _Third], /
+) -> tuple[_First, _Second, _Third]: ...
 @overload
-def together(*calls: Callable[[], _A]) -> tuple[_A, ...]: ...
+def together(*calls: Callable[[], _First]) -> tuple[_First, ...]: ...
 def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
     """Return the results of calls that do not depend on each other. A call may use `together` itself.
 
