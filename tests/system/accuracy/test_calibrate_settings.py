@@ -114,6 +114,7 @@ CASES = {
         "trainer.recompute": "selective",
     },
     "engines that pause": COLOCATED | {"colocated_engines": "pause", "trainer.plan_memory": False},
+    "memory plan": COLOCATED | {"trainer.plan_memory": True, "trainer.memory_plan_version": 2},
     "a study": COLOCATED
     | {
         "cost.profile": "generic",

@@ -81,7 +81,7 @@ def test_a_null_logprob_is_read_as_nan(table):
     [(3, slice(0, 40), 11), (3, slice(40, None), 11), (32, slice(0, 20), 299)],
     ids=["end lost", "start lost", "after the last token"],
 )
-def test_a_damaged_message_fails_its_turn_only(tmp_path, monkeypatch, number, cut, kept):
+def test_a_damaged_message_aborts_only_its_turn(tmp_path, monkeypatch, number, cut, kept):
     sent = []
 
     async def send(response, content):
@@ -92,7 +92,7 @@ def test_a_damaged_message_fails_its_turn_only(tmp_path, monkeypatch, number, cu
     async def test():
         async with fake_rollout(tmp_path) as world:
             failed = await world.rollout.end_of(world.rollout.submit(0))
-            assert (failed.kind, failed.output_tokens) == (FailureKind.ENGINE_ERROR, kept)
+            assert (failed.kind, failed.output_tokens) == (FailureKind.ABORTED, kept)
             assert f"message {number} of the answer is malformed" in world.rollout.notes[-1]
             assert type(await world.rollout.end_of(world.rollout.submit(1))) is ev.TurnFinished
 

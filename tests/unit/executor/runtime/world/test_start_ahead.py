@@ -108,9 +108,7 @@ def test_the_limit_counts_sandboxes_that_start_wait_run_or_close_and_batches_sta
     assert [each.trajectory_id for each in actions(on, act.PrepareEnvironment)] == list(range(8, 24))
     assert [sorted(step["prompts"]) for step in on.steps] == [[0, 1], [2, 3], [4, 5]]
     assert Run.open(on.outcome.attempt).trajectories.dropna(subset="train_step")["prompt_tokens"].min() > 8
-    off = sandboxed(
-        tmp_path / "off",
-    )
+    off = sandboxed(tmp_path / "off")
     assert trained(on) == trained(off)
 
 
