@@ -175,7 +175,7 @@ def _long_prompts(name: str, workload: _LongPrompts) -> Gain:
         runs = {
             arm: sim.run(job, router, set=settings) for arm, router in (("verl", "verl"), (name, ByGroup))
         }
-        return {arm: run.summary["step_rollout_wait_s"] for arm, run in runs.items()}
+        return {arm: run.summary.to_dict()["step_rollout_wait_s"] for arm, run in runs.items()}
 
     with tempfile.TemporaryDirectory() as folder:
         _rollouts(workload).to_csv(table := Path(folder, "rollouts.csv"), index=False)

@@ -68,7 +68,8 @@ def _job(number: int) -> dict[str, Any]:
 
 
 def _rate(job: Any, seeds: Sequence[int]) -> float:
-    return fmean(sim.run(job, seed=seed, record="summary").summary["trained_tokens_per_s"] for seed in seeds)
+    summaries = (sim.run(job, seed=seed, record="summary").summary.to_dict() for seed in seeds)
+    return fmean(each["trained_tokens_per_s"] for each in summaries)
 
 
 def measure(number: int) -> tuple[str, list[float]]:

@@ -190,6 +190,10 @@ def _completing_groups(
         )
 
 
+def _frees_slot(event: ev.Event, view: ClusterView) -> bool:
+    return type(event) is ev.ToolReturned and view.tool_slots.limit is not None
+
+
 class Admission:
     """Starts as many trajectories as the gates allow. A subclass may override `order`."""
 
@@ -204,14 +208,16 @@ class Admission:
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Start what the gates let through; fetch when the backlog is low."""
-        if opens_no_gate(event, view) and not self._frees_slot(event, view):
+        is_subclass = type(self) is not Admission
+        # Only a subclass may have held starts back until a slot is free.
+        if opens_no_gate(event, view) and not (is_subclass and _frees_slot(event, view)):
             return ()
         intake = self._intake
         actions: list[Action] = []
         if intake.room(view) > 0:
             num_groups = self._new_groups(view)
             order = self.order(view, num_groups)
-            if type(self) is not Admission:
+            if is_subclass:
                 order = _completing_groups(view, _checked(order), num_groups)
             actions = intake.starts(view, order, num_groups, "gates open")
         actions += intake.fetch(view, len(actions))
@@ -223,11 +229,6 @@ class Admission:
         Any order is safe: the rest of a partly started group starts first, wherever it stands.
         """
         return view.backlog.values()
-
-    def _frees_slot(self, event: ev.Event, view: ClusterView) -> bool:
-        """Return whether a tool's slot has become free, for which only a subclass may have held starts back."""
-        is_subclass = type(self) is not Admission
-        return is_subclass and type(event) is ev.ToolReturned and view.tool_slots.limit is not None
 
     def _new_groups(self, view: ClusterView) -> int:
         config, intake = self._config, self._intake

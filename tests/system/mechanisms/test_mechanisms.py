@@ -55,7 +55,8 @@ def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_ru
 
 def test_a_mixture_of_experts_swaps_to_a_smaller_trainer_with_another_ep_size():
     """The swap pays only because C-MLFQ leaves the guess's large replica almost idle, which the run measures."""
-    ((_, train_gpus, replicas),) = applied_plans(setups.JOBS["R2E-Gym"], {"sim.max_sim_s": 1500}, seed=101)
+    settings = {"sim.max_sim_s": 1500, "workload.simulated": {"kind": "preset", "preset": "r2e_gym"}}
+    ((_, train_gpus, replicas),) = applied_plans(setups.JOBS["R2E-Gym"], settings, seed=101)
     assert (train_gpus, replicas) == (8, "2:2:2:2:2:2:2:2")  # Replicas of TP 4 simulate within 1 % of these.
 
 
