@@ -172,6 +172,7 @@ def test_a_job_without_weight_sync_is_predicted_as_it_simulates(tmp_path, monkey
     }
     for name, value in exports.items():
         monkeypatch.setenv(name, value)
-    assert sim_main(["plan", str(ROOT / JOB), "--simulate", "1", "--json", str(tmp_path / "plan.json")]) == 0
+    job = [str(ROOT / JOB), "--set", "workload.simulated={kind: preset, preset: r2e_gym}"]
+    assert sim_main(["plan", *job, "--simulate", "1", "--json", str(tmp_path / "plan.json")]) == 0
     best = json.loads((tmp_path / "plan.json").read_text())["simulated"]["plans"][0]
     assert best["predicted_step_s"] == pytest.approx(best["simulated_step_s"], rel=0.15)
