@@ -27,6 +27,7 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
+from libra.workloads._read_options import read_options
 from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.groups import (
     consecutive_groups,
@@ -48,7 +49,6 @@ from libra.workloads.formats.trace import (
     SOURCE_COLUMNS,
     TASK_COLUMNS,
     TOOL_COLUMNS,
-    ReadOptions,
     TimeUnit,
     Trace,
 )
@@ -482,15 +482,7 @@ class TurnTableSource:
         trained_groups: int | None = None,
     ) -> None:
         tokenizer = tokenizer_source(config.tokenizer, base_dir)
-        options = ReadOptions(
-            config.columns,
-            config.limit,
-            tokenizer,
-            config.time_unit,
-            tidy=config.tidy,
-            details=config.details,
-            recorded_usage=config.recorded_usage,
-        )
+        options = read_options(config, tokenizer)
         trace = trace or read_trace(base_dir / config.path, "turns", options)
         self._read(trace, config, base_dir)
         if config.tidy and (repaired := self._repaired(trace)) is not None:

@@ -27,13 +27,13 @@ from libra.config.unchecked import value_at
 from libra.config.validate import validate
 from libra.core.errors import UserError
 from libra.core.ids import Supply
+from libra.workloads._read_options import read_options
 from libra.workloads._shaping.groups import group_sizes
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads._shaping.overview import overview
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.formats.detect import OWN_FORMAT, read_trace
 from libra.workloads.formats.tokens import ESTIMATED
-from libra.workloads.formats.trace import ReadOptions
 from libra.workloads.opening import trace_of
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
@@ -253,15 +253,7 @@ def fill_tokenizer(document: Document) -> list[str]:
     config = validate(TurnTableWorkload, value_at(document, key), document, place)
     if not config.tidy:
         return []
-    options = ReadOptions(
-        config.columns,
-        config.limit,
-        None,
-        config.time_unit,
-        tidy=config.tidy,
-        details=config.details,
-        recorded_usage=config.recorded_usage,
-    )
+    options = read_options(config, None)
     try:
         trace = read_trace(document.folder_of((*place, "path")) / config.path, "turns", options)
     except UserError:  # Whoever opens the workload says what is wrong with it.
