@@ -769,10 +769,10 @@ class RealWorld:
         self._tally.on_step(step)
         self._retries.on_step(step)
         self.prediction.on_step(step)
-        for action in step.actions:
-            needs_engine = isinstance(action, SleepReplica | LoadWeights)
-            if self._evaluator and needs_engine and self.engines.is_held(action.replica_id):
-                self._evaluator.note_wanted()
+        if self._evaluator:
+            for action in step.actions:
+                if isinstance(action, SleepReplica | LoadWeights) and self.engines.is_held(action.replica_id):
+                    self._evaluator.note_wanted()
         if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:
             closed = self.controller.view.closed
             if isinstance(closed, LoadWeights | PublishWeights | WakeReplica):

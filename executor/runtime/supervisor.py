@@ -194,9 +194,8 @@ class Supervisor:
         try:
             self.report(save_memory())
         except UserError as error:
-            self.state.first_error = str(
-                error
-            )  # `status` should show the keys to change, and not torch's words.
+            # `status` should show the keys to change, and not torch's words.
+            self.state.first_error = str(error)
             return Ending(Exit.FAILED, str(error), ending.outcome, error=error)
         return None
 

@@ -20,7 +20,7 @@ from sim.search.trials import Trial, Trials, throughput
 MERGED_TURNS: Final = 2
 _MOST_OVERSTATED: Final = 1.05
 """If merged turns overstate a leader's throughput by more than this factor, they hide a cost such as evictions."""
-_NEAR_RIVAL: Final = 0.92
+_CLOSE_RATIO: Final = 0.92
 """With work ahead, one short run cannot rank two placements whose throughputs are closer than this."""
 _PLAYOFF_SEEDS: Final = 3
 _UNUSED_SEED: Final = 2_000
@@ -118,12 +118,12 @@ class Race:
         return standings
 
     def _play_off(self, checked: SameData, standings: Standings[Setup]) -> None:
-        """Let further seeds decide between the leader and a close rival with the other kind of placement."""
+        """Let further seeds decide between the leader and a close runner-up with the other kind of placement."""
         leader, *others = standings.ranking()
-        rival = next((each for each in others if each.colocated != leader.colocated), None)
-        if rival is None or len(standings.measured[rival]) < len(self.rounds):
+        runner_up = next((each for each in others if each.colocated != leader.colocated), None)
+        if runner_up is None or len(standings.measured[runner_up]) < len(self.rounds):
             return
-        if standings.score(rival) < _NEAR_RIVAL * standings.score(leader):
+        if standings.score(runner_up) < _CLOSE_RATIO * standings.score(leader):
             return
         seeds = [self.rounds[0].seed + _UNUSED_SEED + number for number in range(_PLAYOFF_SEEDS)]
 
@@ -133,5 +133,5 @@ class Race:
             ]
             return throughput([*standings.measured[setup][-2:], *checked.run(trials)])
 
-        own, other = together(partial(rate, leader), partial(rate, rival))
-        standings.preferred = rival if own < TIE * other else leader
+        own, other = together(partial(rate, leader), partial(rate, runner_up))
+        standings.preferred = runner_up if own < TIE * other else leader
