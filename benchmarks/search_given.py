@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import sim
 from benchmarks._results.command import add_jobs, status_of
+from libra.core.errors import UserError
 
 _GOAL: Final = 0.99
 _UNSEEN_SEEDS: Final = (100, 101, 102)
@@ -41,7 +42,7 @@ def _job(number: int) -> dict[str, Any]:
     is_colocated = draw((True, True, False))
     rollout_gpus = num_gpus if is_colocated else num_gpus // 2
     tp = draw([size for size in (1, 2, 4, 8) if size <= rollout_gpus])
-    return {
+    job = {
         "hardware_config": draw(("H100", "H200", "A100")),
         "cluster": {"num_nodes": 1, "gpus_per_node": num_gpus},
         "model_arch_config": draw(("Qwen3-0.6B", "Qwen3-1.7B")),
@@ -65,6 +66,11 @@ def _job(number: int) -> dict[str, Any]:
             "max_model_len": _CONTEXT,
         },
     }
+    try:
+        sim.check(job)
+    except UserError:  # Some colocated layouts cannot stream.
+        job["stream_training"] = False
+    return job
 
 
 def _rate(job: Any, seeds: Sequence[int]) -> float:

@@ -17,6 +17,7 @@ from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
 from benchmarks._results.store import read_results
+from libra.system._experimental import EXPERIMENTAL
 from tools._figures import PageError, filled
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
@@ -92,8 +93,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Fill in the studies' figures, and point each relative link at its target's place in the site."""
+    """Fill in the studies' figures, mark an experimental page, and point relative links into the site."""
     place = page.file.src_uri
+    if any(feature.link == place for feature in EXPERIMENTAL):
+        page.meta["title"] = f"{page.title} (experimental)"
     source = _repository_path(place)
     try:
         markdown = filled(markdown, source, read_results())

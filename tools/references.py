@@ -24,6 +24,7 @@ from libra.config.schema import ExperimentConfig
 from libra.fleet.allocators.registry import ALLOCATORS
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN as POLICIES
+from libra.system._experimental import EXPERIMENTAL
 from libra.system.slurm.config import SlurmConfig
 from sim.fleet.config import FleetSimConfig
 from sim.model.config import SimConfig
@@ -93,6 +94,23 @@ def _environment() -> Iterator[str]:
     yield from table(("variables", "result", "reason"), refused)
 
 
+def _status() -> Iterator[str]:
+    yield from ("## Experimental features", "")
+    yield "These features pass their tests, but lack evidence from real use. The help and navigation mark them."
+    yield from ("They [stay compatible](upgrading.md#what-stays-compatible) like every other feature.", "")
+    rows = (
+        (f"[{each.title}](../{each.link})", f"{each.promoting_run[0].upper()}{each.promoting_run[1:]}")
+        for each in EXPERIMENTAL
+    )
+    yield from table(("Feature", "The run that would promote it"), rows)
+    yield from ("## Which features combine", "")
+    yield "These are the verdicts of `libra executor check`, for a MoE model on one GPU node at staleness 2."
+    yield "Each error names its reason and a fix. A fleet accepts `partial_rollout: false` at staleness 0, and"
+    yield "static engines accept a planner that only records its plans."
+    yield ""
+    yield from compatibility()
+
+
 def _meaning(row: Variable) -> str:
     implied = ", ".join(f"`{key.rpartition('.')[2]}` = {shown(value)}" for key, value in row.implies.items())
     return row.meaning + (implied and f" Implies {implied}.") + (row.workload and f" Only `{row.workload}`.")
@@ -105,9 +123,9 @@ PAGES = {
     "reference/environment.md": _environment,
 }
 STATUS = "reference/status.md"
-"""Ends with the table of feature pairs instead of keys."""
+"""Ends with the tables of experimental features and of feature pairs."""
 TABLES = {
-    STATUS: compatibility,
+    STATUS: _status,
     "how-to/trl.md": names_of_others,
     "reference/operations.md": resume_keys,
     "reference/costs.md": unpriced_keys,

@@ -1,15 +1,18 @@
 """Decide whether `check` can look only at the plan, as on a laptop, and give its verdicts then."""
 
 import shutil
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 
 from executor.startup import plan as planning
 from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
 from executor.startup._checks.preflight import check_settings
-from executor.startup._checks.site import installed_vllm
+from executor.startup._checks.site import device_mismatch, installed_vllm
 from executor.startup._on_paper import local_source
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
+from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.system.slurm import commands
 
@@ -17,6 +20,45 @@ from libra.system.slurm import commands
 def why_plan_only(resolved: Resolved) -> str:
     """Say what this machine lacks, if it is not where the job runs either; empty if all can be checked here."""
     return _lacking(resolved) if _is_elsewhere(resolved) else ""
+
+
+def why_script_only(resolved: Resolved) -> str:
+    """Return what this machine lacks to plan a Slurm job with its real model and engines, or "" if nothing."""
+    if not _has_weights(resolved):
+        return "this machine does not have the model's weights"
+    try:
+        installed = installed_vllm(resolved, planning.find_vllm)
+    except UserError:
+        return "this machine has no vLLM"
+    is_for_gpus = value_at(resolved.document, "hardware_config") and device_mismatch(resolved, installed)
+    return "this machine has no GPU build of vLLM" if is_for_gpus else ""
+
+
+def dry_run_lines(reason: str) -> list[str]:
+    """Return the lines that list the checks which `submit --dry-run` skips.
+
+    Args:
+        reason: The result of `why_script_only`.
+    """
+    lines = [
+        "skipped: Slurm's acceptance of the script, shared folders, disk space, prompts, plug-ins and vLLM's options"
+    ]
+    if reason:
+        lines.append(f"skipped: the weights, tokenizer, data and installed packages, because {reason}")
+    return [*lines, "a real `submit` makes every check, and writes the paths of the machine on which it runs"]
+
+
+def needs_several_nodes(resolved: Resolved) -> bool:
+    """Return whether the job has several nodes and names no launcher, so that it is meant for `submit`."""
+    return (
+        resolved.experiment.cluster.num_nodes > 1 and value_at(resolved.document, "executor.launcher") is None
+    )
+
+
+def summary_of(verdicts: Sequence[Verdict]) -> str:
+    """Return the first line of `check`, which counts the passed and skipped checks and the warnings."""
+    counts = Counter(verdict.word for verdict in verdicts)
+    return f"result       no errors; {counts['ok']} passed, {counts['warning']} warned, {counts['skipped']} skipped"
 
 
 def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
@@ -56,10 +98,14 @@ def _is_elsewhere(resolved: Resolved) -> bool:
     return not (launcher.needs_allocation and commands.is_here())
 
 
+def _has_weights(resolved: Resolved) -> bool:
+    source = local_source(resolved)
+    return source is not None and any(source.folder.glob("*.safetensors"))
+
+
 def _lacking(resolved: Resolved) -> str:
     """Say what the whole check needs and this machine does not have; empty if it has all."""
-    source = local_source(resolved)
-    if source is None or not any(source.folder.glob("*.safetensors")):
+    if not _has_weights(resolved):
         return "this machine has no GPU and not the model's weights"
     with suppress(UserError):
         if installed_vllm(resolved, planning.find_vllm).version:

@@ -7,6 +7,7 @@ from importlib import import_module
 from pathlib import Path
 
 from libra.core.errors import UserError, escape_unencodable_output, refused_by_file_system
+from libra.system._command_line import Command, Parser
 
 
 def main(argv: Sequence[str]) -> int:
@@ -53,19 +54,21 @@ def _check(args: argparse.Namespace) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="libra record",
         description="Record an agent's calls to your own OpenAI-compatible server as a workload for the simulator.",
         epilog="Without --data, it serves until Ctrl-C, and you run your agent against the URL that it prints.",
     )
+    parser.command = Command("record", "", "--upstream http://127.0.0.1:8000/v1 --out turns.csv")
     add = parser.add_argument
     add("--upstream", required=True, metavar="URL", help="the server's base URL, usually ending in /v1")
     add("--out", type=Path, required=True, metavar="FILE.csv", help="the trace to write")
     add("--port", type=int, help="the loopback port to serve on (default: a free one)")
     add("--max-body-bytes", type=int, metavar="N", help="size limit of a request (default: 8 MiB)")
-    add = parser.add_argument_group("starting the agent, as training does").add_argument
+    starting = parser.add_argument_group("starting the agent, as training does")
+    add = starting.add_argument
     add("--data", metavar="PATH", help="rows to run it on: a JSON Lines, Parquet, JSON or CSV file")
-    agent = parser.add_mutually_exclusive_group().add_argument
+    agent = starting.add_mutually_exclusive_group().add_argument
     agent("--function", metavar="FILE.py:NAME", help="the agent, called with (row, base_url, api_key)")
     agent("--command", metavar="TEXT", help="the agent as a shell command")
     add("--samples", type=int, metavar="N", help="trajectories for each row (default: 1)")

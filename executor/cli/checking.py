@@ -9,9 +9,15 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from executor.cli._check_job import check_in_job
-from executor.cli._plan_check import one_machine_warning, plan_verdicts, why_plan_only
+from executor.cli._plan_check import (
+    needs_several_nodes,
+    one_machine_warning,
+    plan_verdicts,
+    summary_of,
+    why_plan_only,
+)
 from executor.cli._previewing import brief_preview
-from executor.cli.loading import load, show_config
+from executor.cli.loading import load_with_notes, show_config
 from executor.engines.command import supported_versions
 from executor.runtime._roots import default_root
 from executor.runtime.batch_job import job_script
@@ -57,7 +63,15 @@ def check(args: argparse.Namespace) -> int:
         if getattr(args, "plan_only", False) or not abilities_of(args.launcher or "slurm").needs_allocation:
             raise UserError("--submit: checks a Slurm job's nodes; leave out --plan-only and --launcher")
         args.launcher = "slurm"
-    resolved = load(args)
+    resolved, notes = load_with_notes(args)
+    reason = ""
+    if not (in_job or args.show_config):
+        reason = "--plan-only is given" if getattr(args, "plan_only", False) else why_plan_only(resolved)
+    if reason and needs_several_nodes(resolved):
+        args.launcher = "slurm"
+        resolved, notes = load_with_notes(args)
+    for note in notes:
+        say(note)
     if args.show_config:
         return show_config(resolved)
     if in_job:
@@ -67,9 +81,10 @@ def check(args: argparse.Namespace) -> int:
         check_inputs(plan, own_process=args.own_process)
         ask_vllm(plan)  # The check in the job shows the verdict.
         return check_in_job(plan, args, root, say)
-    if reason := "--plan-only is given" if getattr(args, "plan_only", False) else why_plan_only(resolved):
+    if reason:
         plan = make_plan(resolved, on_paper=True)
-        print(*_layout(plan), *_memory(plan), *plan_verdicts(plan, reason), sep="\n")
+        verdicts = plan_verdicts(plan, reason)
+        print(summary_of(verdicts), *_layout(plan), *_memory(plan), *verdicts, sep="\n")
         return 0
     importlib.import_module("executor.runtime.supervisor")  # A package that a run would lack is named now.
     root = run_root(args, resolved)
@@ -96,6 +111,7 @@ def check(args: argparse.Namespace) -> int:
     else:
         verdicts += asyncio.run(_on_nodes(plan, allocation, root))
     for line in (
+        summary_of(verdicts),
         *_layout(plan),
         *(f"data         {line}" for line in (*about_tasks, *plan.splits.notes)),
         *shown,

@@ -13,6 +13,7 @@ from itertools import chain
 from pathlib import Path
 
 from executor.cli import checking
+from executor.cli._plan_check import dry_run_lines, why_script_only
 from executor.cli._previewing import brief_preview, print_preview
 from executor.cli.checking import notes_of, say
 from executor.cli.jobs import queue_job
@@ -174,16 +175,12 @@ def _described(plan: FleetPlan) -> list[str]:
 
 def submit(args: argparse.Namespace) -> int:
     """Refuse what can be refused without nodes, then queue the fleet as one job."""
+    if args.dry_run and not args.show_config:
+        return _print_script(args)
     if (planned := _planned(args)) is None:
         return 0
     plan, root = planned
-    verdicts, text = (
-        [check_hosts_before_allocation(plan)],
-        _job_script(plan, args, root, frozen=not args.dry_run),
-    )
-    if args.dry_run:
-        print(text, end="")
-        return 0
+    verdicts, text = [check_hosts_before_allocation(plan)], _job_script(plan, args, root, frozen=True)
     script.check(plan.first.slurm, text)
     hosts = cluster_hosts(plan.first.slurm.options)
     verdicts += check_reach(list(plan.pipelines.values()), args.experiment, root, hosts)
@@ -204,6 +201,19 @@ def submit(args: argparse.Namespace) -> int:
             _with_shared_models(plan, root)
         freeze(list(plan.pipelines.values()), root)
         queue_job(folder, text, plan.total_steps)
+    return 0
+
+
+def _print_script(args: argparse.Namespace) -> int:
+    """Print the batch script for `submit --dry-run`, and list the skipped checks."""
+    fleet = _load(args)
+    root = args.out or default_root(fleet.config.name)
+    lacking = max(why_script_only(pipeline.resolved) for pipeline in fleet.pipelines.values())
+    plan = make_fleet_plan(fleet, None if getattr(args, "fresh", False) else root, on_paper=bool(lacking))
+    check_hosts_before_allocation(plan)
+    print(_job_script(plan, args, root), end="", flush=True)
+    for line in dry_run_lines(lacking):
+        say(line)
     return 0
 
 

@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 from executor.cli._control import find_run, stop_run
+from executor.cli._plan_check import dry_run_lines, why_script_only
 from executor.cli._resuming import check_folder, open_folder
 from executor.cli.checking import notes_of, run_root, say, versions
 from executor.cli.loading import load, show_config
@@ -44,7 +45,8 @@ def submit(args: argparse.Namespace) -> int:
     if args.show_config:
         return show_config(resolved)
     root = run_root(args, resolved)
-    plan = make_plan(resolved, None if args.fresh else root)
+    lacking = why_script_only(resolved) if args.dry_run else ""
+    plan = make_plan(resolved, None if args.fresh else root, on_paper=bool(lacking))
     resolved, fits = plan.resolved, [trainer_fit(plan), host_fit(plan)]
     for chosen in resolved.policies.values():
         check_role(chosen.entry)
@@ -52,9 +54,9 @@ def submit(args: argparse.Namespace) -> int:
         plan, args.experiment, root, args.sets, cell=getattr(args, "cell", None), frozen=not args.dry_run
     )
     if args.dry_run:
-        for note in notes_of(plan, [*fits, versions(plan)]):
+        print(text, end="", flush=True)
+        for note in (*notes_of(plan, fits if lacking else [*fits, versions(plan)]), *dry_run_lines(lacking)):
             say(note)
-        print(text, end="")
         return 0
     script.check(plan.slurm, text)
     hosts = cluster_hosts(plan.slurm.options)

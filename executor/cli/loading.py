@@ -31,6 +31,13 @@ def load(args: argparse.Namespace) -> Resolved:
 
     Raises UserError.
     """
+    resolved, notes = load_with_notes(args)
+    sys.stderr.writelines(f"{line}\n" for line in notes)
+    return resolved
+
+
+def load_with_notes(args: argparse.Namespace) -> tuple[Resolved, list[str]]:
+    """Return what `load` returns, together with the notes and warnings that it would print."""
     if file := find_cell_file(args.experiment, getattr(args, "cell", None)):
         args.experiment, args.cell = file, None
     args.experiment = find_experiment(args.experiment)  # a batch script names the file
@@ -57,9 +64,7 @@ def load(args: argparse.Namespace) -> Resolved:
     if stored is not None:
         keep_uninherited(document, inherited, stored)
     job = job_of(document, REAL_RUN, stored=stored)
-    for line in (*notes, *job.notes, *_without_data(job.document)):
-        print(line, file=sys.stderr)
-    return job.resolved
+    return job.resolved, [*notes, *job.notes, *_without_data(job.document)]
 
 
 def _resumed(document: Document, args: argparse.Namespace) -> dict[str, Any] | None:

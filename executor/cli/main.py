@@ -12,6 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from executor.cli._commands import COMMANDS, PROG, help_page
 from executor.cli._handover import report
 from executor.system import _progress
 from executor.system.importing import lasting_imports
@@ -19,6 +20,7 @@ from libra.config._launchers import LAUNCHERS
 from libra.config._shipped import install_executor
 from libra.config._sizes import check_command
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
+from libra.system._command_line import HelpAll, Parser
 from libra.system._usercode import submitted as _submitted
 from libra.system.version import __version__
 
@@ -104,21 +106,23 @@ def _dispatch(args: argparse.Namespace) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="python -m executor",
-        description="Train with real engines and trainers, under the policies that the simulator runs.",
-        epilog="Start with: python -m executor check train/lookup_cpu",
-    )
+    parser = Parser(prog=PROG)
+    parser.page = help_page()
+    parser.add_argument("--help-all", action=HelpAll, nargs=0, const=parser.page)
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
     parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # for the Python calls
-    verbs = parser.add_subparsers(required=True, metavar="VERB")
+    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=PROG)
 
-    run = verbs.add_parser("run", help="start an experiment, or resume it from its newest checkpoint")
+    run = verbs.add_parser("run")
     run.set_defaults(verb=("running", "run"))
-    submit = verbs.add_parser("submit", help="queue the run on Slurm; prints the job's id and its log")
+    submit = verbs.add_parser("submit")
     submit.set_defaults(verb=("jobs", "submit"), launcher="slurm")
-    submit.add_argument("--dry-run", action="store_true", help="print the batch script, and submit nothing")
-    check = verbs.add_parser("check", help="validate an experiment and print what would start")
+    submit.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print the batch script and submit nothing; needs no Slurm, weights or vLLM",
+    )
+    check = verbs.add_parser("check")
     check.set_defaults(verb=("checking", "check"))
     check.add_argument(
         "--plan-only",
@@ -130,9 +134,7 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="check the nodes too, in a short Slurm job: addresses, ports, shared folder, versions and bandwidth",
     )
-    preview = verbs.add_parser(
-        "preview", help="show the first prompts, the stop tokens and what right answers earn"
-    )
+    preview = verbs.add_parser("preview")
     preview.set_defaults(verb=("_previewing", "preview"), launcher=None)
     preview.add_argument("--rows", type=int, default=3, metavar="N", help="tasks to show (default: 3)")
     for verb in (run, submit, check, preview):
@@ -159,11 +161,13 @@ def _parser() -> argparse.ArgumentParser:
 
     _add_selftest(verbs)
     _add_verbs_on_folders(verbs)
+    for name, each in verbs.choices.items():
+        each.command = COMMANDS[name]
     return parser
 
 
 def _add_images(verbs: Any) -> None:
-    images = verbs.add_parser("images", help="fill an r2e_gym job's folder of images, and try each true fix")
+    images = verbs.add_parser("images")
     images.set_defaults(verb=("_images", "images"), launcher=None)
     _add_experiment(images, has_folder=False)
     images.add_argument(
@@ -180,9 +184,7 @@ def _add_images(verbs: Any) -> None:
 
 
 def _add_selftest(verbs: Any) -> None:
-    selftest = verbs.add_parser(
-        "selftest", help="try a host or a cluster with a tiny model, and write a report"
-    )
+    selftest = verbs.add_parser("selftest")
     selftest.set_defaults(verb=("_selftest", "selftest"))
     selftest.add_argument(
         "job",
@@ -203,10 +205,10 @@ def _add_selftest(verbs: Any) -> None:
 
 
 def _add_verbs_on_folders(verbs: Any) -> None:
-    status = verbs.add_parser("status", help="show a run's state, progress, GPU-hours and first error")
+    status = verbs.add_parser("status")
     status.set_defaults(verb=("jobs", "status"))
     status.add_argument("--json", action="store_true", help="print the status as JSON")
-    stop = verbs.add_parser("stop", help="stop a run after the current train step, with a checkpoint")
+    stop = verbs.add_parser("stop")
     stop.set_defaults(verb=("jobs", "stop"))
     stop.add_argument(
         "--now", action="store_true", help="stop at once, losing the steps since the last checkpoint"
@@ -217,7 +219,7 @@ def _add_verbs_on_folders(verbs: Any) -> None:
             "run", metavar="RUN_OR_JOB", help="the run's folder, the id of its Slurm job, or a fleet file"
         )
 
-    export = verbs.add_parser("export", help="write a checkpoint as a Hugging Face folder")
+    export = verbs.add_parser("export")
     export.set_defaults(verb=("exporting", "export"))
     export.add_argument("run", type=Path, metavar="RUN", help="the run's folder, or one of its checkpoints")
     export.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new or empty folder")
@@ -228,17 +230,17 @@ def _add_verbs_on_folders(verbs: Any) -> None:
 
 
 def _add_experiment(parser: argparse.ArgumentParser, *, has_folder: bool) -> None:
-    parser.add_argument(
-        "experiment", type=Path, help="experiment or fleet file (*.yaml), or the name of an example"
-    )
+    parser.add_argument("experiment", type=Path, help="job or fleet file (*.yaml), or the name of an example")
     _add_sets(parser, "a config key")
     parser.add_argument(
         "--cell",
         metavar="AXIS=POINT,...",
-        help="use this cell of the sweep, whose file or folder is given as the experiment",
+        help="train this variant of a sweep; give the sweep's file or folder as the job",
     )
     if has_folder:
-        parser.add_argument("--out", type=Path, help="folder of the run (default: runs/NAME-real)")
+        parser.add_argument(
+            "--out", type=Path, metavar="DIR", help="folder of the run (default: runs/NAME-real)"
+        )
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"
     )

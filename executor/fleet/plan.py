@@ -205,7 +205,9 @@ def _check_pair(pair: Mapping[str, Resolved]) -> None:
             )
 
 
-def make_fleet_plan(fleet: ResolvedFleet, resumes: Path | None = None) -> FleetPlan:
+def make_fleet_plan(
+    fleet: ResolvedFleet, resumes: Path | None = None, *, on_paper: bool = False
+) -> FleetPlan:
     """Find out and check everything. resumes: the fleet's folder. Raises UserError."""
     pool = fleet.pool
     launcher = next(iter(fleet.pipelines.values())).resolved.private["executor"].launcher
@@ -216,7 +218,7 @@ def make_fleet_plan(fleet: ResolvedFleet, resumes: Path | None = None) -> FleetP
     plans: dict[str, PipelinePlan] = {}
     for name, pipeline in fleet.pipelines.items():
         with of_pipeline(name):
-            alone = make_plan(pipeline.resolved, resumes and resumes / PIPELINES / name)
+            alone = make_plan(pipeline.resolved, resumes and resumes / PIPELINES / name, on_paper=on_paper)
             plans[name] = _placed(alone, pipeline.spec, cluster)
     on_gpus = [name for name, plan in plans.items() if plan.layout.on_gpus]
     if not on_gpus:

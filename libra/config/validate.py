@@ -149,6 +149,9 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
     given = f", not {_short(first['input'])}"
     if first["type"] == "missing":
         given = f", for example {path[-1]}: {_EXAMPLES[path[-1]]}" if path[-1] in _EXAMPLES else ""
+    is_switch = first["type"] == "dataclass_type" and isinstance(first["input"], bool)
+    if is_switch and "enabled" in _field_names(_child(container, path[-1])):
+        return at(f"{message}{given}", fix=f"set {_dotted(path)}.enabled to {_short(first['input'])}")
     if first["type"] in _SINGLE_VALUES and isinstance(first["input"], list):
         return at(
             f"{message}{given}", fix="to compare values, give each an arm of its own, or use sweep.axes"

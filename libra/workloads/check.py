@@ -106,6 +106,8 @@ class TraceSummary:
     problems: tuple[str, ...]
     format: str = ""
     overview: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    """The `problems` that probably make a simulation wrong."""
 
 
 class OpenedTrace(NamedTuple):
@@ -150,6 +152,7 @@ def check_trace(
         problems=tuple(opened.notes),
         format=form,
         overview=tuple(overview(parts)),
+        warnings=tuple(source.warnings) if isinstance(source, TurnTableSource) else (),
     )
 
 

@@ -37,12 +37,13 @@ from libra.workloads._shaping.groups import (
     step_ranks,
 )
 from libra.workloads._shaping.limits import check_limits
+from libra.workloads._shaping.prompts import shrinking_prompt_warnings
 from libra.workloads._shaping.repairs import Rollouts, usual_size
 from libra.workloads._shaping.sources import group_size_warnings, numbered, prompts_by_source
 from libra.workloads._shaping.steps import share_notes
 from libra.workloads._shaping.tidying import contents_of, filled_step_sizes, odd_steps, without_surplus
 from libra.workloads.arrivals import rebased
-from libra.workloads.formats.detect import read_trace
+from libra.workloads.formats.detect import OWN_FORMAT, read_trace
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN, tokenizer_source
 from libra.workloads.formats.trace import (
     REWARD_COLUMNS,
@@ -515,6 +516,8 @@ class TurnTableSource:
         self._groups_by_step = trace.groups_by_step or config.order == "sample"
         self._own_groups, self._has_batches = trace.groups, trace.has_batches
         self.warnings = list(trace.warnings)
+        if trace.format == OWN_FORMAT and "shared_tokens" not in table.columns:
+            self.warnings += shrinking_prompt_warnings(self._turns.prompt_tokens, self._turns.first_turn)
         self.has_groups = self._facts.has_prompts or self.supply is Supply.PUSH or config.repeat is not None
         if not self.has_groups and n_samples > 1:
             self._form_groups(n_samples)

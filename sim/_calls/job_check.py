@@ -48,7 +48,7 @@ class CheckedJob:
 
     def _lines(self, values: pd.DataFrame) -> list[str]:
         settings = [f"{key} = {value!r}  # {origin}" for key, value, origin in values.itertuples()]
-        return [*settings, *wrapped(self._conclusion())]
+        return [*wrapped(self._conclusion()), "", *settings]
 
     def _conclusion(self) -> list[str]:
         return [*self.job_summary.splitlines(), *(f"warning: {line}" for line in self.warnings)]
@@ -60,7 +60,7 @@ class CheckedJob:
         return "\n".join(self._lines(self._without_defaults()))
 
     def _repr_html_(self) -> str:
-        return self._without_defaults().to_html() + paragraphs(self._conclusion())
+        return paragraphs(self._conclusion()) + self._without_defaults().to_html()
 
 
 @worded_for_python()

@@ -32,7 +32,7 @@ def add_arguments(verbs: Any) -> None:
     parser = verbs.add_parser(
         "acceptance",
         description="Replay vLLM's n-gram proposer on rollouts, with and without group drafts, and print the "
-        "settings that price speculative decoding. The proposer's options default to those of a run that speculated. "
+        "settings that model speculative decoding. The proposer's options default to those of a run that speculated. "
         "Of a run with a trained draft, it reads the counters of the last steps instead, unless --method is given.",
     )
     add = parser.add_argument

@@ -16,7 +16,7 @@ def add_arguments(verbs: Any) -> None:
     parser = verbs.add_parser(
         "advise",
         description="Read a training job, simulate other setups of it, and print hours, cost and changed flags. "
-        "A script is read as text and never executed. Try: libra advise verl_qwen3_8b --mean-response-tokens 1500",
+        "A script is read as text and never executed.",
     )
     add = parser.add_argument
     add(

@@ -45,9 +45,19 @@ def add_arguments(verbs: Any) -> None:
         help="your own job or trace, as `search` takes it, in place of a suite",
     )
     add(
-        "--scenario", action="append", dest="scenarios", metavar="NAME", help="only this one; may be repeated"
+        "--scenario",
+        action="append",
+        dest="scenarios",
+        metavar="NAME",
+        help="only this scenario; may be repeated",
     )
-    add("--reference", action="append", dest="references", metavar="NAME", help="likewise")
+    add(
+        "--reference",
+        action="append",
+        dest="references",
+        metavar="NAME",
+        help="only this reference method; may be repeated",
+    )
     add("--seeds", type=int, metavar="N", help="how many seeds are reported (default: the scenario's)")
     add(
         "--out",
@@ -55,7 +65,7 @@ def add_arguments(verbs: Any) -> None:
         default=Path("runs/benchmark"),
         help="folder of the results (default: %(default)s)",
     )
-    add("--jobs", type=int, default=0, help="cells at a time (default: one per core)")
+    add("--jobs", type=int, default=0, help="parallel simulations (default: one per core)")
     add(
         "--fresh", action="store_true", help="simulate everything again, the references too; other files stay"
     )

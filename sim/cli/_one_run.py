@@ -7,6 +7,7 @@ from pathlib import Path
 from libra.config.resolve import Resolved
 from libra.record.host import HostClock
 from sim._calls.one_run import simulate_into
+from sim.cli._notes import notes_for
 from sim.cli.loading import load_job
 from sim.results._progress import simulated_time
 from sim.runner.provenance import provenance
@@ -15,14 +16,15 @@ from sim.runner.simulation import priced_by
 
 def run(args: argparse.Namespace) -> int:
     """Simulate one experiment. A `sweep:` block is left alone."""
-    resolved = load_job(args).resolved
+    notes = notes_for(args)
+    resolved = load_job(args, notes.add).resolved
     if args.show_config:
         return show_config(resolved)
     if args.allow_mixed:
-        print(f"note: step times by source: {priced_by(resolved)}", file=sys.stderr)
+        notes.add([f"note: step times by source: {priced_by(resolved)}"])
     experiment = resolved.experiment
     if ignored := experiment.global_resource_planner.ignored:
-        print(f"note: {ignored}", file=sys.stderr)
+        notes.add([f"note: {ignored}"])
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
     clock = HostClock()
     with simulated_time() as on_progress:
@@ -33,14 +35,15 @@ def run(args: argparse.Namespace) -> int:
             level=args.record,
             provenance=provenance(),
             on_progress=on_progress,
-            on_note=lambda note: print(f"note: {note}", file=sys.stderr),
+            on_note=lambda note: notes.add([f"note: {note}"]),
         )
     if experiment.global_resource_planner.enabled and args.record == "full":
-        _note_declined_plans(directory)
+        notes.add(_declined_plans(directory))
     wall_s = clock.elapsed_s()
     remarks = _print_result(directory, args)
     speed = figures.get("makespan_s", 0.0) / wall_s if wall_s else 0.0
     print(f"{reason} in {wall_s:.1f} s, {speed:,.0f} x real time; {directory}", file=sys.stderr)
+    notes.print()
     print(*remarks, sep="\n", file=sys.stderr)
     for problem in problems:
         print(f"unfinished: {problem}", file=sys.stderr)
@@ -49,33 +52,22 @@ def run(args: argparse.Namespace) -> int:
 
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     """Print the run's conclusion and metrics, and return the lines on its costs and warnings."""
-    from libra.record.reader import Run  # loads pandas, which a refusal need not wait for
-    from sim.results._data.conditions import costs_line
-    from sim.results._explaining.summary import (  # loads scipy
-        conclusion_lines,
-        main_metric_lines,
-        metric_lines,
-        run_warnings,
-    )
+    from libra.record.reader import (
+        Run,
+    )  # These load pandas and scipy, which an input error need not wait for.
+    from sim.cli._run_text import print_run, run_caveats
 
-    record = Run.open(directory)
-    print(*conclusion_lines(record, hint=not getattr(args, "no_hint", False)), "", sep="\n")
-    shown = metric_lines(record) if getattr(args, "metrics", False) else main_metric_lines(record)
-    print(*shown, sep="\n", flush=True)
-    more = (
-        []
-        if getattr(args, "metrics", False)
-        else [f"all metrics: --metrics, or {directory / 'summary.json'}"]
-    )
-    return [*more, costs_line([record]), *(f"warning: {line}" for line in run_warnings(record))]
+    record, all_metrics = Run.open(directory), getattr(args, "metrics", False)
+    print_run(record, all_metrics=all_metrics, hint=not getattr(args, "no_hint", False))
+    more = [] if all_metrics else [f"all metrics: --metrics, or {directory / 'summary.json'}"]
+    return [*more, *run_caveats(record)]
 
 
-def _note_declined_plans(directory: Path) -> None:
+def _declined_plans(directory: Path) -> list[str]:
     from libra.record.reader import Run
 
     reasons = Run.open(directory).plans["declined"].dropna().tolist()
-    if reasons:
-        print(f"note: plans declined: {len(reasons)} (table plans); the last: {reasons[-1]}", file=sys.stderr)
+    return [f"note: plans declined: {len(reasons)} (table plans); the last: {reasons[-1]}"] if reasons else []
 
 
 def show_config(resolved: Resolved) -> int:

@@ -18,15 +18,17 @@ def add_arguments(verbs: Any) -> None:
     """Declare the verb."""
     parser = verbs.add_parser(
         "check",
-        description="Validate a trace and describe it. The format is detected from the content: Libra's own columns, "
-        f"{', '.join(FORMAT_NAMES)}. The options match the keys of `workload` in an experiment. "
-        "Given an experiment, print its job instead, with each value and its origin.",
+        description="Validate and describe a table or log of rollouts, or show a job file's values and their "
+        "origins.",
+        epilog=f"A table's format is detected from its content: Libra's own columns, {', '.join(FORMAT_NAMES)}. "
+        "The options for tables match the keys under `workload` in a job file.",
     )
     add = parser.add_argument
     add(
         "trace",
         type=Path,
-        help="CSV, TSV, JSON, JSONL or Parquet (plain or gzipped), a folder of logs, a run, or an experiment",
+        metavar="FILE",
+        help="job file, table (CSV, TSV, JSON, JSONL or Parquet, plain or gzipped), folder of logs, or run",
     )
     add(
         "--column",
@@ -35,19 +37,21 @@ def add_arguments(verbs: Any) -> None:
         metavar="NAME=YOURS",
         help="read Libra's column NAME from the file's column or dotted path YOURS; may be repeated",
     )
+    add = parser.add_argument_group("reading a table").add_argument
     add("--limit", type=int, metavar="N", help="only the first N requests or trajectories")
     add("--tokenizer", help="tokenizer.json, its folder, or a Hugging Face model (default: an estimate)")
     add("--time-unit", choices=get_args(TimeUnit), help="unit of arrival times (default: that of the format)")
     add("--block-tokens", type=int, default=BLOCK_TOKENS, metavar="N", help="tokens of a block in hash_ids")
+    add = parser.add_argument
     add(
         "--set",
         action="append",
         default=[],
         metavar="KEY.PATH=VALUE",
         dest="sets",
-        help="override a key of an experiment; may be repeated",
+        help="override a key of a job; may be repeated",
     )
-    add("--details", action="store_true", help="also print the values of an experiment that are defaults")
+    add("--details", action="store_true", help="also print a job's default values, and notes")
     parser.set_defaults(verb=check)
 
 
@@ -69,12 +73,12 @@ def check(args: argparse.Namespace) -> int:
         },
     )
     print(f"{summary.path}: a good trace of kind {summary.kind} (format: {summary.format})")
-    for line in summary.overview:
-        print(line)
+    print(*summary.overview, *(f"warning: {line}" for line in summary.warnings), sep="\n")
     for name, figure in summary.figures.items():
         print(f"  {name:32s} {_figure_text(figure)}")
     for problem in summary.problems:
-        print(f"  note: {problem}")
+        if problem not in summary.warnings:
+            print(f"  note: {problem}")
     return 0
 
 
@@ -86,6 +90,7 @@ def _is_experiment(given: Path) -> bool:
 
 def _check_experiment(args: argparse.Namespace) -> int:
     from sim._calls.job_check import CheckedJob  # loads pandas and the simulator
+    from sim.cli._notes import notes_for
     from sim.cli.loading import load_job
 
     of_traces = (args.column, args.limit, args.tokenizer, args.time_unit, args.block_tokens != BLOCK_TOKENS)
@@ -96,8 +101,10 @@ def _check_experiment(args: argparse.Namespace) -> int:
             fix="set them under workload",
         )
     args.experiment = args.trace
-    checked = CheckedJob(load_job(args))
-    print(checked.details() if args.details else checked)
+    notes = notes_for(args)
+    checked = CheckedJob(load_job(args, notes.add))
+    print(checked.details() if args.details else checked, flush=True)
+    notes.print()
     return 0
 
 

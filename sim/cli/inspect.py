@@ -11,6 +11,8 @@ from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES
 from libra.record._summary.metrics import METRICS
+from libra.system._experimental import marked
+from sim.cli._main_examples import MAIN_EXAMPLES, own_experiments
 from sim.cli._policy_list import DESCRIPTIONS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
@@ -27,15 +29,17 @@ def report(args: argparse.Namespace) -> int:
         from sim.results import SweepResult
 
         sweep = SweepResult(args.directory)
-        print(f"report: {sweep.report(args.out, point=point)}", file=sys.stderr)
-        print(sweep.details(point))
+        path = sweep.report(args.out, point=point)
+        print(sweep.details(point), flush=True)
+        print(f"report: {path}", file=sys.stderr)
         return 0
     write_and_print_report(args.directory, args.out, details=getattr(args, "details", False))
     return 0
 
 
 def write_and_print_report(directory: Path, out: Path | None, *, details: bool = False) -> None:
-    """Print a result, and write report.html, figures/, tables/ and timeline.json. details: of a sweep."""
+    """Print a result, and write report.html, figures/, tables/ and timeline.json."""
+    from sim.cli._run_text import print_run, run_caveats
     from sim.results import RunResult, open_result
     from sim.results._explaining.learning import Learning
     from sim.results.report.build import report_of
@@ -43,8 +47,9 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
 
     if (directory / RESULT_FILE).is_file():
         found = SearchResult(directory)
-        print(f"report: {found.report(out)}", file=sys.stderr)
-        print(found.details() if details else found)
+        path = found.report(out)
+        print(found.details() if details else found, flush=True)
+        print(f"report: {path}", file=sys.stderr)
         return
     if is_fleet(record := last_attempt(directory), world="executor"):  # a simulated one comes with its page
         from sim.fleet.report import report_record
@@ -56,14 +61,15 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
     result = open_result(record)  # once, since a running job moves on
     path = report_of(result, directory, out or directory)
     if not isinstance(result, RunResult):
-        print(f"report: {path}", file=sys.stderr)  # first, so that a terminal ends with the verdict
-        print(result.details() if details else result)
-        return
-    if learning := Learning.read(directory, result.record):
+        print(result.details() if details else result, flush=True)
+    elif learning := Learning.read(directory, result.record):
         print(learning.text(result.name))
         print(f"all metrics: {path.parent / 'tables' / 'summary.csv'}", file=sys.stderr)
+    elif details:
+        print(result.table(), flush=True)
     else:
-        print(result.table())
+        print_run(result.record, all_metrics=False, hint=False)
+        print("all metrics: --details", *run_caveats(result.record), sep="\n", file=sys.stderr)
     print(f"report: {path}", file=sys.stderr)
 
 
@@ -115,7 +121,7 @@ def listing(args: argparse.Namespace) -> int:
     sections = {
         "policies": _policies,
         "presets": _presets,
-        "experiments": described_experiments,
+        "experiments": described_experiments if getattr(args, "all", True) else _main_experiments,
         "metrics": _metrics,
         "hardware": _hardware,
         "costs": lambda: [
@@ -129,6 +135,14 @@ def listing(args: argparse.Namespace) -> int:
             for key, text in rows():
                 print(f"  {key:32s} {text}")
     return 0
+
+
+def _main_experiments() -> list[tuple[str, str]]:
+    return [
+        *MAIN_EXAMPLES.items(),
+        *own_experiments(),
+        ("--all", "lists every example, such as those of the studies"),
+    ]
 
 
 def _hardware() -> list[tuple[str, str]]:
@@ -183,7 +197,10 @@ def _policies() -> list[tuple[str, str]]:
             (f"routing: {name}", f"load_balance with the strategy {each}")
             for name, each in ROUTER_ALIASES.items()
         ),
-        *((f"method: {name}", f"sets {', '.join(keys)}") for name, keys in named_methods().items()),
+        *(
+            (f"method: {name}", marked(name, f"sets {', '.join(keys)}"))
+            for name, keys in named_methods().items()
+        ),
         ("file.py:Class", "your own, from a file"),
         ("package.module:Class", "your own, from any importable module"),
     ]

@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+from collections.abc import Callable, Iterable
 
 from libra.config._completion.job import Job, complete, job_of
 from libra.config._sources.arguments import say
@@ -27,11 +28,11 @@ def gather(args: argparse.Namespace, *, priced_only: bool = False) -> tuple[Docu
     return document, notes
 
 
-def load_job(args: argparse.Namespace) -> Job:
-    """Return the job, of whose notes stderr hears. Raises UserError."""
+def load_job(args: argparse.Namespace, on_notes: Callable[[Iterable[str]], None] = say) -> Job:
+    """Return the job, and pass its notes and warnings to `on_notes`. Raises UserError."""
     document, notes = gather(args)
     job = job_of(document, {"sim": SimConfig})
-    say([*notes, *job.notes])
+    on_notes([*notes, *job.notes])
     return job
 
 

@@ -1,6 +1,7 @@
-"""Arguments and dispatch. Each verb is a function `(args) -> exit status` in a module of this package.
+"""Argument parsing and dispatch for the simulator's command line.
 
-Only the module of the chosen verb is imported, because scipy, pandas and matplotlib take seconds to load.
+Each command is a function `(args) -> exit status` in a module of this package. Only the chosen command's module
+is imported, because scipy, pandas and matplotlib take seconds to load.
 """
 
 import argparse
@@ -8,25 +9,34 @@ import gc
 import os
 import sys
 import traceback
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from libra.config._shipped import manual_page
 from libra.config._sizes import check_command
-from libra.core._names import nearest_names
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
+from libra.system._command_line import HelpAll, Parser, unknown
 from libra.system.version import __version__
+from sim.cli._commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA, help_page
 from sim.sweeps.config import DEFAULT_ELEMENTS
 
-EXPERIMENT_HELP = "experiment file (*.yaml), or a name from `list experiments`"
-_SWEEP_DETAILS = "a sweep's further metrics, regret, wins, GPU time, bottlenecks and training data"
+EXPERIMENT_HELP = "job file (*.yaml), or a name from `list experiments`"
 _ONLY_REAL = ("submit", "preview", "images", "selftest", "status", "stop", "export")
-"""The executor's verbs that the simulator lacks."""
-_ONLY_IN_LIBRA = ("executor", "record")
+"""The executor's commands that the simulator lacks."""
+_DECLARED_ELSEWHERE = {
+    "acceptance": "_acceptance",
+    "advise": "_advising",
+    "benchmark": "_benchmarking",
+    "check": "checking",
+    "evaluate": "evaluating",
+    "fleet": "fleet",
+    "route-accuracy": "accuracy",
+}
+"""The commands that declare their own arguments, with their modules."""
 
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
@@ -76,34 +86,57 @@ def _verb(module: str, function: str) -> Callable[[argparse.Namespace], int]:
 
 
 def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Simulate resource management for agentic RL post-training.",
-        epilog=f"Start with: {prog} search reasoning. Real training: libra executor --help. "
-        "Profiling an agent: libra record --help",
-    )
+    parser = Parser(prog=prog)
+    parser.page = help_page(prog, show_all=False)
+    parser.add_argument("--help-all", action=HelpAll, nargs=0, const=help_page(prog, show_all=True))
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
-    verbs = parser.add_subparsers(required=True, metavar="VERB")
-
-    def add_from(module: str, name: str, summary: str) -> None:
+    verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=prog)
+    for name, module in _DECLARED_ELSEWHERE.items():
         if name == chosen:
             import_module(f"sim.cli.{module}").add_arguments(verbs)
         else:
-            verbs.add_parser(name, help=summary)
+            verbs.add_parser(name)
+    _add_run(verbs)
+    _add_sweep(verbs)
+    _add_search(verbs, chosen)
+    _add_plan(verbs, chosen)
+    _add_report(verbs)
+    _add_replay(verbs)
+    _add_compare(verbs)
+    _add_calibrate(verbs)
+    _add_validate(verbs)
+    _add_list(verbs)
+    _add_copy(verbs)
+    for name, each in verbs.choices.items():
+        each.command = COMMANDS[name]
+    if chosen and chosen not in verbs.choices:
+        parser.exit(2, f"error: {_unknown_command(chosen, prog)}\n")
+    return parser
 
-    add_from(
-        "_advising", "advise", "read a verl, slime, NeMo RL or TRL job; print faster setups and their cost"
+
+def _unknown_command(given: str, prog: str) -> str:
+    if given in _ONLY_REAL:
+        return f"unknown command {given!r}. Did you mean 'libra executor {given}'?"
+    if given in ONLY_IN_LIBRA:
+        return f"unknown command {given!r}. Did you mean 'libra {given}'?"
+    return unknown("command", given, COMMANDS, f"`{prog} --help-all` lists the commands.")
+
+
+def _add_run(verbs: Any) -> None:
+    run = verbs.add_parser(
+        "run",
+        description="Simulate one job, and show its step time, throughput and bottleneck. It needs no GPU; "
+        "`libra executor run` trains.",
     )
-
-    run = verbs.add_parser("run", help="simulate one experiment, and print its time and bottleneck")
     _add_experiment(run)
-    run.add_argument("--out", type=Path, help="run directory (default: runs/NAME-run)")
+    run.add_argument("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME-run)")
+    _add_details(run, "notes on the workload and on what Libra chose")
     _add_record(run)
     run.add_argument(
         "--metrics", action="store_true", help="print every metric; summary.json always has them"
     )
     run.add_argument(
-        "--no-hint", action="store_true", help="do not simulate a setting against the bottleneck"
+        "--no-hint", action="store_true", help="skip the extra simulation that tests a fix for the bottleneck"
     )
     run.add_argument("--fresh", action="store_true", help="replace an existing run; other files stay")
     run.add_argument(
@@ -111,67 +144,48 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     )
     run.set_defaults(verb=_verb("_one_run", "run"))
 
-    _add_sweep(verbs)
-    _add_search(verbs, chosen)
-    add_from("_benchmarking", "benchmark", "compare your policy with published methods on a fixed suite")
 
-    plan = verbs.add_parser("plan", help="find the best split of GPUs between training and rollout")
+def _add_plan(verbs: Any, chosen: str) -> None:
+    plan = verbs.add_parser(
+        "plan",
+        description="Estimate the best split of GPUs between training and rollout from formulas, and simulate the "
+        "leading plans. `search` takes longer, and also varies the concurrency, the router and the mechanisms.",
+    )
     _add_experiment(plan)
     if chosen == "plan":
         import_module("sim.cli._plans.planning").add_arguments(plan)
-    add_from("evaluating", "evaluate", "simulate plans for a few train steps: JSON in, step times out")
-    add_from("fleet", "fleet", "simulate several pipelines on one pool of GPUs, and compare allocators")
 
+
+def _add_report(verbs: Any) -> None:
     report = verbs.add_parser(
-        "report", help="write report.html, plots and timeline.json for a run, sweep or search"
+        "report",
+        description="Print the result of a run, sweep or search, and write report.html, plots and timeline.json.",
     )
+    report.add_argument("directory", type=Path, help="folder of a simulated or real run, a sweep or a search")
+    report.add_argument("--out", type=Path, metavar="DIR", help="output folder (default: the given folder)")
+    _add_details(report, "every metric, and the tables behind the result of a sweep or search")
     report.add_argument(
-        "directory", type=Path, help="run or sweep directory, or folder of a real run (its last attempt)"
-    )
-    report.add_argument("--out", type=Path, help="output folder (default: the given directory)")
-    _add_details(report, _SWEEP_DETAILS)
-    report.add_argument(
-        "--point", help="the arm of a sweep to explain (default: the best of your own, else the largest win)"
+        "--point",
+        metavar="VARIANT",
+        help="the variant of a sweep to explain (default: your best policy, or else the largest gain)",
     )
     report.set_defaults(verb=_verb("inspect", "report"))
 
-    _add_replay(verbs)
-    _add_compare(verbs)
-    _add_calibrate(verbs)
-    _add_validate(verbs)
-    add_from("accuracy", "route-accuracy", "measure the accuracy of remaining-length prediction")
-
-    add_from("checking", "check", "describe a workload trace, or the job of an experiment")
-    add_from("_acceptance", "acceptance", "measure how well speculative drafts are accepted on your rollouts")
-
-    _add_list(verbs)
-    _add_copy(verbs)
-    if chosen and chosen not in verbs.choices:
-        parser.exit(2, f"error: {chosen:.40}: is no verb; {_meant_verb(chosen, verbs.choices)}\n")
-    return parser
-
-
-def _meant_verb(given: str, verbs: Collection[str]) -> str:
-    if given in _ONLY_REAL:
-        return f"for real runs, it is `libra executor {given}`"
-    if given in _ONLY_IN_LIBRA:
-        return f"the command is `libra {given}`"
-    return nearest_names(given, [*verbs, *_ONLY_IN_LIBRA])
-
 
 def _add_compare(verbs: Any) -> None:
-    compare = verbs.add_parser("compare", help="compare the step time and throughput of two runs")
+    compare = verbs.add_parser("compare")
     compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
     _add_details(compare, "every metric")
     compare.set_defaults(verb=_verb("inspect", "compare"))
 
 
 def _add_copy(verbs: Any) -> None:
-    copy = verbs.add_parser("copy", help="copy an example experiment, with the files it needs, to edit it")
-    copy.add_argument("example", help="a name from `list experiments`, such as quickstart")
+    copy = verbs.add_parser("copy")
+    copy.add_argument("example", help=f"a name from `list experiments`, such as {FIRST_JOB}")
     copy.add_argument(
         "--out",
         type=Path,
+        metavar="DIR",
         help="folder to copy into (default: experiments; . for examples with code)",
     )
     copy.set_defaults(verb=_verb("examples", "copy"))
@@ -180,19 +194,24 @@ def _add_copy(verbs: Any) -> None:
 def _add_list(verbs: Any) -> None:
     listing = verbs.add_parser(
         "list",
-        help="list policies, presets, experiments, metrics, hardware and costs",
     )
     listing.add_argument(
         "what",
         nargs="?",
         default="all",
         choices=["all", "policies", "presets", "experiments", "metrics", "hardware", "costs"],
+        metavar="WHAT",
+        help="experiments (example jobs), policies, presets (workloads), hardware, metrics or costs "
+        "(default: all of these)",
+    )
+    listing.add_argument(
+        "--all", action="store_true", help="list every example job, instead of the main ones"
     )
     listing.set_defaults(verb=_verb("inspect", "listing"))
 
 
 def _add_replay(verbs: Any) -> None:
-    replay = verbs.add_parser("replay", help="verify that a run's recorded events reproduce its actions")
+    replay = verbs.add_parser("replay")
     replay.add_argument(
         "directory",
         type=Path,
@@ -210,29 +229,34 @@ def _add_replay(verbs: Any) -> None:
 def _add_calibrate(verbs: Any) -> None:
     calibrate = verbs.add_parser(
         "calibrate",
-        help="fit an engine's step times, or all costs of a real run, to measurements",
-        description="Fit the coefficients of one engine (GPU, model, TP size) to grids, mixed tables and a trace, or "
-        f"to a log of requests. {manual_page('reference/costs')} has the file formats.",
+        description="Fit the simulator's costs to a real run, or one engine's step times to measurement files.",
+        epilog=f"{manual_page('reference/costs')} has the formats of the measurement files.",
     )
     add = calibrate.add_argument
-    add("files", type=Path, nargs="*", metavar="FILE", help="measurements (CSV), any order")
+    add("files", type=Path, nargs="*", metavar="FILE", help="an engine's measurements (CSV), in any order")
     add("--out", type=Path, required=True, metavar="CAL.yaml", help="calibration file to write")
     add(
         "--run",
         type=Path,
-        help="fit trainer, transition and engine costs to this run, and write them as settings",
+        help="folder of a real run; fit its trainer, transition and engine costs, and write them as config keys",
     )
-    add("--gpu", help="catalogue name (`sim list hardware`)")
-    add("--model", help="catalogue name, or path of a config.json")
-    add("--tp", type=int, default=1, help="tensor-parallel size (default: 1)")
+    add = calibrate.add_argument_group("the engine that the files measured").add_argument
+    add("--gpu", help="a name from `list hardware`")
+    add("--model", help="a name from `list hardware`, or the path of a config.json")
+    add("--tp", type=int, default=1, metavar="N", help="tensor-parallel size (default: 1)")
     add("--engine", default="vllm", help="engine name (default: vllm)")
-    add("--engine-version", metavar="X.Y.Z")
+    add("--engine-version", metavar="X.Y.Z", help="engine version")
     add("--dtype", default="bfloat16", help="data type of weights and KV cache (default: bfloat16)")
-    add("--max-num-seqs", type=int, default=128)
-    add("--max-num-batched-tokens", type=int, default=2048)
-    add("--max-model-len", type=int, default=40960)
-    add("--block-size", type=int, default=16)
-    add("--capture-tokens", type=int, default=0, help="largest CUDA graph (default: vLLM's for max-num-seqs)")
+    limits = {"max-num-seqs": 128, "max-num-batched-tokens": 2048, "max-model-len": 40960, "block-size": 16}
+    for name, default in limits.items():
+        add(f"--{name}", type=int, default=default, metavar="N", help=f"as in vLLM (default: {default})")
+    add(
+        "--capture-tokens",
+        type=int,
+        default=0,
+        metavar="N",
+        help="largest CUDA graph (default: vLLM's for max-num-seqs)",
+    )
     add(
         "--no-async-scheduling",
         action="store_false",
@@ -243,9 +267,11 @@ def _add_calibrate(verbs: Any) -> None:
         "--kv-capacity-tokens",
         type=int,
         default=0,
+        metavar="N",
         help="KV cache size that the engine reported (default: from a facts file, else computed)",
     )
-    add("--concurrency", type=int, default=0, help="number of concurrent trajectories in the trace")
+    add("--concurrency", type=int, default=0, metavar="N", help="concurrent trajectories in the trace")
+    add = calibrate.add_argument_group("fitting").add_argument
     add(
         "--engine-from",
         type=Path,
@@ -268,7 +294,7 @@ def _add_calibrate(verbs: Any) -> None:
 
 
 _ARMS = {
-    "policy": "a router or a method of `libra list policies`, or file.py:Class",
+    "policy": "a router or method from `list policies`, or your own as file.py:Class",
     "admission": "an admission policy",
     "planner": "a planner, or none",
     "training": "a training policy",
@@ -276,61 +302,75 @@ _ARMS = {
 
 
 def _add_sweep(verbs: Any) -> None:
-    sweep = verbs.add_parser("sweep", help="simulate a grid of experiments x seeds, then report")
+    sweep = verbs.add_parser(
+        "sweep",
+        description="Compare policies over several seeds, with confidence intervals. To compare settings, "
+        "list them under `sweep.axes` in the job file.",
+    )
     _add_experiment(sweep)
-    sweep.add_argument("--out", type=Path, help="sweep directory (default: runs/NAME)")
+    sweep.add_argument("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME)")
     for flag, what in _ARMS.items():
         sweep.add_argument(
-            f"--{flag}", action="append", metavar="NAME", help=f"an arm: {what}; may be repeated"
+            f"--{flag}", action="append", metavar="NAME", help=f"{what}; repeat it to compare several"
         )
-    sweep.add_argument("--seeds", type=int, metavar="N", help="how many seeds (default: the experiment's)")
+    sweep.add_argument("--seeds", type=int, metavar="N", help="number of seeds (default: the job's)")
     _add_record(sweep)
     _add_cell_options(sweep, "sweep")
-    sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
+    sweep.add_argument(
+        "--shard",
+        default="0/1",
+        metavar="I/N",
+        help="run only every N-th simulation, from number I (0-based)",
+    )
     sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
-    _add_details(sweep, _SWEEP_DETAILS)
+    _add_details(sweep, "more metrics, GPU time, bottlenecks and notes")
     sweep.set_defaults(verb=_verb("running", "sweep"))
 
 
 def _add_search(verbs: Any, chosen: str) -> None:
-    search = verbs.add_parser("search", help="find the fastest setup by simulation, and write its experiment")
+    search = verbs.add_parser(
+        "search",
+        description="Find a job's fastest setup by simulation: its GPU placement, TP size, concurrency, "
+        "router and mechanisms. The winner is written to best.yaml, ready for `libra executor run`.",
+    )
     _add_experiment(search)
     if chosen == "search":
         import_module("sim.cli.searching").add_arguments(search)
     _add_cell_options(search, "search")
-    _add_details(search, "every setup, the winner's job, each change, and the choices' intervals")
+    _add_details(search, "every setup tried, the winner's job, and notes")
 
 
 def _add_details(parser: argparse.ArgumentParser, what: str) -> None:
     parser.add_argument("--details", action="store_true", help=f"also print {what}")
 
 
-def _add_cell_options(parser: argparse.ArgumentParser, verb: str) -> None:
+def _add_cell_options(parser: argparse.ArgumentParser, command: str) -> None:
     parser.add_argument(
         "--jobs",
         type=int,
         default=0,
-        help=f"cells at a time (default: one per core; with --slurm {DEFAULT_ELEMENTS})",
+        metavar="N",
+        help=f"parallel simulations (default: one per core, or {DEFAULT_ELEMENTS} with --slurm)",
     )
-    where = parser.add_mutually_exclusive_group()
+    where = parser.add_argument_group("simulating on several machines").add_mutually_exclusive_group()
     where.add_argument(
-        "--slurm", action="store_true", help="run as a Slurm job array, with the experiment's slurm: block"
+        "--slurm", action="store_true", help="run as a Slurm job array, with the job file's slurm: block"
     )
     where.add_argument(
         "--ray", metavar="ADDRESS", help="run as Ray tasks: HOST:PORT, auto, or local for a new instance"
     )
-    parser.add_argument("--fresh", action="store_true", help=f"replace an existing {verb}; other files stay")
+    parser.add_argument(
+        "--fresh", action="store_true", help=f"replace an existing {command}; other files stay"
+    )
     parser.add_argument(
         "--allow-code-change",
         action="store_true",
-        help=f"resume a {verb} that another version of Libra or of a policy began",
+        help=f"resume a {command} that another version of Libra or of a policy began",
     )
 
 
 def _add_validate(verbs: Any) -> None:
-    validate = verbs.add_parser(
-        "validate", help="simulate a recorded run or engine trace and report the simulator's errors"
-    )
+    validate = verbs.add_parser("validate")
     add = validate.add_argument
     add("run", type=Path, nargs="?", help="run directory, or folder of a real run (its last attempt)")
     add("--trace", type=Path, metavar="CSV", help="closed-loop trace of one engine's turns")
@@ -350,8 +390,8 @@ def _add_validate(verbs: Any) -> None:
         help="time at which the trace was truncated, in seconds since its start",
     )
     for name in ("gpu", "model", "engine", "engine-version"):
-        add(f"--{name}", help=f"the trace's {name}; a calibration that differs is refused")
-    add("--tp", type=int, help="likewise")
+        add(f"--{name}", help=f"the trace's {name}; a calibration that differs is rejected")
+    add("--tp", type=int, help="the trace's TP size; a calibration that differs is rejected")
     add("--json", type=Path, metavar="OUT", help="write the metrics and signed errors to this file")
     add("--plot", type=Path, metavar="PNG", help="plot measured against simulated turn latency")
     add(

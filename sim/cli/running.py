@@ -1,17 +1,20 @@
 """The verb `sweep`."""
 
 import argparse
+import re
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from libra.config._reading.examples import EXAMPLES, find_experiment
-from libra.config._sources.arguments import put_sweep, say
+from libra.config._sources.arguments import put_sweep
 from libra.config._sources.backends import ChosenBackend
 from libra.config.document import Document
-from libra.core.errors import UserError
+from libra.core._parts import Part, Place
+from libra.core.errors import UserError, changed
 from libra.record.directory import read_json
 from sim._calls.sweeping import run_sweep
+from sim.cli._notes import notes_for
 from sim.cli._one_run import run as run  # released under this module
 from sim.cli._one_run import show_config as show_config
 from sim.cli.loading import gather
@@ -30,6 +33,8 @@ from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 from sim.sweeps.replacing import make_room as make_room  # released under this module
 
+_ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: ])")
+
 
 def sweep(args: argparse.Namespace) -> int:
     """Run what is missing of a sweep, then report on it."""
@@ -44,12 +49,13 @@ def sweep(args: argparse.Namespace) -> int:
     document = begun.identified(document)
     grid = expand(document, begun)
     resolved = [cell.resolve() for cell in grid.cells]  # every mistake shows before the first cell runs
-    say([*said, *grid.notes])
+    notes = notes_for(args)
+    notes.add([*said, *grid.notes])
     if args.show_config:
         return show_config(resolved[0])
     first, stride = _shard(args.shard)
     cells = grid.cells[first::stride]
-    notes = check_worlds(resolved)
+    notes.add(f"note: workload: {note}" for note in check_worlds(resolved))
     backend = backend_for(args, document, Inputs.of(resolved) if args.slurm or args.ray else Inputs({}))
     with opened_sweep(
         directory,
@@ -63,20 +69,19 @@ def sweep(args: argparse.Namespace) -> int:
         warn=lambda warning: print(f"warning: {warning}", file=sys.stderr),
         grows=True,
     ) as output:
-        for note in notes:
-            print(f"note: workload: {note}", file=sys.stderr)
         outcome, _ = run_sweep(output, cells, backend, prints_failures=True)
-        print(
-            f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
-            f"{outcome.num_failed} failed; {directory}",
-            file=sys.stderr,
-        )
         if not args.no_report:
             from sim._calls.cost_ranges import add_cost_ranges
             from sim.cli.inspect import write_and_print_report
 
             add_cost_ranges(output, grid, backend)
             write_and_print_report(directory, None, details=getattr(args, "details", False))
+        print(
+            f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
+            f"{outcome.num_failed} failed; {directory}",
+            file=sys.stderr,
+        )
+        notes.print()
         mine = [directory / CELLS / cell.name for cell in cells]
         cut_off = cells_cut_off(mine)
     if cut_off:
@@ -97,9 +102,26 @@ def _put_arms(document: Document, args: argparse.Namespace) -> None:
                 f"{name}: names several arms; repeat the option for each, as in --policy A --policy B"
             )
     planners = planners and [None if each == "none" else each for each in planners]
-    put_sweep(
-        document, policies, None, seeds, None, admissions=admissions, planners=planners, trainings=trainings
-    )
+    try:
+        put_sweep(
+            document,
+            policies,
+            None,
+            seeds,
+            None,
+            admissions=admissions,
+            planners=planners,
+            trainings=trainings,
+        )
+    except UserError as error:
+        raise changed(error, _with_flags) from error.__cause__
+
+
+def _with_flags(part: Part) -> Part:
+    """Reword a part of an error from `put_sweep`, which names Python arguments, to name the flags."""
+    if not isinstance(part, str | Place):
+        return part
+    return _ARGUMENT.sub(lambda found: "--policy" if found[1] == "polic" else f"--{found[1]}", str(part))
 
 
 def _quickstart(given: Path, out: Path | None) -> Path:

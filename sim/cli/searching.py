@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from libra.config._sources.arguments import say
+from sim.cli._notes import notes_for
 from sim.cli.loading import gather
 from sim.cli.running import backend_for, show_config
 from sim.search._result import BEST_FILE as BEST_FILE  # released under this module
@@ -19,13 +19,13 @@ from sim.search.setups import KEEPABLE, keepable_name
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare what `search` takes beside an experiment and a backend."""
     add = parser.add_argument
-    add("--out", type=Path, help="search directory (default: runs/NAME-search)")
+    add("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME-search)")
     add(
         "--candidates",
         type=int,
         default=DEFAULT_CANDIDATES,
         metavar="N",
-        help=f"setups in the first round, which sets the budget (default: {DEFAULT_CANDIDATES})",
+        help=f"setups to try; fewer are faster (default: {DEFAULT_CANDIDATES})",
     )
     add(
         "--steps",
@@ -40,20 +40,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         type=keepable_name,
         choices=list(KEEPABLE),
-        help="leave this as the experiment has it; may be repeated",
+        metavar="WHAT",
+        help=f"do not vary this; may be repeated: {', '.join(KEEPABLE)}",
     )
+    add = parser.add_argument_group("what is searched").add_argument
     add("--static", action="store_true", help="search only placement, TP size, concurrency and sync mode")
     add("--fp8", action="store_true", help="also try FP8 rollouts, which change what is sampled")
     add(
         "--allow-other-data",
         action="store_true",
-        help="also pick setups that train on shorter samples, or discard more prompts, than the experiment as given",
+        help="also pick setups that train on shorter samples, or discard more prompts, than the job as given",
     )
     add(
         "--no-choices",
         dest="choices",
         action="store_false",
-        help="find only the winner, and not the best setups with work ahead, fewer GPUs or more slots",
+        help="find only the winner, and skip the alternatives with more staleness, fewer GPUs or more sandboxes",
     )
     parser.set_defaults(verb=search_verb)
 
@@ -65,11 +67,13 @@ def search_verb(args: argparse.Namespace) -> int:
     options = SearchOptions(**{each.name: given[each.name] for each in fields(SearchOptions)})
     if begun_search(document, options).is_earlier:
         document, said = gather(args, priced_only=True)
-    say(said)
-    original, space = prepared_search(document, options)
+    notes = notes_for(args)
+    notes.add(said)
+    original, space = prepared_search(document, options, notes.add)
     if args.show_config:
         return show_config(space.given)
-    result = run_search(original, space, options, partial(backend_for, args, document))
+    result = run_search(original, space, options, partial(backend_for, args, document), notes.add)
     if getattr(args, "details", False):
         print(f"\n{result.details()}")
+    notes.print()
     return 0

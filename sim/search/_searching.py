@@ -1,7 +1,7 @@
 """Finds the fastest setup of an experiment and the choices beside it, confirms them, and writes them."""
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import ceil
 from numbers import Integral
@@ -75,14 +75,16 @@ def begun_search(document: Document, args: SearchOptions) -> Begun:
     )
 
 
-def prepared_search(document: Document, args: SearchOptions) -> tuple[Document, Space]:
+def prepared_search(
+    document: Document, args: SearchOptions, on_notes: Callable[[Iterable[str]], None] = say
+) -> tuple[Document, Space]:
     """Return the experiment by which the search's folder is known, and the setups of its job. Raises UserError."""
     begun = begun_search(document, args)
     original = begun.identified(_without_sweep(document), frees_trainer=True)
     completed = original.copy()
     notes = begun.complete_arm(ONLY_ARM, completed, frees_trainer=True)
     space = space_of(completed, args)
-    say(notes)
+    on_notes(notes)
     return original, space
 
 
@@ -97,7 +99,11 @@ def _folder_of(document: Document, args: SearchOptions) -> Path:
 
 
 def run_search(
-    original: Document, space: Space, args: SearchOptions, backend: Callable[[Inputs], Backend]
+    original: Document,
+    space: Space,
+    args: SearchOptions,
+    backend: Callable[[Inputs], Backend],
+    on_notes: Callable[[Iterable[str]], None] = say,
 ) -> SearchResult:
     """Search, confirm, print and write. original: the experiment as it was given. Raises UserError."""
     experiment, directory = space.given.experiment, _folder_of(original, args)
@@ -110,8 +116,7 @@ def run_search(
     space.first(1)
     backend(Inputs.of([space.given]))
     move_to_files(original.copy(), directory, by_hash=True)
-    for note in notes:
-        print(f"note: {note}", file=sys.stderr)
+    on_notes(f"note: {note}" for note in notes)
     replaces = args.fresh
 
     def on_trial(trial: Trial, error: str) -> None:

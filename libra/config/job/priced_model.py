@@ -1,5 +1,7 @@
 """Keeps the priced model (`model_arch_config`) in step with the trained one (`executor.model_path`)."""
 
+import difflib
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -10,7 +12,7 @@ from libra.config.job._adapter import follow_adapter
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
-from libra.cost.hardware import Model, catalogue_name, catalogue_name_of_hub_id, find_model
+from libra.cost.hardware import Model, catalogue, catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id, is_model_path
 
 _PRICED: Final = "model_arch_config"
@@ -32,6 +34,18 @@ def default_to_hub_model(document: Document) -> None:
         document.replace(_PRICED, known, origin_at(document, _TRAINED))
 
 
+def _closest_hub_id(name: str) -> str | None:
+    """Return the hub id of the catalogue's model whose name is closest to `name`, if one is close."""
+    hub_ids = {
+        model.lower(): found[0]
+        for model, entry in catalogue("models").items()
+        if (found := re.search(r"[\w.-]+/[\w.-]+", entry["source"]))
+        and catalogue_name_of_hub_id(found[0]) == model
+    }
+    close = difflib.get_close_matches(name.lower(), hub_ids, n=1, cutoff=0.8)
+    return hub_ids[close[0]] if close else None
+
+
 def require_trained_model(document: Document) -> None:
     """Without `model_arch_config`, a simulation prices the trained model or nothing. Raises UserError."""
     name, origin = value_at(document, _TRAINED), origin_at(document, _TRAINED)
@@ -42,8 +56,11 @@ def require_trained_model(document: Document) -> None:
         located = locate_model(name if is_hub_id(name, folder) else str((folder / name).resolve()), folder)
         model = find_model(located)
     except UserError as error:
+        if "/" not in name and not (folder / name).exists() and (hub_id := _closest_hub_id(name)):
+            problem = f"{name!r} is neither a folder nor a hub id. Did you mean {hub_id!r}?"
+            raise UserError(problem, place=origin, key=_TRAINED) from None
         raise UserError(
-            (error, f" (as {_PRICED}, which names the model to price)"), place=origin, key=_TRAINED
+            (error, f" (as {_PRICED}, which names the model to simulate)"), place=origin, key=_TRAINED
         ) from None
     document.replace(
         _PRICED, catalogue_name(model) or (located if isinstance(located, str) else name), origin

@@ -17,7 +17,6 @@ from libra.config._completion.real_job import INSTANCES
 from libra.config._findings.concurrency import queue_warnings, staleness_window
 from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_cost, unmodelled_warnings
-from libra.config._sources.arguments import say
 from libra.config._workload import kept_share, with_mean_skipping
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import PLANNED
@@ -37,6 +36,7 @@ from libra.planner.step_model import Prediction, StepModel, predict
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
+from sim.cli._notes import Notes, notes_for
 from sim.cli._one_run import show_config
 from sim.cli._plans.candidates import DEFAULT_PLANS, affordable_plans
 from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
@@ -80,6 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             f"(default: {DEFAULT_PLANS}, or fewer for a large job; 0 for none)"
         ),
     )
+    add("--details", action="store_true", help="also print notes on the workload")
     add("--explain", action="store_true", help="show the next best plans, and why each lost")
     add("--json", type=Path, metavar="OUT", help="write plan, prediction and runners-up as JSON")
     add(
@@ -90,7 +91,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def plan(args: argparse.Namespace) -> int:
     """Solve and print."""
-    job = _load(args)
+    held = notes_for(args)
+    job = _load(args, held)
     document, resolved = job.document, job.resolved
     if args.show_config:
         return show_config(resolved)
@@ -111,7 +113,7 @@ def plan(args: argparse.Namespace) -> int:
         given = replace(given, kept_share=kept_share(resolved, _recorded(args.history)))
     problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
-        print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
+        held.add([f"note: {experiment.global_resource_planner.ignored}"])
     if args.simulate is None:
         args = _with_default_simulations(args, resolved, problem, sizes)
     decide = _plan_colocated if experiment.colocate else _plan_split
@@ -120,8 +122,8 @@ def plan(args: argparse.Namespace) -> int:
         print(note)
     planned = _planned(resolved, problem, best)
     findings = findings_of(planned, source)
-    for note in notes:
-        print(f"note: workload: {note}", file=sys.stderr)
+    held.add(f"note: workload: {note}" for note in notes)
+    held.print()
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
     error = error_of(experiment, problem.replicas)
     print(*findings.lines(planned), sep="\n", file=sys.stderr)
@@ -154,7 +156,7 @@ def _may_colocate(resolved: Resolved) -> bool:
     return resolved.experiment.colocate or is_open
 
 
-def _load(args: argparse.Namespace) -> Job:
+def _load(args: argparse.Namespace, held: Notes) -> Job:
     """Return the job, whose trainer is free. One without a placement may need the GPUs of `--gpus` to find any."""
     document, notes = gather(args)
     cluster = cluster_of(document)
@@ -162,7 +164,7 @@ def _load(args: argparse.Namespace) -> Job:
     if (args.gpus or 0) > cluster.num_gpus and not is_placed:
         document.replace("cluster.num_nodes", -(-args.gpus // cluster.gpus_per_node), "--gpus")
     job = job_of(document, {"sim": SimConfig}, frees_trainer=True, has_lengths=args.history is not None)
-    say([*notes, *job.notes])
+    held.add([*notes, *job.notes])
     return job
 
 

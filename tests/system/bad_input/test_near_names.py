@@ -22,11 +22,21 @@ def test_each_verb_that_only_the_executor_has_points_to_it(capsys):
     only_real = verbs_of(executor_parser()) - verbs_of(_parser("", "libra"))
     assert "submit" in only_real
     for verb in only_real:
-        assert said_of(capsys, verb, "job.yaml").endswith(f"`libra executor {verb}`")
+        assert said_of(capsys, verb, "job.yaml").endswith(f"Did you mean 'libra executor {verb}'?")
 
 
-def test_a_mistyped_verb_gets_the_nearest(capsys):
-    assert " are search, " in said_of(capsys, "serch")
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("serach", "error: unknown command 'serach'. Did you mean 'search'?"),
+        ("zzz", "error: unknown command 'zzz'. `python -m sim --help-all` lists the commands."),
+        ("search job.yaml --seesd=3", "error: unknown option '--seesd'. Did you mean '--seeds'?"),
+        ("run job.yaml --record ful", "error: unknown --record value 'ful'. Did you mean 'full'?"),
+        ("run", "error: the following arguments are required: experiment; see `python -m sim run --help`"),
+    ],
+)
+def test_a_usage_error_takes_one_line(capsys, words, expected):
+    assert said_of(capsys, *words.split()) == expected
 
 
 def test_a_model_gets_three_names_and_not_the_catalogue(refused):

@@ -103,7 +103,7 @@ def test_the_executor_without_its_extra(words, status):
         assert "needs the package aiohttp" in line
         assert f"pip install -e '{ROOT}[executor]'" in line
     else:
-        assert done.stdout.startswith("usage: python -m executor")
+        assert "usage:   libra executor COMMAND" in done.stdout
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_an_edited_copy_is_used_and_never_overwritten(refused, tmp_path, capsys)
     assert load_document(Path("quickstart")).tree["name"] == "edited"
     assert refused("copy", "quickstart").startswith("experiments/quickstart.yaml: exists and differs")
     (tmp_path / "experiments" / "broken.yaml").write_text("[")
-    assert main(["list", "experiments"]) == 0
+    assert main(["list", "experiments", "--all"]) == 0
     listed = capsys.readouterr().out
     assert "cannot be read" in listed
     assert "fleet/small" in listed

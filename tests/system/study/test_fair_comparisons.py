@@ -178,7 +178,7 @@ def test_an_unknown_name_gets_the_nearest_three(arguments, capsys):
 
 
 def test_the_list_of_experiments_begins_with_a_newcomers_and_describes_them(capsys):
-    assert main(["list", "experiments"]) == 0
+    assert main(["list", "experiments", "--all"]) == 0
     first = [line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines()[:3]]
     assert [name for name, _ in first] == ["tutorial", "coding_agent", "reasoning"]
 

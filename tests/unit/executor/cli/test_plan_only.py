@@ -21,6 +21,13 @@ heterogeneous_rollout: {instances: [{tp: 8, count: 4}], max_model_len: 8704}
 workload: {kind: environment, environment: {kind: dataset, data_path: /on/the/cluster.parquet}}
 executor: {model_path: Qwen/Qwen3-32B, launcher: slurm}
 """
+FLEET = """
+name: pair
+fleet:
+  gpus_per_node: 8
+  num_nodes: 8
+  dual: {experiment: job.yaml}
+"""
 ABSENT = ("torch", "transformers", "vllm", "megatron", "safetensors", "math_verify")
 
 
@@ -115,3 +122,41 @@ def test_only_the_simulators_packages_are_needed(tmp_path):
     command = [sys.executable, "-c", code, "check", tmp_path / "job.yaml", "--launcher", "local"]
     done = subprocess.run(command, cwd=ROOT, env={"PATH": ""}, capture_output=True, text=True)
     assert (done.returncode, "memory fit   ok" in done.stdout) == (0, True), done.stderr
+
+
+def test_a_job_of_several_nodes_without_a_launcher_is_planned_on_several_nodes(check, tmp_path):
+    on_slurm = check("--plan-only")[1]
+    (tmp_path / "job.yaml").write_text(JOB.replace(", launcher: slurm", ""))
+    assert check("--plan-only") == (0, on_slurm)
+    assert on_slurm.splitlines()[-1].startswith("machine      skipped")
+    assert "all 64 GPUs in one machine" in check("--plan-only", "--launcher", "local")[1]
+
+
+def test_the_first_line_counts_skipped_checks_apart_from_passed_ones(check):
+    lines = [line for line in check()[1].splitlines() if not line.startswith("note: ")]
+    counts = [
+        sum(line[13:].startswith(f"{word}: ") for line in lines) for word in ("ok", "warning", "skipped")
+    ]
+    assert lines[0] == "result       no errors; {} passed, {} warned, {} skipped".format(*counts)
+    assert counts[2] >= 2
+
+
+@pytest.mark.parametrize("job", ["job.yaml", "fleet.yaml"])
+def test_a_dry_run_prints_the_script_without_weights_or_engines(tmp_path, job):
+    (tmp_path / "job.yaml").write_text(JOB.replace("Qwen/Qwen3-32B", str(config_only(tmp_path))))
+    (tmp_path / "fleet.yaml").write_text(FLEET)
+    code = f"import sys, runpy; sys.modules.update(dict.fromkeys({ABSENT}))"
+    code += "; runpy.run_module('executor', run_name='__main__')"
+    command = [sys.executable, "-c", code, "submit", tmp_path / job, "--dry-run", "--out", tmp_path / "run"]
+    done = subprocess.run(command, cwd=ROOT, env={"PATH": ""}, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("#!")
+    assert "#SBATCH --nodes=8" in done.stdout
+    assert "skipped: the weights, tokenizer, data and installed packages, because" in done.stderr
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_real_submit_still_needs_the_weights(tmp_path, capsys):
+    (tmp_path / "job.yaml").write_text(JOB.replace("Qwen/Qwen3-32B", str(config_only(tmp_path))))
+    assert main(["submit", str(tmp_path / "job.yaml"), "--out", str(tmp_path / "run")]) == 2
+    assert "safetensors" in capsys.readouterr().err

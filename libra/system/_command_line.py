@@ -1,0 +1,128 @@
+"""The help pages and usage errors that the simulator's and the executor's command lines share."""
+
+import argparse
+import difflib
+import sys
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, NoReturn
+
+from libra.system._experimental import experimental_feature, marked
+
+_WIDTH: Final = 100
+_HELP_COLUMN: Final = 26
+
+
+class Command(NamedTuple):
+    """A command, as the help presents it.
+
+    Attributes:
+        example: The arguments of one typical call.
+        common: The options that the command's help shows first, separated by spaces. If it is empty, the options
+            keep their declared order.
+        is_main: Whether `--help` lists the command. `--help-all` lists every command.
+    """
+
+    name: str
+    summary: str
+    example: str
+    common: str = ""
+    is_main: bool = False
+
+
+def command_list(groups: Mapping[str, Sequence[Command]], *, show_all: bool) -> str:
+    """Return the commands with their summaries, under the titles of their groups."""
+    shown = {title: [each for each in group if show_all or each.is_main] for title, group in groups.items()}
+    width = max(len(command.name) for group in shown.values() for command in group)
+    lines: list[str] = []
+    for title, group in shown.items():
+        if group:
+            lines.append(title)
+            lines += [f"  {each.name:{width}}  {marked(each.name, each.summary)}" for each in group]
+    return "\n".join(lines)
+
+
+def unknown(what: str, given: str, known: Iterable[str], otherwise: str) -> str:
+    """Return the error for an unknown command or option, with the closest known name or else `otherwise`."""
+    close = difflib.get_close_matches(given, list(known), n=1, cutoff=0.7)
+    return f"unknown {what} {given[:40]!r}. {f'Did you mean {close[0]!r}?' if close else otherwise}"
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser whose help begins with an example, and whose errors take one line.
+
+    Attributes:
+        command: The command that this parser handles.
+        page: A complete help page, for a parser that only chooses among commands.
+    """
+
+    command: Command | None = None
+    page = ""
+
+    def error(self, message: str) -> NoReturn:
+        """Print a usage error on one line, and exit with status 2."""
+        self.exit(2, f"error: {message}; see `{self.prog} --help`\n")
+
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        """Reject an unknown command or choice with the closest known one."""
+        if action.choices is not None and value not in action.choices:
+            what = (
+                "command" if action.nargs == argparse.PARSER else " ".join([*action.option_strings, "value"])
+            )
+            choices = list(map(str, action.choices))
+            otherwise = f"Choose from {', '.join(choices)}."
+            self.exit(2, f"error: {unknown(what, str(value), choices, otherwise)}\n")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Parse the arguments, and reject a command's unknown option with the closest of that command's own."""
+        parsed, extra = super().parse_known_args(args, namespace)
+        if self.command and (options := [word.partition("=")[0] for word in extra if word.startswith("--")]):
+            otherwise = f"`{self.prog} --help` lists the options."
+            self.exit(2, f"error: {unknown('option', options[0], self._option_string_actions, otherwise)}\n")
+        return parsed, extra
+
+    def format_help(self) -> str:
+        """Return what the command does, an example, the common options, and then the others in groups."""
+        if self.command is None:
+            return self.page or super().format_help()
+        command = self.command
+        lines = textwrap.wrap(
+            self.description or f"{command.summary[0].upper()}{command.summary[1:]}.", _WIDTH
+        )
+        if feature := experimental_feature(command.name):
+            lines.append(f"Experimental until {feature.promoting_run}.")
+        lines += ["", f"example: {self.prog} {command.example}"]
+        formatter = argparse.HelpFormatter(self.prog, max_help_position=_HELP_COLUMN, width=_WIDTH)
+        required = [each for each in self._actions if each.required or not each.option_strings]
+        formatter.add_usage(None, required, [], prefix="usage:   ")
+        lines.append(f"{formatter.format_help().rstrip()} [options]")
+
+        formatter = argparse.HelpFormatter(self.prog, max_help_position=_HELP_COLUMN, width=_WIDTH)
+        for title, actions in self._sections(command):
+            formatter.start_section(title)
+            formatter.add_arguments(actions)
+            formatter.end_section()
+        formatter.add_text(self.epilog)
+        return "\n".join([*lines, "", formatter.format_help()])
+
+    def _sections(self, command: Command) -> list[tuple[str, list[argparse.Action]]]:
+        """Return the help's sections: the positional arguments with the common options, and then the others."""
+        positionals, ungrouped, *groups = (
+            (group.title or "", [each for each in group._group_actions if each.dest != "help"])
+            for group in self._action_groups
+        )
+        common = [self._option_string_actions[name] for name in command.common.split()] or ungrouped[1]
+        others = [
+            (title, [each for each in actions if each not in common])
+            for title, actions in (*groups, ("more options", ungrouped[1]))
+        ]
+        return [("arguments and common options", [*positionals[1], *common]), *others]
+
+
+class HelpAll(argparse.Action):
+    """The action of `--help-all`, which prints the page that it was given as `const`."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
+        """Print the page, and exit."""
+        sys.stdout.write(self.const)
+        parser.exit()

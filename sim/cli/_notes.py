@@ -1,0 +1,45 @@
+"""The notes of a command, which are held back so that its result comes first."""
+
+import argparse
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from libra.config._sources.arguments import say
+
+_NEEDS_NO_ACTION: Final = re.compile(r"note: (workload: [^;]*$|chose \d+ x )")
+"""Matches a note on how the workload was read, unless a fix follows a semicolon. It also matches the note on the
+chosen placement, which the result's `job:` line repeats."""
+
+
+class Notes:
+    """Collects a command's notes, and prints them after its result. Warnings are printed immediately.
+
+    Args:
+        details: Whether to print the notes that need no action too.
+    """
+
+    def __init__(self, *, details: bool) -> None:
+        self._details = details
+        self._held: list[str] = []
+
+    def add(self, lines: Iterable[str]) -> None:
+        """Hold the lines that begin with `note:`, and print the others to stderr."""
+        for line in lines:
+            if line.startswith("note: "):
+                self._held.append(line)
+            else:
+                say([line])
+
+    def print(self) -> None:
+        """Print the held notes to stderr, and count those that were left to `--details`."""
+        held = list(dict.fromkeys(self._held))
+        shown = [line for line in held if self._details or not _NEEDS_NO_ACTION.match(line)]
+        if num_hidden := len(held) - len(shown):
+            shown.append(f"--details shows {num_hidden} more note{'s' * (num_hidden > 1)} on the job")
+        say(shown)
+
+
+def notes_for(args: argparse.Namespace) -> Notes:
+    """Return a collector that obeys `--details`, which arguments that a program built itself may lack."""
+    return Notes(details=getattr(args, "details", False))

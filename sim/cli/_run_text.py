@@ -1,0 +1,20 @@
+"""The result of one run, as `run` and `report` print it."""
+
+from libra.record.reader import Run
+from sim.results._data.conditions import costs_line
+from sim.results._explaining.summary import conclusion_lines, main_metric_lines, metric_lines, run_warnings
+
+
+def print_run(record: Run, *, all_metrics: bool, hint: bool) -> None:
+    """Print the run's conclusion, and then its metrics.
+
+    Args:
+        hint: Whether to simulate the setting that is suggested against the bottleneck.
+    """
+    print(*conclusion_lines(record, hint=hint), "", sep="\n")
+    print(*(metric_lines(record) if all_metrics else main_metric_lines(record)), sep="\n", flush=True)
+
+
+def run_caveats(record: Run) -> list[str]:
+    """Return the line on the source of the run's costs, followed by its warnings."""
+    return [costs_line([record]), *(f"warning: {line}" for line in run_warnings(record))]
