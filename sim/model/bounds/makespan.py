@@ -1,13 +1,13 @@
-"""The makespan that no policy undercuts: the longest trajectory, the work over the capacity, the train steps.
+"""Lower bounds on a run's makespan, from the longest trajectory, total work over capacity, and train steps.
 
-All bounds are on a run that got as much done (`Done`): as many trajectories finished, the same train steps. Which
-trajectories it chose is left open, so the cheapest count; where all were finished, that is all of them. Trajectories
-that no replica can serve are left out, for they can only be dropped. Only `schedule_bound_s` takes the run's own
-samples, batches and staleness bound.
+The bounds hold under any policy, for any run that finishes as many trajectories and makes the same train
+steps (`Done`). The choice of trajectories is left open, so the cheapest ones are counted. Trajectories that
+no replica can serve are excluded, because they can only be dropped. Only `schedule_bound_s` uses the run's
+own samples, batches and staleness bound.
 
-A token of a turn is decoded, except that a turn taken up again after a preemption or failure makes its next token by
-a prefill. `num_resumed` of them are taken off at the dearest price, so faults do not break a bound. A step gives a
-sequence one token here, so a run with speculative decoding has no bounds.
+A turn that resumes after a preemption or failure produces its next token by a prefill instead of a decode
+step. So that faults cannot invalidate a bound, `num_resumed` decodes are subtracted at the highest per-token
+cost. The bounds assume one token per sequence and step, so a run with speculative decoding has none.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,21 +30,25 @@ from sim.model.engine.spec import EngineSpec
 from sim.model.world.plan import ReplicaPlan
 
 ROUNDING: Final = 1.0 - 1e-8
-"""Times are whole ticks, tables are rounded to them, and thousands of floats are summed: far below this."""
+"""A safety factor on the bounds. Its margin far exceeds the error from rounding times and cost tables to
+ticks and from summing thousands of floats.
+"""
 MAX_CUTS: Final = 24
-"""Times after which what begins later is looked at by itself; each gives a bound."""
+"""The maximum number of cutoff times to try. The work that begins after each cutoff gives another bound."""
 FACTORS: Final = (0.7, 0.9, 0.97, 1.03, 1.1, 1.4)
-"""Steps of the search for the best capacity prices, two rounds of it; any point is valid."""
+"""The multipliers tried on each replica pool's weight, in two rounds. Any weights give a valid bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What a run got done.
+    """The trajectories and train steps that a run completed.
 
-    num_finished: trajectories whose episode finished. steps: (trajectories consumed, seconds) of each train step, in
-    order; empty without a trainer, and then all that finished counts. num_resumed: turns taken up again with tokens.
-    streamed_s: seconds in which each step accumulated gradients before it began; empty for none. samples: which
-    trajectories it consumed, if that is known.
+    Attributes:
+        num_finished: The number of finished trajectories.
+        steps: The (trajectories consumed, seconds) of each train step, in order. Empty without a trainer.
+        num_resumed: The number of times that a partly generated turn was resumed.
+        streamed_s: The seconds of gradient accumulation before each step, or empty if there was none.
+        samples: The trajectories that the run consumed, if known.
     """
 
     num_finished: int
@@ -55,13 +59,17 @@ class Done:
 
     @property
     def num_consumed(self) -> int:
-        """Trajectories that the run was for."""
+        """The number of trajectories trained on or, without a trainer, finished."""
         return sum(count for count, _ in self.steps) if self.steps else self.num_finished
 
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Replicas alike. prices: of the whole work on them."""
+    """A set of identical rollout replicas.
+
+    Attributes:
+        prices: Lower bounds on the engine time per token, chosen for the whole workload.
+    """
 
     num_replicas: int
     cost: CostTable
@@ -72,9 +80,12 @@ class Pool:
 def most_at_once(
     present: Iterable[tuple[ReplicaPlan, Sequence[tuple[float, float]]]],
 ) -> list[ReplicaPlan]:
-    """As many replicas of each kind as were there at a time: what a run had that changed its plan, at most.
+    """Return as many replicas of each kind as ever existed at the same time during a run.
 
-    present: when each came and was stopped, in s; a loss is no end.
+    This is an upper bound on the capacity of a run that changed its plan.
+
+    Args:
+        present: Each replica with its (start, stop) intervals in seconds. A crash does not end an interval.
     """
     alike: dict[tuple[int, int], list[tuple[ReplicaPlan, Sequence[tuple[float, float]]]]] = {}
     for plan, times in present:
@@ -91,13 +102,16 @@ def most_at_once(
 
 
 def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
-    """Return the metrics `libra.record._summary.figures.BOUNDS`; nan where nothing can be said."""
+    """Return lower bounds on the makespan by metric name, with NaN for those that cannot be computed.
+
+    The names are those of `libra.record._summary.figures.BOUNDS`.
+    """
     names = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed
     if work is None or count < 1 or any(plan.cost.speculates for plan in plans):
         return dict.fromkeys(names, nan)
     served = work.servable(max(plan.spec.longest_request for plan in plans))
-    if count > served.num_trajectories:  # of a trainer that consumes twice, or worlds that differ
+    if count > served.num_trajectories:  # The trainer reused samples, or the backends differ.
         return dict.fromkeys(names, nan)
     pieces = Pieces(served, plans[0].spec)
     pools = pools_of(plans, pieces.amount)
@@ -107,7 +121,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     weights, values, lost_s = _capacity_values(pieces, pools, count)
     own_s = _own_samples_s(served, pieces, pools, weights, lost_s, done) * ROUNDING
     lost_s *= done.num_resumed
-    # Of those that can only be dropped as well: they may compute their group's prompt.
+    # Include trajectories that can only be dropped, because they may prefill their group's prompt.
     first_s = float(work.begin_s.min())
     work_s = max(0.0, _work_bound_s(served, values, count, first_s) - lost_s)
     train_s = nan
@@ -126,7 +140,11 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
 def _own_samples_s(
     work: Work, pieces: "Pieces", pools: Sequence[Pool], weights: Floats, decode_s: float, done: Done
 ) -> float:
-    """Return the bound on the run's own batches. decode_s: the dearest decode under `weights`."""
+    """Return the makespan lower bound for the run's actual training batches, or NaN if they are unknown.
+
+    Args:
+        decode_s: The highest cost of one decoded token under `weights`.
+    """
     samples = done.samples
     if samples is None:
         return nan
@@ -140,7 +158,8 @@ def _own_samples_s(
     is_first = np.diff(work.owner, prepend=-1) > 0
     alone_s = alone(work, pieces, pools)
     whole = needs(alone_s, pieces.values(pools, weights).sum(axis=0))
-    # Older weights may have prefilled a first prompt, and other trajectories any prompt of a source.
+    # A first prompt may have been prefilled under older weights. Any prompt of a trajectory whose context is
+    # shared may have been prefilled by other trajectories.
     later = copy(pieces)
     later.prefills = np.where(is_first | work.is_source[work.owner], 0.0, pieces.prefills)
     first_token_s = work.begin_s + _first_token_s(work, pieces, pools)[is_first]
@@ -151,10 +170,11 @@ def _own_samples_s(
 
 
 class Pieces:
-    """The work as pieces whose price is linear in the position of their tokens: decodes and prefills of turns.
+    """A workload split into decode and prefill spans, whose cost per token is linear in token position.
 
-    Decodes: of an output of L tokens L - 1, at contexts from prompt + 1 to prompt + L - 1. Prefills: what of a prompt
-    no cache can hold. Groups: a share of the prompt that somebody of the group computed.
+    A turn with L output tokens has L - 1 decodes, at context lengths from prompt + 1 to prompt + L - 1. Its
+    prefill span is the part of the prompt that cannot be cached. Each trajectory is also charged a fraction
+    of its group's shared prompt, which some member must prefill.
     """
 
     def __init__(self, work: Work, spec: EngineSpec) -> None:
@@ -169,7 +189,7 @@ class Pieces:
         cached = np.minimum(work.kept_tokens, work.prompt_tokens - 1) // size * size
         self.cached = cached.astype(np.float64) if caching else np.zeros(len(cached))
         self.prefills = work.prompt_tokens - self.cached
-        # The last token of a prompt is always computed, so the blocks before the one that holds it are shared.
+        # A prompt's last token is always computed, so only the blocks before its block are shared.
         group = np.maximum(work.group_tokens - 1, 0) // size * size * float(caching)
         self.group = group
         self.group_share = np.where(work.group_size > 0, 1.0 / np.maximum(work.group_size, 1), 0.0)
@@ -187,11 +207,16 @@ class Pieces:
         self._prompt = work.prompt_tokens
 
     def values(self, pools: Sequence[Pool], weights: Floats) -> Floats:
-        """Where a second on pool t costs weights[t] and every token goes where it is cheapest: the price of each
-        trajectory's own work, and of its share of its group's prompt, [2, n].
+        """Return a lower bound on each trajectory's cost if every token runs on its cheapest replica pool.
 
-        The least of linear functions of the position is concave, so a piece costs at least its tokens times the
-        mean of the prices at its ends.
+        A minimum of linear functions is concave, so a span costs at least its length times the mean of the
+        per-token costs at its ends.
+
+        Args:
+            weights: The cost of one engine second on each pool.
+
+        Returns:
+            A [2, n] array of each trajectory's own cost and its fraction of the cost of its group's prompt.
         """
 
         def decode_s(context: npt.NDArray[Any]) -> Floats:
@@ -225,12 +250,12 @@ def _least(columns: Iterable[Floats]) -> Floats:
 _COST_FIELDS: Final = tuple(
     name for name, member in sorted(vars(CostTable).items()) if isdatadescriptor(member) and name[0] != "_"
 )
-"""What a cost table holds: slots, which a compiled class has under another name."""
+"""The field names of `CostTable`, found through descriptors so that this also works when the class is compiled."""
 
 
 def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
     alike: dict[tuple[object, ...], list[ReplicaPlan]] = {}
-    costs = {id(plan.cost): plan.cost for plan in plans}  # Most replicas share theirs.
+    costs = {id(plan.cost): plan.cost for plan in plans}  # Most replicas share a cost table.
     tables = {key: tuple(repr(getattr(cost, name)) for name in _COST_FIELDS) for key, cost in costs.items()}
     for plan in plans:
         alike.setdefault((plan.spec, tables[id(plan.cost)]), []).append(plan)
@@ -241,10 +266,14 @@ def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
 
 
 def _capacity_values(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple[Floats, Floats, float]:
-    """The best capacity prices found, each trajectory's share of the makespan under them, and the dearest decode's.
+    """Search for the weights of the replica pools that give the tightest work-over-capacity bound.
 
-    Weights with sum(weight * replicas) = 1 make the sum of the values a bound: an engine second on pool t is worth
-    weight t, there are `replicas` of them a second, and no token is worth more than where it is cheapest.
+    If sum(weight * replicas) = 1, the trajectories' costs sum to a makespan bound: an engine second on a pool
+    costs its weight, the pool supplies `replicas` engine seconds per second, and each token is charged at its
+    cheapest pool.
+
+    Returns:
+        The best weights found, the trajectories' costs under them, and the highest cost of a decoded token.
     """
     num = np.array([pool.num_replicas for pool in pools], dtype=np.float64)
     weights = np.array([1.0 / max(pool.prices.work_s(pieces.amount), 1e-12) for pool in pools])
@@ -275,8 +304,11 @@ def _cheapest(values: Floats, count: int) -> float:
 
 
 def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> float:
-    """All of the work from the first moment on; and of the trajectories that begin from some time on, all but as many
-    as begin before must still be done, if nobody can have computed their context for them earlier.
+    """Return the makespan lower bound from the total work over the rollout capacity.
+
+    One bound counts all work from `first_s`. Each cutoff time gives another: if k trajectories begin before
+    it, `count - k` must run entirely after it. Cutoffs apply only if no trajectory's context can have been
+    computed earlier by another.
     """
     tail_s = float(work.last_tool_s.min())
     bounds = [first_s + _cheapest(values.sum(axis=0), count) + tail_s]
@@ -289,10 +321,11 @@ def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> flo
 
 
 def alone(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
-    """Seconds from the start of the run in which each trajectory can end, with every replica for itself alone.
+    """Return each trajectory's earliest finish time, in seconds, if it had all replicas to itself.
 
-    Each part of a step at its least over all replicas and batches: a turn waits for its admission, its prompt takes
-    as many steps as its tokens need, and every later token a step of its own.
+    Times count from the start of the run. A turn waits for admission, prefills in as many steps as its prompt
+    needs, and takes one step for each later token. Each term of a step's time is minimized over all replicas
+    and batch sizes.
     """
     context_s = min(pool.prices.per_context_s for pool in pools)
     mean_context = (pieces.first_context + pieces.last_context) / 2
@@ -302,7 +335,7 @@ def alone(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
 
 
 def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
-    """Return the least seconds from each turn's submission to its first token."""
+    """Return a lower bound on each turn's time to first token, in seconds."""
     budget = max(pool.spec.max_num_batched_tokens for pool in pools)
     costs = [pool.cost for pool in pools]
     least_s = min(cost.least for cost in costs) / TICKS_PER_S
@@ -320,7 +353,10 @@ def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
 
 
 def _least_step_s(costs: Sequence[CostTable]) -> float:
-    """A step in which a sequence decodes, its context aside: a pure one, or one beside the shortest prefill."""
+    """Return the minimum seconds of an engine step that decodes a token, excluding the context term.
+
+    The step either only decodes or also contains the shortest possible prefill.
+    """
     found: list[float] = []
     for cost in costs:
         beside = float(prefill_bases(cost, np.full(1, 2))[0]) + (cost.seq + cost.prefill_token) / TICKS_PER_S
@@ -329,6 +365,6 @@ def _least_step_s(costs: Sequence[CostTable]) -> float:
 
 
 def _dearest_step_s(work: Work, pools: Sequence[Pool]) -> float:
-    """What `alone` counts for one decoded token at most."""
+    """Return the most seconds that the single-trajectory bound (`alone`) charges for one decoded token."""
     context_s = min(pool.prices.per_context_s for pool in pools)
     return _least_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

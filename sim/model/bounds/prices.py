@@ -1,19 +1,21 @@
-"""Least engine time of a token on one kind of replica, as prices that no batch undercuts.
+"""Lower bounds on the engine time per token for one kind of replica, valid for every batch.
 
-A step of a replica lasts, from its cost table (`sim.model.engine.cost`), B sequences decoding, P prompt tokens, the
-contexts of the decoding ones summing to C and the tokens that they do not share to U:
+Take a step with B decoding sequences and P prompt tokens. The decoding contexts total C tokens, of which U
+are unshared. By the cost table (`sim.model.engine.cost`), the step lasts:
 
     P = 0    A(B) + c C
     P > 0    max(least, w + s B + l P) + c C + a (sum of the prompt tokens' positions)
 
-Prices (p, q, r) >= 0 per decoded token, per unshared token of its context, and per prompt token are valid where
+Charge p per decoded token, q per unshared token of its context, and r per prompt token. U is at most KV, the
+cache's capacity in tokens, so charges (p, q, r) >= 0 are valid if for every batch:
 
-    A(B) >= p B + q KV    and    max(least, w + s B + l P) >= p B + q KV [B > 0] + r P    for every batch,
+    A(B) >= p B + q KV    and    max(least, w + s B + l P) >= p B + q KV [B > 0] + r P
 
-because U <= KV, the tokens that the cache holds. Then a step lasts at least the sum of its tokens' prices plus their
-c and a terms: any valid prices bound the engine time of any work. More than one sequence shares a step's base, so p
-falls with `max_num_seqs`; where the cache fills first, q takes over. Host time, admission and pauses cost nothing
-here. This is the dual of the best mix of batches; `best_prices` takes the best of a grid of dual points.
+A step then lasts at least the sum of its tokens' charges plus their c and a terms, so any valid charges bound
+the engine time of any workload. Sequences share a step's base time, so p falls as `max_num_seqs` grows. If
+the cache fills first, q dominates. Host time, admission and pauses are not charged.
+
+This is the dual problem of finding the best mix of batches. `best_prices` searches a grid of dual points.
 """
 
 from dataclasses import dataclass
@@ -29,13 +31,18 @@ from sim.model.engine.spec import EngineSpec
 
 KV_SHARES: Final = np.linspace(0.0, 1.0, 9)
 DECODE_SHARES: Final = np.array([0.0, 0.5, 0.8, 0.9, 0.96, 1.0])
-"""The grid: of the largest q, and of the largest p beside it. Finer ones gained less than 0.5 % on the benchmark
-layouts."""
+"""The search grid for the per-token bounds. `KV_SHARES` are fractions of the largest valid charge per
+unshared context token (q), and `DECODE_SHARES` of the largest per decoded token (p) given q. Finer grids
+gained less than 0.5 % on the benchmark layouts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """Seconds of engine time: p, q, r, c and a of the module."""
+    """Per-token charges, in seconds, whose sum over a workload is a lower bound on its engine time.
+
+    The fields are, in order, p, q, r, c and a in the module's formulas.
+    """
 
     per_decode_s: float
     per_unshared_s: float
@@ -44,7 +51,7 @@ class Prices:
     per_attention_s: float
 
     def work_s(self, amount: "Amount") -> float:
-        """Engine time of all the work on such a replica."""
+        """Return a lower bound on the engine seconds that one replica needs for `amount`."""
         return (
             self.per_decode_s * amount.decode
             + self.per_unshared_s * amount.unshared
@@ -56,7 +63,15 @@ class Prices:
 
 @dataclass(frozen=True, slots=True)
 class Amount:
-    """Work in sums: decoded tokens, their contexts and unshared contexts, prompt tokens and their positions."""
+    """The token totals of a workload.
+
+    Attributes:
+        decode: The number of decoded tokens.
+        unshared: The part of `context` that is not shared with other trajectories.
+        prefill: The number of prefilled tokens.
+        context: The sum of the decoded tokens' context lengths.
+        attention: The sum of the prefilled tokens' positions.
+    """
 
     decode: float
     unshared: float
@@ -66,7 +81,11 @@ class Amount:
 
 
 def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: float = 0.0) -> Prices:
-    """Valid prices under which `amount` is dearest, of a grid. fixed_s: of every step, left unpriced."""
+    """Grid-search for the per-token times that give the tightest lower bound on the engine time of `amount`.
+
+    Args:
+        fixed_s: Seconds of every step that are not charged to any token.
+    """
     batch = np.arange(1, spec.max_num_seqs + 1)
     decode = np.array(cost.base[1 : spec.max_num_seqs + 1], dtype=np.float64) / TICKS_PER_S - fixed_s
     context_s = min(cost.per_context[1 : spec.max_num_seqs + 1]) / TICKS_PER_S
@@ -76,7 +95,7 @@ def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: floa
     mixed.seconds -= fixed_s
     found: list[Prices] = []
     for kv_share in KV_SHARES:
-        held_s = kv_share * float(decode.min())  # q KV
+        held_s = kv_share * float(decode.min())  # The term q * KV.
         most_s = float(((decode - held_s) / batch).min())
         for decode_share in DECODE_SHARES:
             per_decode_s = decode_share * most_s
@@ -87,27 +106,34 @@ def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: floa
 
 
 class _MixedSteps:
-    """Steps with prefill: B decoding sequences and P prompt tokens, without the c and a terms."""
+    """The durations of engine steps that mix prefill and decode, without the context and attention terms."""
 
     def __init__(self, cost: CostTable, spec: EngineSpec) -> None:
         budget = spec.max_num_batched_tokens
-        # A prefilling sequence is one of `max_num_seqs`, and has at least one token of the budget.
+        # A prefilling sequence counts toward `max_num_seqs` and uses at least one token of the budget.
         self.batch = np.arange(0, min(spec.max_num_seqs, budget))
         fixed = prefill_bases(cost, self.batch + 1) + cost.seq / TICKS_PER_S * self.batch
         token_s, least_s = cost.prefill_token / TICKS_PER_S, cost.least / TICKS_PER_S
         most = budget - self.batch
         bend = np.clip((least_s - fixed) / token_s, 1.0, most) if token_s > 0 else most.astype(np.float64)
-        # The price is a ratio, monotone in P on either side of the bend, so it is least at an end of a side.
+        # Time per token is monotone in P on each side of the bend, so its minimum lies at an endpoint.
         self.tokens = np.stack([np.ones(len(most)), np.floor(bend), np.ceil(bend), most.astype(np.float64)])
         self.seconds: Floats = np.maximum(least_s, fixed + token_s * self.tokens)
 
     def prefill_price(self, per_decode_s: float, held_s: float) -> float:
-        """The largest r beside p and q KV; negative where these leave none."""
+        """Return the most seconds that can be charged per prompt token without exceeding any step's duration.
+
+        The result is negative if the two given charges already exceed a step's duration.
+
+        Args:
+            per_decode_s: The charge per decoded token (p).
+            held_s: The charge per step for a full KV cache (q * KV).
+        """
         rest = self.seconds - per_decode_s * self.batch - held_s * (self.batch > 0)
         return float((rest / self.tokens).min())
 
 
 def prefill_bases(cost: CostTable, tokens: npt.NDArray[np.int64]) -> Floats:
-    """Least w (s) of a step with at least so many tokens."""
+    """Return the minimum fixed time, in seconds, of a prefill step with at least `tokens` tokens."""
     least = np.minimum.accumulate(np.array(cost.prefill_base, dtype=np.float64)[::-1])[::-1]
     return least[np.minimum(tokens, len(least) - 1)] / TICKS_PER_S

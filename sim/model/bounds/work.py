@@ -1,7 +1,8 @@
-"""The work of a rollout as columns: what each trajectory needs, whoever serves it.
+"""A rollout workload as arrays of token counts and tool times, the input to the makespan bounds.
 
-Collected chunk by chunk as the world opens them, tool faults included, so a bound is on what the run could meet.
-Memory: `MAX_TURNS` turns of five numbers; a larger workload has no bound.
+The arrays are collected as the simulator loads each chunk of the workload. They include tool faults, so the
+bounds apply to what the run could encounter. Memory is limited to `MAX_TURNS` turns of five numbers, and a
+larger workload gets no bounds.
 """
 
 from collections import Counter
@@ -15,20 +16,28 @@ from libra.workloads.table import Chunk, Floats, Ints, Prefix
 from sim.model.world.episodes import ChunkLists
 
 MAX_TURNS: Final = 2_000_000
-"""About 80 MB of columns, a hundred times the largest benchmark."""
+"""The most turns that are stored. That is about 80 MB, and a hundred times the largest benchmark."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """n trajectories, m turns.
+    """The token counts and tool times of a workload, as arrays over its trajectories and its turns.
 
-    Trajectories: begin_s, before which no turn can be submitted (arrival and start); tool_s, all tool calls in
-    sequence; last_tool_s, the one that ends the episode; longest_tokens, prompt and output of its longest turn;
-    shared_tokens, leading tokens that others have, too; group_tokens, those of them that its group of `group_size`
-    shares, of which somebody computes every full block before the last token (0 where that is nobody's account);
-    is_source, whether others may compute its context for it; trajectory_id, if known.
-    Turns: owner, row of its trajectory; prompt_tokens; output_tokens; kept_tokens, leading tokens of the prompt whose
-    KV may exist already.
+    `owner`, `prompt_tokens`, `output_tokens` and `kept_tokens` have one entry per turn, and the other arrays
+    have one per trajectory.
+
+    Attributes:
+        begin_s: The earliest time at which a turn can be submitted, after arrival and environment startup.
+        tool_s: The total time of the tool calls, which run in sequence.
+        last_tool_s: The time of the call that ends the episode.
+        longest_tokens: The prompt plus output tokens of the longest turn.
+        shared_tokens: The length of the prefix shared with other trajectories.
+        group_tokens: The part of that prefix shared by its group of `group_size`, or 0 if none is charged to
+            the group. Some member must compute every full block before its last token.
+        is_source: Whether others start from this trajectory's context, and so may compute it.
+        owner: The row of the turn's trajectory.
+        kept_tokens: The length of the prompt prefix that may already be in the KV cache.
+        trajectory_id: The ids, if known.
     """
 
     begin_s: Floats
@@ -47,17 +56,20 @@ class Work:
 
     @property
     def num_trajectories(self) -> int:
-        """n."""
+        """The number of trajectories."""
         return len(self.begin_s)
 
     def rows_of(self, trajectory_ids: Ints) -> Ints:
-        """Return the rows of some of its trajectories."""
+        """Return the row index of each given trajectory."""
         assert self.trajectory_id is not None
         order = np.argsort(self.trajectory_id)
         return order[np.searchsorted(self.trajectory_id, trajectory_ids, sorter=order)]
 
     def servable(self, longest_request: int) -> "Work":
-        """Without trajectories that have a turn longer than any replica takes: those can only be dropped."""
+        """Return the workload without the trajectories that have a turn of over `longest_request` tokens.
+
+        No replica accepts such a turn, so these trajectories can only be dropped.
+        """
         kept = self.longest_tokens <= longest_request
         if kept.all():
             return self
@@ -87,16 +99,20 @@ class Work:
 
 
 class WorkColumns:
-    """Takes a workload's chunks and gives its `Work`."""
+    """A builder that collects a workload's chunks into the `Work` arrays used for makespan bounds."""
 
     def __init__(self, tool_timeout_s: float) -> None:
         self._timeout_s = tool_timeout_s
         self._parts: list[tuple[np.ndarray, ...]] = []
-        self._sources: set[int] = set()  # trajectories whose context others begin with
+        self._sources: set[int] = set()  # Trajectories whose context is a prefix of other trajectories.
         self._num_trajectories = self._num_turns = 0
 
     def add(self, chunk: Chunk, columns: ChunkLists) -> None:
-        """The next chunk; `columns`: its turns as the world plays them."""
+        """Append the next chunk of the workload.
+
+        Args:
+            columns: The chunk's turns as simulated, with tool faults applied.
+        """
         if not chunk.num_trajectories or self._num_turns > MAX_TURNS:
             return
         self._num_turns += chunk.num_turns
@@ -107,7 +123,7 @@ class WorkColumns:
         prompt, output = chunk.prompt_tokens, chunk.output_tokens
         tool_s = np.minimum(np.array(columns.tool_latency_s), self._timeout_s)
         shared, group, size = self._shared(chunk.prefix)
-        # KV of the newest token does not exist yet when its turn ends.
+        # When a turn ends, its last token has no KV yet.
         context = np.concatenate([[1], (prompt + output)[:-1]]) - 1
         kept = np.minimum(chunk.prefix_tokens, context)
         kept[first] = shared
@@ -131,7 +147,7 @@ class WorkColumns:
         self._num_trajectories += chunk.num_trajectories
 
     def _shared(self, prefixes: tuple[Prefix, ...]) -> tuple[Ints, Ints, Ints]:
-        """Shared leading tokens, those of the group's own prompt, and how many share that; see `Work`."""
+        """Return each trajectory's shared prefix length, group prompt length and group size (see `Work`)."""
         members = Counter(prefix[0][0] for prefix in prefixes if prefix)
         shared, group, size = (np.zeros(len(prefixes), dtype=np.int64) for _ in range(3))
         for i, prefix in enumerate(prefixes):
@@ -140,14 +156,14 @@ class WorkColumns:
             chain, tokens = prefix[0]
             self._sources.update(chain for chain, _ in prefix if chain >= 0)
             if len(prefix) == 1 and chain < 0 and members[chain] == 1:
-                continue  # a prompt that only this trajectory has
+                continue  # No other trajectory has this prompt.
             shared[i] = sum(count for _, count in prefix)
             if chain < 0 and members[chain] > 1:
                 group[i], size[i] = tokens, members[chain]
         return shared, group, size
 
     def work(self) -> Work | None:
-        """All of it; None where there was nothing, or too much to keep."""
+        """Return the collected workload, or None if it is empty or exceeds `MAX_TURNS`."""
         if not self._parts:
             return None
         ids, *columns = (np.concatenate(column) for column in zip(*self._parts, strict=True))

@@ -1,4 +1,7 @@
-"""Serving replicas: a contract (`base`), a literal implementation and an event-skipping one, equal to the bit."""
+"""Simulated inference engines: a specification (`base`) and two bit-identical implementations.
+
+`reference` simulates every step, and `skip` jumps over steps in which the batch does not change.
+"""
 
 from typing import Final
 
@@ -20,7 +23,12 @@ def make_engine(
     on_end: OnEnd,
     weight_version: int = 0,
 ) -> Engine:
-    """A replica of implementation `kind`; `index` is its place among the engines of the clock, each its own."""
+    """Create a simulated inference engine.
+
+    Args:
+        kind: The implementation, "skip" or "reference".
+        index: The engine's index, which must be unique among the engines on `clock`.
+    """
     engine = ENGINE_KINDS.get(kind)
     if engine is None:
         raise UserError(f"engine kind {kind!r} is not known; choose one of {', '.join(ENGINE_KINDS)}")

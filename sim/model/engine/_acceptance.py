@@ -1,7 +1,8 @@
-"""Replays vLLM's n-gram proposers on sampled tokens, and counts the drafted tokens that would have been accepted.
+"""Estimates speculative decoding acceptance by replaying vLLM's n-gram proposers on sampled tokens.
 
-These drafts are deterministic, so rejection sampling accepts one as often as it equals the sampled token. The replay
-is therefore unbiased at the temperature of the rollouts, whether or not they were generated with speculation.
+These drafts are deterministic, so rejection sampling accepts a draft token as often as it equals the sampled
+token. The replay is therefore unbiased at the rollouts' temperature, whether or not they were generated with
+speculation.
 """
 
 from collections.abc import Hashable, Iterable, Sequence
@@ -17,9 +18,9 @@ _Ints = npt.NDArray[np.int64]
 
 
 class Rollout(NamedTuple):
-    """The tokens of a trajectory, and where each turn's output starts and ends among them.
+    """A trajectory's tokens, with the (start, end) positions of each turn's output.
 
-    Rollouts with the same `prompt` and `step` are a group.
+    Rollouts with the same `prompt` and `step` form a group.
     """
 
     tokens: Sequence[int]
@@ -30,10 +31,13 @@ class Rollout(NamedTuple):
 
 @dataclass
 class Counts:
-    """Totals of a replay. A turn's first token comes from its prefill, and is not among the `decoded` ones.
+    """The totals from replaying speculative decoding on recorded rollouts.
 
-    context_tokens: summed over the decoded tokens. steps, drafts: by draft length from 1, the decode steps, and those
-    of them in which the proposer found a match.
+    Attributes:
+        decoded: The output tokens, except each turn's first, which comes from the prefill.
+        context_tokens: The sum of the decoded tokens' context lengths.
+        steps: The number of decode steps at each draft length, starting from 1.
+        drafts: The number of those steps in which the proposer found a match.
     """
 
     num_rollouts: int = 0
@@ -44,11 +48,16 @@ class Counts:
 
     @classmethod
     def empty(cls, config: SpeculationConfig) -> "Counts":
-        """Return zero totals for each draft length up to the longest of `config`."""
+        """Return zero totals for draft lengths 1 to `config.num_speculative_tokens`."""
         return cls(steps=[0] * config.num_speculative_tokens, drafts=[0] * config.num_speculative_tokens)
 
     def add(self, rollout: Rollout, found: list[bool], correct: list[int]) -> None:
-        """Count a rollout, given for each position whether it has a draft, and how many tokens of that are right."""
+        """Add one rollout to the totals.
+
+        Args:
+            found: Whether a draft exists at each position.
+            correct: The number of correct leading tokens in each position's draft.
+        """
         turns = [(start + 1, end) for start, end in rollout.turns if end > start + 1]
         self.num_rollouts += bool(turns)
         for start, end in turns:
@@ -62,7 +71,7 @@ class Counts:
                     position += 1 + min(correct[position], index + 1)
 
     def acceptance(self, measured_on: str) -> AcceptanceConfig:
-        """Return the totals as settings. At least one token must have been decoded."""
+        """Convert the totals to an `AcceptanceConfig`. At least one token must have been decoded."""
         return AcceptanceConfig(
             accepted_tokens=tuple(round(self.decoded / steps - 1, 3) for steps in self.steps),
             draft_rate=round(sum(self.drafts) / sum(self.steps), 3),
@@ -72,7 +81,7 @@ class Counts:
 
 
 def replay(rollouts: Iterable[Rollout], config: SpeculationConfig) -> Counts:
-    """Decode the rollouts again at each draft length up to the longest of `config`."""
+    """Replay n-gram speculative decoding on the rollouts, at every draft length up to the configured one."""
     counts = Counts.empty(config)
     for rollout in rollouts:
         sources, correct = own_drafts(rollout, config)
@@ -81,19 +90,23 @@ def replay(rollouts: Iterable[Rollout], config: SpeculationConfig) -> Counts:
 
 
 def own_drafts(rollout: Rollout, config: SpeculationConfig) -> tuple[_Ints, _Ints]:
-    """For each position, return where vLLM copies its draft from (or -1), and how many tokens of that are right."""
+    """Compute the draft that vLLM's n-gram proposer would copy from the rollout itself at each position.
+
+    Returns:
+        Each draft's source position (or -1), and its number of correct leading tokens.
+    """
     tokens = np.asarray(rollout.tokens, np.int64)
     sources = _sources(tokens, config)
     return sources, _correct_tokens(tokens, sources, config)
 
 
 def _sources(tokens: _Ints, config: SpeculationConfig) -> _Ints:
-    """For each position, where its draft is copied from, or -1.
+    """Return the position from which each position's n-gram draft is copied, or -1 if nothing matches.
 
-    The longest matching n-gram wins. Of its occurrences, `ngram` takes the earliest and `ngram_gpu` the latest.
+    The longest matching n-gram wins. `ngram` uses its earliest occurrence, and `ngram_gpu` its latest.
     """
     sources = np.full(len(tokens), -1)
-    grams = np.zeros(len(tokens), np.int64)  # grams[i] identifies the n tokens from i on
+    grams = np.zeros(len(tokens), np.int64)  # grams[i] identifies the n-gram that starts at i.
     for n in range(1, min(config.prompt_lookup_max, len(tokens) - 1) + 1):
         keys = grams[: len(tokens) - n] * (int(tokens.max()) + 1) + tokens[n - 1 : -1]
         _, earliest, grams = np.unique(keys, return_index=True, return_inverse=True)
@@ -107,9 +120,10 @@ def _sources(tokens: _Ints, config: SpeculationConfig) -> _Ints:
 
 
 def _correct_tokens(tokens: _Ints, sources: _Ints, config: SpeculationConfig) -> _Ints:
-    """For each position, how many leading tokens of its longest draft equal the sampled ones."""
+    """Return how many leading tokens of each position's full-length draft equal the sampled tokens."""
     positions, last = np.arange(len(tokens)), len(tokens) - 1
-    filler = tokens[positions - 1] if config.method == "ngram_gpu" else -1  # it pads with the last token
+    # `ngram_gpu` pads its drafts with the last token.
+    filler = tokens[positions - 1] if config.method == "ngram_gpu" else -1
     correct, is_right = np.zeros(len(tokens), np.int64), np.ones(len(tokens), bool)
     for offset in range(config.num_speculative_tokens):
         is_known = (sources >= 0) & (sources + offset < positions)

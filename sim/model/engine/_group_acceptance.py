@@ -1,7 +1,8 @@
-"""Replays group drafts on sampled tokens. `libra/cost/serving/_group_drafts.py` describes the mechanism.
+"""Estimates the acceptance of speculative drafts copied from other rollouts, by replaying sampled tokens.
 
-The replay is that of one replica, which serves the groups in the order of their steps, a few at a time. Those
-sequences advance at the same rate, and each drafts only from chunks that have been delivered by then.
+The replay models one replica that serves the groups in step order, a few at a time. Concurrent sequences
+advance at the same rate, and each drafts only from chunks that have already been delivered.
+`libra/cost/serving/_group_drafts.py` describes the mechanism.
 """
 
 from collections import defaultdict
@@ -19,15 +20,20 @@ from sim.model.engine._acceptance import Counts, Rollout, own_drafts
 _Ints = npt.NDArray[np.int64]
 _CONCURRENT_GROUPS: Final = 8
 _POOL_TOKENS: Final = 2**20
-"""The replay empties the pool after this many tokens. An engine's index keeps most entries for longer."""
+"""The replay clears its pool of draft sources after this many tokens. A real engine's index keeps most
+entries for longer.
+"""
 _MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
 class _Outputs(NamedTuple):
-    """Has an entry for each sampled token of some rollouts, whose tokens are concatenated.
+    """Arrays with one entry per sampled token of a set of concatenated rollouts.
 
-    first: the position of its rollout's first token. chunk_end: the position after its chunk. sampled_at,
-    delivered_at: times, in tokens that each sequence has sampled.
+    Attributes:
+        first: The position at which the token's rollout starts.
+        chunk_end: The position just after the token's delivery chunk.
+        sampled_at: When the token is sampled. Time is measured in tokens sampled per sequence.
+        delivered_at: When its chunk becomes available for drafting.
     """
 
     position: _Ints
@@ -39,7 +45,10 @@ class _Outputs(NamedTuple):
 
 
 def replay_groups(rollouts: Sequence[Rollout], config: SpeculationConfig) -> Counts:
-    """Decode the rollouts again with group drafts, at each draft length up to the longest of `config`."""
+    """Replay speculative decoding with drafts shared between rollouts, and return the acceptance totals.
+
+    Every draft length up to `config.num_speculative_tokens` is replayed.
+    """
     counts = Counts.empty(config)
     waves: list[list[Rollout]] = []
     num_tokens = 0
@@ -55,7 +64,7 @@ def replay_groups(rollouts: Sequence[Rollout], config: SpeculationConfig) -> Cou
 
 
 def _waves(rollouts: Sequence[Rollout]) -> Iterator[list[Rollout]]:
-    """Yield the rollouts that run together."""
+    """Yield batches of rollouts that are generated concurrently, in step order."""
     sampled = (rollout for rollout in rollouts if any(end > start for start, end in rollout.turns))
     for _, of_step in groupby(sorted(sampled, key=lambda each: each.step), lambda each: each.step):
         by_prompt: dict[Hashable, list[Rollout]] = defaultdict(list)
@@ -114,9 +123,10 @@ def _outputs(waves: list[list[Rollout]]) -> _Outputs:
 
 
 def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]:
-    """Yield each n-gram size, first within the prompt and then over all prompts, with its latest occurrences.
+    """Yield each n-gram size with the latest occurrence of the n-gram before each sampled token.
 
-    An occurrence is the index of an output that had been delivered by then, or -1.
+    All sizes are searched among rollouts of the same prompt first, and then across all prompts. An occurrence
+    is the index of an already delivered token in `outputs`, or -1.
     """
     hashes: dict[int, npt.NDArray[np.uint64]] = {0: np.zeros(len(outputs.position), np.uint64)}
     for n in range(1, WINDOW_TOKENS + 1):
@@ -135,7 +145,11 @@ def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]
 
 
 def _matched(tokens: _Ints, outputs: _Outputs, sources: _Ints, firsts: _Ints) -> _Ints:
-    """Count the tokens before each output that equal those before its source, whose rollout starts at `firsts`."""
+    """Return how many tokens before each sampled token match those before its draft source.
+
+    Args:
+        firsts: The position at which each source's rollout starts.
+    """
     matched, alive = np.zeros(len(sources), np.int64), np.arange(len(sources))
     for n in range(1, WINDOW_TOKENS + 1):
         ours = tokens[np.maximum(outputs.position[alive] - n, outputs.first[alive])]

@@ -1,90 +1,107 @@
-"""One serving replica: the contract that both engine implementations fulfil to the bit.
+"""The specification of a simulated inference engine, which both implementations follow exactly.
 
-The model follows vLLM's V1 scheduler. Rules, in the order of a step boundary:
+The model follows vLLM's V1 scheduler. At each boundary between two steps, rules E1 to E6 apply in order.
 
-E1. A step ends: every decoding sequence of the step has one more token; a prefill that reached its last
-    prompt token emits its first token and decodes from the next step on. A request of L output tokens takes
-    its first token from its last prefill step and L - 1 decode steps. KV exists for all its tokens but the
-    newest.
-E2. Requests that have all their tokens finish, oldest running first; then aborted ones leave, in the order of
-    the aborts. All their blocks are released, last block first, before the first callback. Callbacks run now,
-    and what they submit or abort takes part in this boundary.
-E3. Pause (`pause`, weight load), when asked for, begins here. A paused engine holds its blocks and schedules
-    nothing. Loads go before the rest of the pause.
-E4. Scheduling of the next step, with `max_num_batched_tokens` as budget: first the running sequences in the
-    order of admission (a decode takes 1 token, a partial prefill min(rest, budget left)); each needs KV
-    blocks for its computed tokens plus the new ones. If blocks lack, the newest running request is preempted
-    (under `priority` order: the one with the highest (priority, arrival)) until there are enough or the
-    request itself was the one. A preempted request loses its blocks (which stay in the prefix cache while
-    nobody needs them) and what this boundary had already scheduled for it, goes to the front of the waiting
-    queue (under `priority`: to its place in it) and later prefills prompt + generated tokens again.
-E5. A request becomes visible to the scheduler `admission` ticks after its submission, and `admission_seq` more for
-    each request that runs then (what the engine spends on it outside the steps: transport, tokenizer, a front end
-    that also streams the tokens of the others), and `admission_token` more for each token of its prompt, cached or
-    not, and no earlier than those submitted before it. A
-    boundary queues what became visible by then; with `lag`, only what had become visible by the start of the
-    step that ends: an engine that schedules a step while the one before it runs decides that early. An engine
-    at rest starts at once.
-    If nobody was preempted in this boundary, waiting requests are admitted from the head of the queue while
-    budget is left and fewer than `max_num_seqs` run: prefix-cache hits first, then a chunk of
-    min(rest, budget left). The chunk's blocks must be available, `watermark_blocks` aside (unless nothing
-    runs); if not, admission stops (the head blocks the queue).
-E6. The step starts, with a duration from the cost table, which holds the host's least time of a decode step where
-    there is one. A decoding sequence counts with all its tokens, the
-    one that the step feeds included. A step with prefill also waits for the host to launch it: it ends no sooner
-    than `host` ticks after the host began. That is the step's start; with `lag`, the host may have begun before, as
-    soon as it was done with the step that ended (a decode step took it decode_host) and no sooner than that one's
-    start. No scheduled token: the engine
-    is idle.
-    With `lag` and `blocking`, the scheduler's own thread launches a step with prefill, and only afterwards returns
-    the tokens of the step before and schedules the next. So a request that got its first token at this boundary,
-    and still runs, has the end of the launch as `first_token_t`, and the next boundary queues what became visible
-    by the end of the launch. The end of a request is not delayed. Prompts are hashed under the same interpreter
-    lock: the `admission_token` ticks of one that is submitted during a launch are added to `host` of the next step
-    with prefill, unless the engine comes to rest first.
-E7. Hand-over, at any time. What a context `path` could hit now, from the start, may be looked up
-    (`cached_blocks`); that changes nothing. Blocks that were computed elsewhere are installed (`install`) as a
-    request would leave them that was admitted and aborted at this very moment: the leading resident blocks of the
-    path are hits, the others are added after them by the rule below (so other continuations are forgotten, and
-    nothing is added where that may not be), in blocks that are free or evicted, as many as there are, and all are
-    released, last block first. Neither the watermark nor the budget of the step, nor any counter, knows of it.
-    Nobody that runs loses a block, and the number of blocks that can be taken stays the same; a head of the queue
-    that is blocked is looked at again at the next boundary. Without prefix caching, and after a stop: nothing.
-E8. Speculative decoding. A step of B decoding sequences adds `accepted[B]` to the engine's carry, which counts parts
-    of a token. After E1, each whole token in the carry is given to every sequence that decodes then, one round at a
-    time: blocks are taken as in E4, and whoever has all its tokens leaves. If the blocks of a round lack, it and the
-    later ones are lost, so a draft preempts nobody. In the duration of a decode step that accepts drafts, each
-    context includes the carry. All sequences thus advance at the mean rate. Drafts take none of the token budget.
-E9. A resubmission is a request that continues a turn. In E5 and E6, its prompt takes `resubmission_token` ticks a
-    token in place of `admission_token`. It also adds `resubmission` ticks to `host` of the next step with prefill,
-    and without `lag` to the whole of that step. It becomes visible `resubmission_wait` ticks later than E5 says.
-E10. Data-parallel attention. The `ranks` of an engine are one scheduler with the sum of their limits and blocks.
-    Its sequences count as spread over the ranks as evenly as whole ones can be, and a step waits for the fullest
-    rank. The cost table holds that for decoding. In a step with prefill, n prompts occupy ceil(n / ranks) places on
-    every rank, and the work that a prompt's own rank has to do is stretched by the empty places. n counts the step's
-    chunks, and the waiting requests too if the budget is spent, since each rank has a budget of its own. Those would
-    be prefilled side by side, so n does not fall until a step with prefill has left some budget.
+E1. Step completion. Every decoding sequence gains one token. A prefill that reached the end of its prompt
+emits its first token and decodes from the next step on. L output tokens thus take the last prefill step and L
+- 1 decode steps. A request has KV for all its tokens except the newest.
 
-A running request also holds `state_blocks` private blocks, from its admission until it ends or is preempted.
+E2. Request completion. Requests that have all their tokens finish, in admission order. Aborted requests then
+leave, in the order of the aborts. All their blocks are released, last block first, before any callback runs.
+What the callbacks submit or abort takes effect at this boundary.
 
-KV blocks hold `block_size` tokens. Prefix cache: the context of a request is a `path` of distinct chains, e.g.
-the prompt shared by its GRPO group, then its own trajectory. A block is known by (chain, index in the chain).
-A full block can be hit as soon as it has been scheduled. A lookup walks the path from the start and stops at
-the first block that is not resident. The last token of the context is always computed: the block that holds it
-may be shared, but its tokens are computed again.
-Blocks that nobody references stay resident and are evicted least recently released first, within one release
-from the last block of the context to the first; blocks that hold no cacheable content (not full) go back to
-the free list at once, and the free list is used before anything is evicted. The last chain of a path is open:
-it takes all full blocks after those of the chains before it.
+E3. Pauses. A requested pause or weight load begins here. A paused engine keeps its blocks and schedules
+nothing. Loads run before the rest of the pause.
 
-Who may add to a chain. A request admitted with its hits ending at index x of a chain will add the chain's
-blocks from x on. What is resident from x on is then another, older continuation: it is forgotten, and its
-blocks go to the free list. Where that may not be (a running request references a block from x on, or has this
-chain as its own open chain), the newcomer's blocks from there to its end are private: never hit, freed at
-release. vLLM would keep both continuations, which takes block identity by content; with this rule a chain's
-resident blocks are always [0, n) and every request references a leading range of them.
+E4. Scheduling and preemption. The next step has a budget of `max_num_batched_tokens`. Running sequences are
+scheduled first, in admission order. A decode takes 1 token, and a partial prefill takes min(remaining tokens,
+remaining budget). Each needs KV blocks for its computed and new tokens.
 
-Ties in time follow `sim.model.clock`.
+If blocks run out, the newest running request is preempted, until there are enough or the requester itself is
+preempted. Under `priority` order, the victim has the highest (priority, arrival). A victim loses what this
+boundary had scheduled for it, and its blocks, which stay in the prefix cache until evicted. It returns to the
+front of the waiting queue, or under `priority` to its sorted position, and later prefills its prompt and
+generated tokens again.
+
+E5. Admission. A request becomes visible to the scheduler `admission` ticks after its submission, plus
+`admission_seq` per request running then, plus `admission_token` per prompt token, cached or not. This models
+work outside the steps: transport, tokenization, and a front end that also streams other requests' tokens. No
+request becomes visible before an earlier one.
+
+A boundary queues the requests visible by then. With `lag`, it queues only those visible by the start of the
+step that just ended, because such an engine schedules each step while the previous one runs. An idle engine
+starts immediately.
+
+Unless this boundary preempted a request, waiting requests are admitted from the head of the queue while
+budget remains and fewer than `max_num_seqs` are running. Each takes its prefix-cache hits and then a chunk of
+min(remaining tokens, remaining budget). The chunk's blocks must be available, with `watermark_blocks` to
+spare if anything is running. Otherwise admission stops, so the head blocks the queue.
+
+E6. Step duration. The duration comes from the cost table, which includes the host's minimum time for a decode
+step, if any. A decoding sequence's context counts all its tokens, including the step's input token. If no
+token is scheduled, the engine is idle.
+
+A step with prefill also ends no sooner than `host` ticks after the host began to launch it, which is normally
+the step's start. With `lag`, the host begins as soon as it has launched the previous step (which takes
+`decode_host` for a decode step), but not before that step's start.
+
+With `lag` and `blocking`, the scheduler thread itself launches a step with prefill, and only then returns the
+previous step's tokens and schedules the next. A request that got its first token at this boundary and is
+still running therefore has the end of the launch as `first_token_t`. The next boundary queues the requests
+visible by the end of the launch. Request completion is not delayed. Prompts are hashed under the same
+interpreter lock, so the `admission_token` ticks of a prompt submitted during a launch are added to `host` of
+the next step with prefill, unless the engine stops stepping first.
+
+E7. KV transfer, at any time. `cached_blocks` returns the prefix that a context would hit now, without side
+effects. `install` adds blocks computed elsewhere, as if a request were admitted and immediately aborted. The
+path's leading resident blocks are hits. The others are appended under "Who may add to a chain", which may
+discard other continuations or forbid the addition. They use as many free or evictable blocks as exist, and
+all are then released, last block first.
+
+An install bypasses the watermark, the step's budget and the counters. No running request loses a block, and
+the number of available blocks is unchanged. A blocked head of the queue is retried at the next boundary. An
+install does nothing without prefix caching or after a stop.
+
+E8. Speculative decoding. A step with B decoding sequences adds `accepted[B]` to the engine's carry, which
+counts fractions of a token. After E1, each whole token in the carry is given to every decoding sequence, one
+round at a time. Blocks are allocated as in E4, and finished sequences leave. If a round lacks blocks, it and
+all later rounds are lost, so drafts never cause preemption. For the duration of a decode step that accepts
+drafts, each context includes the carry. All sequences thus advance at the mean rate. Drafts use none of the
+token budget.
+
+E9. Resubmission, which is a request that continues a turn. In E5 and E6, its prompt takes
+`resubmission_token` ticks per token instead of `admission_token`. It also adds `resubmission` ticks to `host`
+of the next step with prefill, and without `lag` to that whole step. It becomes visible `resubmission_wait`
+ticks later than under E5.
+
+E10. Data-parallel attention. An engine's `ranks` are modeled as one scheduler with the sum of their limits
+and blocks. Whole sequences are spread over the ranks as evenly as possible, and a step waits for the fullest
+rank. For decoding, the cost table includes this. In a step with prefill, n prompts occupy ceil(n / ranks)
+slots on every rank, and the rank-local work is scaled up for the empty slots. n counts the step's chunks. If
+the budget is used up, n also counts the waiting requests, since each rank has its own budget. Those would be
+prefilled in parallel, so n does not fall until a step with prefill leaves some budget unused.
+
+KV blocks. A block contains `block_size` tokens. A running request also has `state_blocks` private blocks,
+from its admission until it ends or is preempted.
+
+Prefix cache. A request's context is a `path` of distinct chains (runs of consecutive blocks), such as its
+GRPO group's prompt and then its own trajectory. The last chain is open: it takes all full blocks after those
+of the earlier chains. A block is identified by (chain, index in the chain), and a full block can be hit as
+soon as it is scheduled. A lookup follows the path from the start and stops at the first non-resident block.
+The context's last token is always computed: its block may be shared, but that block's tokens are recomputed.
+
+Eviction. Unreferenced blocks stay resident. The least recently released are evicted first, and within one
+release from the context's last block to its first. Partly filled blocks cannot be cached and return to the
+free list immediately. The free list is used before anything is evicted.
+
+Who may add to a chain. A request whose hits end at index x of a chain will add that chain's blocks from x on.
+Resident blocks from x on belong to an older continuation, so they are discarded to the free list. That is
+forbidden if a running request references such a block or has this chain as its open chain. The new request's
+remaining blocks are then private: never hit, and freed on release. vLLM would keep both continuations, which
+requires identifying blocks by content. Under this rule, a chain's resident blocks are always [0, n), and
+every request references a prefix of them.
+
+Simultaneous events are ordered as in `sim.model.clock`.
 """
 
 from collections.abc import Callable
@@ -97,13 +114,17 @@ from sim.model.engine.spec import EngineSpec as EngineSpec
 from sim.model.engine.spec import QueueOrder as QueueOrder
 
 Path = tuple[tuple[int, int], ...]
-"""Chains of a request's context, from the start: (chain id, full blocks taken from it). Chain ids are integers
->= 0, no chain twice. The last entry's count is ignored: that chain is open. The counts before it fit in the
-prompt. An empty path is a context that nobody shares."""
+"""A request's context as (chain id, number of full blocks) pairs, where a chain is a run of prefix-cache
+blocks. No chain appears twice. The last chain takes all remaining blocks, so its count is ignored, and the
+other counts must fit in the prompt. An empty path is an unshared context.
+"""
 
 
 def leading(path: Path, num_blocks: int) -> Path:
-    """The path of the first `num_blocks` blocks of a context; its last chain is closed with what is left of them."""
+    """Truncate a context's prefix-cache path to its first `num_blocks` blocks.
+
+    The last entry of the result has an exact block count.
+    """
     kept: list[tuple[int, int]] = []
     for i, (chain, blocks) in enumerate(path):
         if i == len(path) - 1 or blocks >= num_blocks:
@@ -114,15 +135,20 @@ def leading(path: Path, num_blocks: int) -> Path:
 
 
 class Request:
-    """One turn on an engine: what is asked, and after its end what was measured (ticks).
+    """A generation request for one turn, with the metrics that the engine records for it.
 
-    `output_tokens` is how many tokens it will generate: known to the world, never shown to a policy.
-    `is_resubmission`: see rule E9.
-    Results (valid from its end on; -1 where it never got so far):
-    `started_t` first admission; `first_token_t`; `end_t`; `num_emitted` tokens generated;
-    `cached_tokens` prompt tokens found in the prefix cache at the first admission;
-    `recomputed_tokens` tokens prefilled whose KV it had had before a preemption;
-    `version_first`, `version_last`, `version_token_sum`: weight versions of its tokens, summed over them.
+    The metrics are valid once the request has ended. Times are in ticks, and -1 marks a stage never reached.
+
+    Attributes:
+        output_tokens: The number of tokens to generate. The simulator knows it, but policies never see it.
+        is_resubmission: Whether the request continues an interrupted turn (rule E9).
+        started_t: The time of the first admission.
+        num_emitted: The number of tokens generated.
+        cached_tokens: The prompt tokens found in the prefix cache at the first admission.
+        recomputed_tokens: The tokens prefilled again after a preemption.
+        version_first: The weight version of the first token.
+        version_last: The weight version of the last token.
+        version_token_sum: The sum of all its tokens' weight versions.
     """
 
     __slots__ = (
@@ -173,22 +199,27 @@ class Request:
         self.version_first = -1
         self.version_last = -1
         self.version_token_sum = 0
-        self.state: object = None  # the implementation's own bookkeeping while the request is on it
+        self.state: object = None  # Engine-private state while the request is in flight.
 
 
 OnEnd = Callable[[Request, FailureKind | None], None]
-"""Called once per submitted request, at its end: `None` for success."""
+"""A callback invoked once when a submitted request ends, with the failure kind or None on success."""
 
 
 @dataclass(slots=True)
 class EngineCounters:
-    """Deterministic totals of one engine; equal in both implementations except `num_wakes`.
+    """The cumulative statistics of one simulated engine.
 
-    `busy_t`, `paused_t`, `idle_t`: ticks in steps (a step that a stop cuts off counts up to there), held by a
-    pause or load, and neither; they sum to the engine's life up to the last `settle` if no step is in flight.
-    `prefill_tokens` are those of ended steps, recomputed ones included; `cached_tokens` the prefix hits of all
-    admissions, those after a preemption included. `prefill_t`: what the steps with prefill take beyond a decode step
-    of their other sequences, counted when they start.
+    They are deterministic and, except for `num_wakes`, equal in both implementations. If no step is in
+    flight, `busy_t`, `paused_t` and `idle_t` sum to the engine's lifetime as of the last `settle`.
+
+    Attributes:
+        busy_t: Ticks spent in steps. A step interrupted by a stop counts up to the stop.
+        paused_t: Ticks spent paused or loading weights.
+        prefill_tokens: Tokens prefilled in completed steps, including recomputed ones.
+        cached_tokens: Prefix-cache hits over all admissions, including those after a preemption.
+        prefill_t: Ticks that prefills added to their steps over decoding alone, counted when each step
+            starts.
     """
 
     busy_t: int = 0
@@ -206,88 +237,100 @@ class EngineCounters:
 
 
 class Engine(Protocol):
-    """A replica of either implementation. All methods return at once and may be called from any callback."""
+    """The interface of a simulated inference engine.
+
+    No method blocks, and all may be called from any callback.
+    """
 
     counters: EngineCounters
     weight_version: int
 
     def submit(self, request: Request) -> None:
-        """Queue a request. One that can never fit is refused: `on_end(request, PROMPT_TOO_LONG)` at once.
+        """Queue a request, or fail it immediately with `PROMPT_TOO_LONG` if it can never fit.
 
-        It cannot fit when prompt + output tokens exceed `max_model_len` or the blocks for prompt + output - 1
-        tokens exceed the replica's. After a stop it ends at once with the stop's kind.
+        It cannot fit if prompt + output tokens exceed `max_model_len`, or if prompt + output - 1 tokens need
+        more blocks than the replica has. After `stop`, a request fails immediately with the stop's failure
+        kind.
         """
         ...
 
     def abort(self, request: Request) -> None:
-        """End a request: at once when it waits or no step is in flight, else at the next step boundary.
+        """Abort a request: immediately if it is waiting or no step is in flight, or else when the step ends.
 
-        No effect on a request that has ended; one that finishes at that boundary ends with success.
+        A request that has already ended is unaffected, and one that finishes in that step succeeds.
         """
         ...
 
     def load_weights(self, version: int, duration_t: int, on_loaded: Callable[[int], None]) -> None:
-        """Pause at the next boundary for `duration_t`, then serve `version`; `on_loaded(start tick)`.
+        """Pause for `duration_t` ticks after the current step, then serve weight version `version`.
 
-        Unless `keep_cache_on_load`, at the end of the load all running requests are preempted, newest first, and
-        all blocks are forgotten, as by vLLM's `reset_prefix_cache(reset_running_requests=True)`. A second load
-        queues behind the first. A stopped engine ends no load.
+        `on_loaded` is then called with the tick at which the load started. Unless `keep_cache_on_load` is
+        set, the end of the load preempts all running requests, newest first, and clears the cache, like
+        vLLM's `reset_prefix_cache(reset_running_requests=True)`. A second load queues behind the first. A
+        stopped engine never completes a load.
         """
         ...
 
     def pause(self) -> None:
-        """Hold after the step in flight until `resume`. Pauses nest."""
+        """Pause the engine after the current step, until `resume` is called. Pauses nest."""
         ...
 
     def resume(self) -> None:
-        """End one pause. Before the step in flight has ended: as if it had never been asked for."""
+        """Undo one `pause`. If the current step has not ended yet, that pause has no effect."""
         ...
 
     def drain(self, on_drained: Callable[[], None]) -> None:
-        """Call back once nothing runs or waits; at once where that is so. In E2: after the callbacks."""
+        """Call `on_drained` as soon as no request is running or waiting, which may be immediately.
+
+        At a step boundary, it runs after the requests' own callbacks (rule E2).
+        """
         ...
 
     def stop(self, kind: FailureKind) -> None:
-        """End at once: every request ends with `kind`, tokens of completed steps are kept.
+        """Stop the engine permanently and fail every request with `kind`.
 
-        Running ones first, in the order of admission, then the others in that of arrival. Final; the step in
-        flight is lost.
+        Tokens of completed steps are kept, and the step in flight is lost. Running requests end first, in
+        admission order, and then the others in arrival order.
         """
         ...
 
     def set_cost(self, cost: CostTable) -> None:
-        """Change the step times from the next step on (straggler faults)."""
+        """Replace the step-time model from the next step on, to simulate a straggler."""
         ...
 
     def cached_blocks(self, path: Path) -> int:
-        """Full blocks from the start of a context that a request could hit now; all of the open chain's (E7)."""
+        """Return how many leading full blocks of a context are in the prefix cache (rule E7).
+
+        All cached blocks of the path's last chain are counted.
+        """
         ...
 
     def install(self, path: Path, first: int, end: int) -> None:
-        """Blocks [first, end) of a context arrive, computed elsewhere by the same weights (rule E7).
+        """Add blocks [first, end) of a context, transferred from another replica, to the prefix cache.
 
-        As many as fit become resident, from `first` on. None where fewer than `first` blocks before them are.
+        The blocks must have been computed with the same weights. As many as fit are added, starting at
+        `first`. None are added unless all earlier blocks are cached (rule E7).
         """
         ...
 
     def settle(self) -> None:
-        """Bring `counters` up to the current tick, counting steps that have ended."""
+        """Update `counters` to the current tick, including all steps that have ended."""
         ...
 
     def check(self) -> None:
-        """Recount all state from the sequences and blocks; AssertionError if a total is wrong. Slow."""
+        """Assert that the engine's totals match a recount of its sequences and blocks. This is slow."""
         ...
 
     @property
     def num_running(self) -> int:
-        """Requests admitted and not preempted."""
+        """The number of requests that are admitted and not preempted."""
         ...
 
     @property
     def num_waiting(self) -> int:
-        """Requests queued."""
+        """The number of queued requests."""
         ...
 
     def used_blocks(self) -> int:
-        """Blocks referenced by running requests at the current tick."""
+        """Return the number of KV blocks that running requests currently reference."""
         ...

@@ -1,10 +1,12 @@
-"""KV blocks of the skipping engine as numbers and extents, O(1) per chain of a path.
+"""KV cache accounting for `SkipEngine`, which tracks counts and ranges instead of individual blocks.
 
-A chain's resident blocks are always [0, resident), and each running request references a leading range of
-them (`sim.model.engine.base`, "Who may add to a chain"). So a chain needs only the ends of these ranges; what nobody
-references is [top, resident), and it lies in the LRU as extents, one for each release that left something
-unreferenced. A later release of the same chain lies lower in the chain and is evicted later: within a chain,
-`extents` runs from high and old to low and new, without gaps.
+A context consists of chains (runs of consecutive blocks), and operations take O(1) per chain. A chain's
+resident blocks are always [0, resident), and each running request references a prefix of them (see "Who may
+add to a chain" in `sim.model.engine.base`), so only the ends of these ranges are stored.
+
+The unreferenced blocks, [top, resident), are in the LRU list as extents, one for each release that left
+blocks unreferenced. A later release lies lower in the chain and is evicted later, so a chain's `extents` run
+from high and old to low and new, without gaps.
 """
 
 from collections import OrderedDict
@@ -12,7 +14,7 @@ from typing import Any
 
 
 class Extent:
-    """Blocks [low, high) of a chain that became unreferenced in one release."""
+    """A range [low, high) of cached KV blocks that became unreferenced, and so evictable, in one release."""
 
     __slots__ = ("chain", "high", "low")
 
@@ -23,22 +25,26 @@ class Extent:
 
 
 class Chain:
-    """A chain's blocks on one replica."""
+    """A run of consecutive KV blocks, such as a shared prompt, in one replica's prefix cache."""
 
     __slots__ = ("chain_id", "extents", "generation", "references", "resident", "top", "writer")
 
     def __init__(self, chain_id: int, generation: int) -> None:
         self.chain_id = chain_id
         self.generation = generation
-        self.resident = 0  # while a writer is on it: as of its admission; it alone knows more
-        self.top = 0  # highest end of a referenced range, the writer's aside
-        self.references: dict[int, int] = {}  # end of range -> how many requests, the writer aside
+        # With a writer, this is the count at its admission. Only the writer knows the current one.
+        self.resident = 0
+        self.top = 0  # The highest end of a referenced range, excluding the writer's.
+        self.references: dict[int, int] = {}  # Requests by range end, excluding the writer.
         self.extents: list[Extent] = []
-        self.writer: Any = None  # the running request that adds to it
+        self.writer: Any = None  # The running request that appends to this chain.
 
 
 class BlockPool:
-    """Counts of a replica's blocks, and its chains. Referenced blocks = total - free - evictable."""
+    """A replica's KV block allocator and prefix cache, which tracks counts and ranges of blocks.
+
+    The number of referenced blocks is the total minus `free` and `evictable`.
+    """
 
     __slots__ = ("chains", "evictable", "free", "generation", "lru")
 
@@ -47,17 +53,17 @@ class BlockPool:
         self.evictable = 0
         self.generation = 0
         self.chains: dict[int, Chain] = {}
-        self.lru: OrderedDict[Extent, None] = OrderedDict()  # next victim first
+        self.lru: OrderedDict[Extent, None] = OrderedDict()  # In eviction order.
 
     def chain(self, chain_id: int) -> Chain:
-        """The chain, new if need be."""
+        """Return the run of cached blocks with this id, creating an empty one if needed."""
         chain = self.chains.get(chain_id)
         if chain is None:
             chain = self.chains[chain_id] = Chain(chain_id, self.generation)
         return chain
 
     def take(self, count: int) -> None:
-        """Take blocks for new tokens: free ones first, then the oldest extents from their high end."""
+        """Allocate `count` blocks, using free blocks first and then evicting the oldest ranges from their ends."""
         free = self.free - count
         if free >= 0:
             self.free = free
@@ -82,7 +88,7 @@ class BlockPool:
                 del self.chains[chain.chain_id]
 
     def reference(self, chain: Chain, end: int) -> None:
-        """One more running request references [0, end)."""
+        """Add a running request's reference to blocks [0, end) of `chain`."""
         if end > chain.top:
             if chain.writer is None:
                 extents = chain.extents
@@ -99,7 +105,7 @@ class BlockPool:
         references[end] = references.get(end, 0) + 1
 
     def release(self, chain: Chain, end: int) -> None:
-        """One running request less references [0, end)."""
+        """Remove a running request's reference to blocks [0, end) of `chain`."""
         references = chain.references
         count = references[end] - 1
         if count:
@@ -112,7 +118,10 @@ class BlockPool:
                 self._unreferenced(chain, top, end)
 
     def claim(self, chain: Chain, start: int, writer: Any) -> None:
-        """`writer`, which references [0, start) >= all others, adds from there on; other blocks are forgotten."""
+        """Make `writer` the request that appends to `chain`, and discard the cached blocks from `start` on.
+
+        `writer` references [0, start), and no other request may reference more.
+        """
         if chain.extents:
             for extent in chain.extents:
                 del self.lru[extent]
@@ -123,7 +132,7 @@ class BlockPool:
         chain.writer = writer
 
     def settle_claim(self, chain: Chain, end: int) -> None:
-        """The writer has added all that it will: it becomes an ordinary user of [0, end)."""
+        """Turn the request that has finished appending to `chain` into an ordinary user of blocks [0, end)."""
         chain.writer = None
         chain.resident = end
         chain.references[end] = chain.references.get(end, 0) + 1
@@ -131,7 +140,7 @@ class BlockPool:
             chain.top = end
 
     def release_claim(self, chain: Chain, end: int) -> None:
-        """The writer leaves, having filled [0, end)."""
+        """Release the blocks of the request that was appending to `chain`, which has filled [0, end)."""
         chain.writer = None
         chain.resident = end
         self._unreferenced(chain, chain.top, end)
@@ -149,7 +158,7 @@ class BlockPool:
             del self.chains[chain.chain_id]
 
     def forget_all(self) -> None:
-        """No block of now can be hit any more; referenced ones go to the free list at their release."""
+        """Clear the prefix cache. Blocks that are still referenced become free when they are released."""
         self.free += self.evictable
         self.evictable = 0
         self.lru.clear()
@@ -157,7 +166,7 @@ class BlockPool:
         self.generation += 1
 
     def check(self) -> None:
-        """Recount the extents; AssertionError if a total is wrong."""
+        """Assert that the totals match a recount of the block ranges."""
         assert self.free >= 0
         assert sum([extent.high - extent.low for extent in self.lru]) == self.evictable
         assert sum([len(chain.extents) for chain in self.chains.values()]) == len(self.lru)

@@ -1,4 +1,4 @@
-"""A replica's step times in integer ticks: quantised once, so that no rounding depends on the order of events."""
+"""A replica's step times in integer ticks, rounded once so that rounding never depends on event order."""
 
 from typing import Final
 
@@ -7,26 +7,29 @@ from libra.cost.serving.step_time import ReplicaCost
 from sim.model.clock import TICKS_PER_S
 
 PARTS: Final = 100
-"""Accepted drafts are counted in this many parts of a token."""
+"""The fixed-point scale for accepted draft tokens, which are counted in units of 1 / `PARTS` of a token."""
 
 
 class CostTable:
-    """A replica's step times in ticks. Linear in its coefficients, so a slow replica is a scaled table.
+    """The coefficients of a replica's step-time model, in integer clock ticks.
 
-    `base[B]` and `per_context[B]` give a decode step of B sequences with C context tokens:
-    base[B] + per_context[B] * C, and no less than decode_host[B], which an engine that captures no graphs needs to
-    launch it. A step with prefill: see `mixed` and `host`. Coefficients are integers >= 0. Every
-    step takes at least one tick: base[B] for B >= 1 and floor are at least 1.
+    A decode step of B sequences with C context tokens takes max(base[B] + per_context[B] * C,
+    decode_host[B]). `mixed` and `host` give the time of a step with prefill. The model is linear in its
+    coefficients, so a straggler is a scaled table. Coefficients are integers >= 0. `floor` and base[B] for B
+    >= 1 are at least 1, so every step takes at least one tick. Rule numbers refer to `sim.model.engine.base`.
 
-    `admission`, `admission_seq`, `admission_token` and `lag` say when the scheduler sees an arrival (rule E5 of
-    `sim.model.engine.base`); with `lag` the host also launches ahead, and with `blocking` it does nothing else then
-    (rule E6). `resubmission`, `resubmission_token` and `resubmission_wait` price a request that continues a turn
-    (rule E9).
-
-    With speculative decoding (rule E8), a step gives each of B sequences `accepted[B]` parts of a token more. A step
-    with prefill then holds `drafted[B]` tokens more, and takes `drafting[B]` ticks longer.
-
-    With `ranks` attention ranks (rule E10), `rank_token` is the part of `prefill_token` that one rank does alone.
+    Attributes:
+        decode_host: The host time to launch a decode step on an engine without CUDA graphs.
+        admission, admission_seq, admission_token: The delay until the scheduler sees a request (rule E5).
+        lag: Whether the host schedules and launches each step during the previous one (rules E5 and E6).
+        blocking: Whether the host does nothing else during such a launch (rule E6).
+        resubmission, resubmission_token, resubmission_wait: The costs of a request that continues a turn
+            (rule E9).
+        accepted: The extra tokens per sequence and step from speculative decoding, times `PARTS`, by batch
+            size (rule E8).
+        drafted, drafting: The tokens and the ticks that drafts add to a step with prefill, by batch size.
+        ranks: The number of data-parallel attention ranks (rule E10).
+        rank_token: The part of `prefill_token` that one rank computes alone.
     """
 
     __slots__ = (
@@ -94,11 +97,11 @@ class CostTable:
         self.base = base
         self.per_context = per_context
         self.seq = seq
-        # By tokens in the step; longer steps have the last entry.
+        # Indexed by the step's token count. Larger steps use the last entry.
         self.prefill_base = prefill_base if isinstance(prefill_base, list) else [prefill_base]
         self.num_bases = len(self.prefill_base)
         self.prefill_token = prefill_token
-        self.attention = attention  # femto-ticks (1e-3 tick) per (token x context token)
+        self.attention = attention  # In 1e-3 ticks per (token x context token).
         self.floor = floor
         self.eager = floor if eager is None else eager
         self.capture_tokens = capture_tokens
@@ -135,11 +138,11 @@ class CostTable:
 
     @classmethod
     def from_cost(cls, cost: ReplicaCost, max_num_seqs: int, slowdown: float = 1.0) -> "CostTable":
-        """Quantise a cost in seconds; `slowdown` > 1 makes a straggler."""
+        """Convert a cost model from seconds to integer ticks. A `slowdown` above 1 models a straggler."""
         scale = TICKS_PER_S * slowdown
         context = round(cost.decode_per_context_token_s * cost.dispersed_kv_factor * scale)
         per_token = round(cost.prefill_per_token_s * scale)
-        # Beyond some thousand tokens every expert is read.
+        # Beyond a few thousand tokens, a step reads every expert.
         sizes = range(4097) if cost.num_experts else range(1)
         batches = range(max_num_seqs + 1)
         steps = cost.draft_steps[: max_num_seqs + 1]
@@ -175,7 +178,12 @@ class CostTable:
         )
 
     def mixed(self, batch: int, context_tokens: int, prefill_tokens: int, attention_x2: int) -> int:
-        """The GPU's ticks for a step with prefill; `attention_x2` = sum of chunk * (2 * tokens before + chunk)."""
+        """Return the GPU time, in ticks, of a step that includes prefill.
+
+        Args:
+            batch: The number of decoding sequences.
+            attention_x2: The sum of chunk * (2 * preceding tokens + chunk) over the prefill chunks.
+        """
         bases = self.prefill_base
         prefill_tokens += self.drafted[batch]
         tokens = batch + prefill_tokens
@@ -190,17 +198,20 @@ class CostTable:
         return linear + self.per_context[batch] * context_tokens + self.attention * attention_x2 // 2000
 
     def crowded(self, num_prompts: int, prefill_tokens: int, attention_x2: int) -> int:
-        """The ticks by which the rank with the most of so many prompts takes longer than `mixed` (rule E10)."""
+        """Return the ticks added to a prefill step by an uneven split of prompts across attention ranks.
+
+        The step waits for the rank with the most prompts (rule E10).
+        """
         idle_places = -num_prompts % self.ranks
         own = self.rank_token * prefill_tokens + self.attention * attention_x2 // 2000
         return own * idle_places // num_prompts
 
     def beyond_decode(self, duration: int, batch: int, context_tokens: int) -> int:
-        """The part of a step with prefill that its decoding sequences would not have taken by themselves."""
+        """Return how many ticks longer a step with prefill takes than its decoding sequences would alone."""
         if batch:
             duration -= self.base[batch] + self.per_context[batch] * context_tokens
         return duration if duration > 0 else 0
 
     def host(self, tokens: int, num_seqs: int) -> int:
-        """The host's ticks to launch a step of `tokens` tokens of `num_seqs` sequences that holds any prefill."""
+        """Return the CPU time, in ticks, to launch a step that includes prefill."""
         return (self.floor if tokens <= self.capture_tokens else self.eager) + self.host_seq * num_seqs

@@ -1,7 +1,7 @@
-"""Waiting queues of an engine: order of admission, and where a preempted request goes.
+"""The FCFS and priority waiting queues of a simulated engine.
 
-FCFS: order of arrival, a preempted request at the front. PRIORITY: ascending (priority, arrival), a preempted
-request in its place. Both keep `items` in admission order, so the head is `items[0]`.
+FCFS orders requests by arrival and returns a preempted request to the front. PRIORITY always sorts by
+ascending (priority, arrival). Both keep `items` in admission order, so the head is `items[0]`.
 """
 
 from bisect import insort
@@ -13,13 +13,13 @@ from sim.model.engine.base import QueueOrder, Request
 
 
 class Queued(Protocol):
-    """What waits: anything that carries its request."""
+    """A queue entry, which is any object with a `request` attribute."""
 
     request: Request
 
 
 class FcfsQueue:
-    """First come, first served."""
+    """A first-come, first-served queue of waiting requests."""
 
     __slots__ = ("items",)
 
@@ -27,29 +27,32 @@ class FcfsQueue:
         self.items: deque[Any] = deque()
 
     def push(self, item: Queued) -> None:
-        """Add a new arrival."""
+        """Append a new request."""
         self.items.append(item)
 
     def push_back(self, item: Queued) -> None:
-        """Put a preempted request back: before all others."""
+        """Return a preempted request to the front of the queue."""
         self.items.appendleft(item)
 
     def pop_head(self) -> None:
-        """Take the head out."""
+        """Remove the first request."""
         self.items.popleft()
 
     def remove(self, item: Queued) -> None:
-        """Take an aborted request out, wherever it is."""
+        """Remove an aborted request from any position."""
         self.items.remove(item)
 
 
 def rank(item: Queued) -> tuple[int, int]:
-    """Place of a request in the priority order: low goes first, high is preempted first."""
+    """Return a request's priority sort key. The lowest is admitted first, and the highest preempted first."""
     return item.request.priority, item.request.arrival_index
 
 
 class PriorityQueue:
-    """Lowest (priority, arrival) first. A sorted list: queues are short against the cost of a step."""
+    """A queue of waiting requests, ordered by ascending (priority, arrival).
+
+    A sorted list suffices, because queues are short enough to cost little next to a step.
+    """
 
     __slots__ = ("items",)
 
@@ -57,26 +60,26 @@ class PriorityQueue:
         self.items: list[Any] = []
 
     def push(self, item: Queued) -> None:
-        """Add a request in its place."""
+        """Insert a request in priority order."""
         insort(self.items, item, key=rank)
 
     def push_back(self, item: Queued) -> None:
-        """Put a preempted request back: in its place."""
+        """Reinsert a preempted request in priority order."""
         self.push(item)
 
     def pop_head(self) -> None:
-        """Take the head out."""
+        """Remove the first request."""
         del self.items[0]
 
     def remove(self, item: Queued) -> None:
-        """Take an aborted request out, wherever it is."""
+        """Remove an aborted request from any position."""
         self.items.remove(item)
 
 
 def make_queue(order: QueueOrder) -> FcfsQueue | PriorityQueue:
-    """The queue of an order."""
+    """Create an empty waiting queue with the given ordering."""
     return PriorityQueue() if order is QueueOrder.PRIORITY else FcfsQueue()
 
 
 admission_order = attrgetter("admit_no")
-"""Sort key of running sequences: oldest first."""
+"""A key that sorts running sequences by admission, oldest first."""

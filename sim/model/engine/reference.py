@@ -1,8 +1,9 @@
-"""The reference engine, which simulates every step, token and KV block. `sim.model.engine.skip` is tested against it.
+"""The reference engine, which simulates every step, token and KV block.
 
-It follows the rules of `sim.model.engine.base` literally and keeps no running totals. Its block pool is a plain form
-of vLLM's: hash table, reference counts, free list and linked LRU list. The hash table has two levels, chain and
-index, for cache locality.
+`sim.model.engine.skip` is tested against it. It follows the rules of `sim.model.engine.base` literally and
+keeps no running totals. Its block pool is a simplified version of vLLM's, with a hash table, reference
+counts, a free list and a linked LRU list. For cache locality, the hash table has two levels: chain (a run of
+consecutive blocks) and index.
 """
 
 from collections import Counter
@@ -23,15 +24,15 @@ class Block:
     __slots__ = ("chain", "index", "newer", "older", "references")
 
     def __init__(self) -> None:
-        self.chain: int | None = None  # its place in the hash table; None: it is not there
+        self.chain: int | None = None  # Its hash table key, or None if it is not cached.
         self.index = -1
         self.references = 0
-        self.older: Block = self  # neighbours in the LRU
+        self.older: Block = self  # Neighbors in the LRU list.
         self.newer: Block = self
 
 
 class BlockTable:
-    """All blocks of a replica. Every block is on the free list, or in the LRU, or referenced."""
+    """A replica's KV block pool, in which every block is free, evictable (in the LRU list) or referenced."""
 
     __slots__ = ("all_blocks", "ends", "free", "num_evictable", "resident")
 
@@ -39,36 +40,36 @@ class BlockTable:
         self.all_blocks = [Block() for _ in range(num_blocks)]
         self.free = list(self.all_blocks)
         self.resident: dict[int, dict[int, Block]] = {}  # chain -> index -> block
-        self.ends = Block()  # of the LRU: `newer` is the next victim, `older` the latest released
+        self.ends = Block()  # LRU sentinel: `newer` is evicted next, `older` was released last.
         self.num_evictable = 0
 
     @property
     def num_available(self) -> int:
-        """Blocks that can be taken: free ones, and those that may be evicted."""
+        """The number of free or evictable blocks."""
         return len(self.free) + self.num_evictable
 
     def get(self, chain: int, index: int) -> Block | None:
-        """The resident block, if there is one."""
+        """Return the cached block at `index` of `chain`, or None."""
         blocks = self.resident.get(chain)
         return None if blocks is None else blocks.get(index)
 
     def hit_run(self, chain: int, count: int) -> list[Block]:
-        """The resident blocks among the first `count` of a chain, up to the first that is not."""
+        """Return up to `count` leading cached blocks of `chain`, stopping at the first cache miss."""
         blocks = self.resident.get(chain)
         if blocks is None:
             return []
         run = list(map(blocks.get, range(count)))
-        if run and run[-1] is None:  # a chain's resident blocks have no gaps
+        if run and run[-1] is None:  # A chain's resident blocks have no gaps.
             del run[run.index(None) :]
         return run  # type: ignore[return-value]
 
     def take(self, count: int, blocks: list[Block]) -> None:
-        """Append `count` blocks for new tokens, referenced once; evicts where none is free."""
+        """Allocate `count` blocks and append them to `blocks`, evicting cached blocks if none are free."""
         for _ in range(count):
             blocks.append(self.take_one())
 
     def take_one(self) -> Block:
-        """A block for new tokens, referenced once; evicts if none is free."""
+        """Allocate a block with a reference count of 1, evicting a cached block if none is free."""
         if not self.free:
             self.unregister(self.ends.newer)
         block = self.free.pop()
@@ -76,7 +77,7 @@ class BlockTable:
         return block
 
     def reference(self, blocks: list[Block]) -> None:
-        """One more user of each block."""
+        """Increment the reference count of each block."""
         revived = 0
         for block in blocks:
             if block.references:
@@ -90,7 +91,7 @@ class BlockTable:
         self.num_evictable -= revived
 
     def release(self, blocks: list[Block]) -> None:
-        """One user of each block less, last block first."""
+        """Decrement the reference count of each block, last block first."""
         latest = self.ends.older
         retired = 0
         for block in reversed(blocks):
@@ -109,7 +110,7 @@ class BlockTable:
         self.ends.older = latest
 
     def register(self, block: Block, chain: int, index: int) -> None:
-        """A full block can be hit from now on."""
+        """Add a full block to the prefix cache."""
         blocks = self.resident.get(chain)
         if blocks is None:
             blocks = self.resident[chain] = {}
@@ -119,7 +120,7 @@ class BlockTable:
         block.index = index
 
     def unregister(self, block: Block) -> None:
-        """A block can no longer be hit; it goes to the free list when nobody references it."""
+        """Remove a block from the prefix cache. It becomes free once it is unreferenced."""
         if block.chain is None:
             return
         blocks = self.resident[block.chain]
@@ -134,19 +135,19 @@ class BlockTable:
             self.free.append(block)
 
     def forget_from(self, chain: int, index: int) -> None:
-        """Unregister the resident blocks of a chain from `index` on."""
+        """Remove the blocks of `chain` from the prefix cache, starting at `index`."""
         while (block := self.get(chain, index)) is not None:
             self.unregister(block)
             index += 1
 
     def forget_all(self) -> None:
-        """No block can be hit any more."""
+        """Clear the prefix cache."""
         for blocks in list(self.resident.values()):
             for block in list(blocks.values()):
                 self.unregister(block)
 
     def check(self, references: Counter[Block]) -> None:
-        """Every block is in exactly one place, with as many references as its users hold."""
+        """Assert that each block is exactly one of free, evictable or in use, with the given reference count."""
         assert len(set(self.free)) == len(self.free)
         free = set(self.free)
         evictable: set[Block] = set()
@@ -162,15 +163,15 @@ class BlockTable:
             assert block.chain is None or self.resident[block.chain][block.index] is block
             assert block not in free or block.chain is None
         for blocks in self.resident.values():
-            assert set(blocks) == set(range(len(blocks)))  # a chain's resident blocks have no gaps
+            assert set(blocks) == set(range(len(blocks)))  # A chain's resident blocks have no gaps.
 
 
 Segment = tuple[int, int, int | None]
-"""Part of a context: chain, first block, block after the last (None: open)."""
+"""A block range of a context, as (prefix-cache chain id, start, end). An end of None means unbounded."""
 
 
 def segments_of(request: Request) -> list[Segment]:
-    """Where the chains of a request's path lie in its context, in blocks."""
+    """Return the range of blocks that each entry of `request.path` covers in the request's context."""
     segments: list[Segment] = []
     start = 0
     for place, (chain, count) in enumerate(request.path):
@@ -181,7 +182,7 @@ def segments_of(request: Request) -> list[Segment]:
 
 
 class ReferenceSequence(Sequence):
-    """A request's tokens and blocks."""
+    """A request's token counts and KV blocks in the reference engine."""
 
     __slots__ = (
         "blocks",
@@ -199,34 +200,35 @@ class ReferenceSequence(Sequence):
 
     def __init__(self, request: Request) -> None:
         super().__init__(request)
-        self.known = request.prompt_tokens  # tokens of its context when it was last queued: prompt + emitted
-        self.computed = 0  # tokens with KV; while it decodes, its context has one more
-        self.end_computed = request.prompt_tokens + request.output_tokens - 1  # `computed` at its end
+        self.known = request.prompt_tokens  # Prompt plus emitted tokens when it was last queued.
+        self.computed = 0  # Tokens with KV. While decoding, the context has one more.
+        self.end_computed = request.prompt_tokens + request.output_tokens - 1  # The final `computed`.
         self.decoding = False
-        self.num_hits = 0  # blocks found resident at its admission
+        self.num_hits = 0  # Blocks found in the cache at admission.
         self.emitted_versions = 0
-        self.lost = 0  # tokens that had KV before the latest preemption
+        self.lost = 0  # Tokens that had KV before the latest preemption.
         self.blocks: list[Block] = []
         self.state_blocks: list[Block] = []
         self.segments = segments_of(request)
-        self.private_from = 0  # first block that is never entered in the hash table
+        self.private_from = 0  # Blocks from this index on never enter the prefix cache.
 
 
 class ReferenceEngine(EngineShell):
-    """A replica that is simulated step by step. See `sim.model.engine.base.Engine`."""
+    """An inference engine that is simulated step by step. It implements `sim.model.engine.base.Engine`."""
 
     def __init__(
         self, clock: Clock, index: int, spec: EngineSpec, cost: CostTable, on_end: OnEnd, weight_version: int
     ) -> None:
         super().__init__(clock, index, spec, cost, on_end, weight_version)
         self._table = BlockTable(self._spec.num_blocks)
-        self._decoding: list[ReferenceSequence] = []  # oldest first
-        self._prefilling: list[tuple[ReferenceSequence, int]] = []  # of the step in flight: (sequence, chunk)
-        self._partial: ReferenceSequence | None = None  # running, not yet decoding; newer than all decoding
-        self._writers: dict[int, ReferenceSequence] = {}  # open chain -> the running request that adds to it
+        self._decoding: list[ReferenceSequence] = []  # Oldest first.
+        # This step's (sequence, chunk size) pairs.
+        self._prefilling: list[tuple[ReferenceSequence, int]] = []
+        self._partial: ReferenceSequence | None = None  # Partly prefilled, and newer than all that decode.
+        self._writers: dict[int, ReferenceSequence] = {}  # The request that appends to each open chain.
         self._num_admitted = 0
-        self._ended_version = self.weight_version  # weights of the latest step that has ended
-        self._was_preempted = False  # anybody, in this boundary
+        self._ended_version = self.weight_version  # The weight version of the last completed step.
+        self._was_preempted = False  # Whether this boundary has preempted any request.
         self._step_ends: Callbacks = [self._on_step_end]
         self._priority = STEP + index
 
@@ -245,7 +247,8 @@ class ReferenceEngine(EngineShell):
             available = self._table.num_available - spec.state_blocks
             if self._decoding or self._prefilling:
                 available -= spec.watermark_blocks
-            if needed > available - len(hits):  # hits that nobody references are not available for new tokens
+            # Unreferenced hits count as available, but cannot be used for new tokens.
+            if needed > available - len(hits):
                 unreferenced = [block.references for block in hits].count(0)
                 if needed > available - unreferenced:
                     return
@@ -259,7 +262,7 @@ class ReferenceEngine(EngineShell):
             budget -= chunk
 
     def _lookup(self, seq: ReferenceSequence) -> list[Block]:
-        """Resident blocks at the start of the context."""
+        """Return the leading blocks of the sequence's context that are in the prefix cache."""
         hits: list[Block] = []
         if not self._spec.enable_prefix_caching:
             return hits
@@ -288,7 +291,7 @@ class ReferenceEngine(EngineShell):
             request.cached_tokens = cached
 
     def _claim_chains(self, seq: ReferenceSequence, num_hits: int) -> None:
-        """Forget other continuations where `seq` will add blocks; find where it may not add."""
+        """Discard the cached blocks that `seq` will overwrite, and find where its blocks must stay private."""
         table = self._table
         seq.private_from = num_hits
         if not self._spec.enable_prefix_caching:
@@ -298,7 +301,7 @@ class ReferenceEngine(EngineShell):
                 continue
             first = max(start, num_hits)
             block = table.get(chain, first - start)
-            # A hit block that `seq` itself references lies before `first`.
+            # Any cache hit that `seq` itself references lies before `first`.
             if self._is_written(chain) or (block is not None and block.references):
                 seq.private_from = first
                 return
@@ -308,7 +311,11 @@ class ReferenceEngine(EngineShell):
                 seq.private_from = self._spec.num_blocks + 1
 
     def _is_written(self, chain: int) -> bool:
-        """A running request adds to it: as its open chain, or as a closed one that its prefill has not filled yet."""
+        """Return whether a running request is still appending KV blocks to `chain`.
+
+        The chain is either the last of that request's path, or an earlier one that its prefill has not yet
+        filled.
+        """
         if chain in self._writers:
             return True
         chunks = dict(self._prefilling)
@@ -330,17 +337,17 @@ class ReferenceEngine(EngineShell):
         if path and self._writers.get(path[-1][0]) is seq:
             del self._writers[path[-1][0]]
 
-    # E7
+    # KV transfer (rule E7).
 
     def cached_blocks(self, path: Path) -> int:
-        """Full blocks from the start of a context that a request could hit now."""
+        """Return how many leading full blocks of a context are in the prefix cache."""
         if self._state == STOPPED:
             return 0
         all_tokens = self._spec.num_blocks * self._spec.block_size
         return len(self._lookup(ReferenceSequence(Request(-1, all_tokens, 1, path))))
 
     def install(self, path: Path, first: int, end: int) -> None:
-        """Blocks [first, end) of a context arrive, computed elsewhere by the same weights."""
+        """Cache blocks [first, end) of a context, which another replica computed with the same weights."""
         if self._state == STOPPED or not path:
             return
         table = self._table
@@ -361,14 +368,14 @@ class ReferenceEngine(EngineShell):
         self._stop_writing(seq)
 
     def _register_full(self, seq: ReferenceSequence, tokens: int) -> None:
-        """Enter the blocks that `tokens` more will fill, as far as they are not private, in the hash table."""
+        """Add the blocks that the next `tokens` tokens will fill to the prefix cache, except private ones."""
         block_size = self._spec.block_size
         end = min((seq.computed + tokens) // block_size, seq.private_from)
         position = seq.computed // block_size
         for chain, start, segment_end in seq.segments:
             while position < end and (segment_end is None or position < segment_end):
                 block = seq.blocks[position]
-                if block.chain is None:  # else it was a hit whose tokens are computed again
+                if block.chain is None:  # Otherwise it is a cache hit whose tokens are recomputed.
                     self._table.register(block, chain, position - start)
                 position += 1
 
@@ -376,15 +383,15 @@ class ReferenceEngine(EngineShell):
 
     @property
     def num_running(self) -> int:
-        """Requests admitted and not preempted."""
+        """The number of requests that are admitted and not preempted."""
         return len(self._running())
 
     def used_blocks(self) -> int:
-        """Blocks referenced by running requests at the current tick."""
+        """Return the number of KV blocks that running requests currently reference."""
         return self._spec.num_blocks - self._table.num_available
 
     def settle(self) -> None:
-        """Bring `counters` up to the current tick; ended steps are counted already."""
+        """Update `counters` to the current tick. Completed steps have already been counted."""
         self._settle_rest()
 
     def _running(self) -> list[ReferenceSequence]:
@@ -397,15 +404,15 @@ class ReferenceEngine(EngineShell):
         return ReferenceSequence(request)
 
     def _arrived(self, seq: Any) -> None:
-        pass  # every boundary looks at the queue
+        pass  # Every boundary checks the queue.
 
     def _arrived_unseen(self, seq: Any) -> None:
-        pass  # every boundary looks at the arrivals
+        pass  # Every boundary checks the arrivals.
 
     def _need_boundary(self) -> None:
-        pass  # there is one after every step
+        pass  # This engine processes the boundary after every step.
 
-    # E1
+    # Step completion (rule E1).
 
     def _on_step_end(self, event: Event) -> None:
         if self._state == BUSY:
@@ -479,7 +486,7 @@ class ReferenceEngine(EngineShell):
             finished.append(seq)
 
     def _leave(self, seq: ReferenceSequence) -> None:
-        """Out of the running set; blocks that its computed tokens do not fill can no longer be hit."""
+        """Remove a sequence from the running set and release its blocks, uncaching any that it did not fill."""
         seq.running = False
         if seq is self._partial:
             self._partial = None
@@ -501,7 +508,7 @@ class ReferenceEngine(EngineShell):
         request.num_emitted = seq.known - request.prompt_tokens
         request.version_token_sum = seq.emitted_versions
 
-    # E4
+    # Scheduling and preemption (rule E4).
 
     def _schedule(self) -> bool:
         context = self._schedule_decoding()
@@ -519,24 +526,24 @@ class ReferenceEngine(EngineShell):
         return self._start_step(context)
 
     def _schedule_decoding(self) -> int:
-        """Blocks for one more token of each decoding sequence; the tokens that the step attends to."""
+        """Allocate blocks for each decoding sequence's next token, and return their total context length."""
         block_size = self._spec.block_size
         self._was_preempted = False
-        context = len(self._decoding)  # the token that each one feeds
+        context = len(self._decoding)  # Count each sequence's input token.
         for seq in self._decoding:
             computed = seq.computed
             context += computed
-            if (computed + 1) % block_size < 2 and seq.running:  # needs a block, or fills its last one
+            if (computed + 1) % block_size < 2 and seq.running:  # It needs a new block or fills its last.
                 self._grow_one(seq, computed)
         return self._drop_preempted() if self._was_preempted else context
 
     def _drop_preempted(self) -> int:
-        """Take the preempted out of the decoding ones; their context counted anew."""
+        """Remove preempted sequences from the decode batch, and return the remaining total context length."""
         self._decoding = [seq for seq in self._decoding if seq.running]
         return sum([seq.computed + 1 for seq in self._decoding])
 
     def _grow_one(self, seq: ReferenceSequence, computed: int) -> None:
-        """A new block for a decoding sequence whose blocks are full, or the hash entry of the one it fills."""
+        """Allocate a block for a sequence's next token if needed, and cache the block if that token fills it."""
         block_size = self._spec.block_size
         offset = computed % block_size
         if not offset:
@@ -546,11 +553,11 @@ class ReferenceEngine(EngineShell):
         if offset == block_size - 1:
             position = computed // block_size
             if position < seq.private_from:
-                chain, start, _ = seq.segments[-1]  # a decoding sequence is past its closed chains
+                chain, start, _ = seq.segments[-1]  # Decoding always extends the last chain.
                 self._table.register(seq.blocks[position], chain, position - start)
 
     def _grow(self, seq: ReferenceSequence, tokens: int) -> bool:
-        """Blocks for `tokens` more of a prefill; False if `seq` itself was preempted for them."""
+        """Allocate blocks for `tokens` more prefill tokens. Return False if that preempted `seq` itself."""
         needed = -(-(seq.computed + tokens) // self._spec.block_size) - len(seq.blocks)
         if needed > 0:
             if not self._make_room(seq, needed):
@@ -560,7 +567,7 @@ class ReferenceEngine(EngineShell):
         return True
 
     def _make_room(self, seq: ReferenceSequence, needed: int) -> bool:
-        """Preempt until `needed` blocks are available; False if `seq` itself was preempted."""
+        """Preempt requests until `needed` blocks are available. Return False if `seq` itself was preempted."""
         while needed > self._table.num_available:
             victim = self._victim()
             self._preempt(victim)
@@ -576,7 +583,7 @@ class ReferenceEngine(EngineShell):
         self._was_preempted = True
         seq.running = False
         decoding = self._decoding
-        self._decoding = []  # `_schedule` is walking over the list: it drops the preempted ones afterwards
+        self._decoding = []  # `_schedule` is iterating over the list, and removes victims afterwards.
         self._leave(seq)
         self._decoding = decoding
         seq.lost = max(seq.lost, seq.computed)
@@ -585,7 +592,7 @@ class ReferenceEngine(EngineShell):
         self.counters.num_preemptions += 1
         self._queue.push_back(seq)
 
-    # E6
+    # Step duration (rule E6).
 
     def _start_step(self, context: int) -> bool:
         batch = len(self._decoding)
@@ -610,7 +617,7 @@ class ReferenceEngine(EngineShell):
         self._clock.wake(self._step_ends, self._priority, duration)
         return True
 
-    # Outside the steps.
+    # Weight loads, shutdown and consistency checks.
 
     def _preempt_all(self) -> None:
         for seq in reversed(self._running()):
@@ -630,11 +637,11 @@ class ReferenceEngine(EngineShell):
             self._leave(seq)
         self._decoding = []
         self._partial = None
-        self._forget_cache()  # blocks of the step that is cut off hold nothing
+        self._forget_cache()  # The interrupted step's blocks contain no valid KV.
         return running
 
     def check(self) -> None:
-        """Recount all blocks from the sequences; AssertionError if one is wrong."""
+        """Assert that the block table matches a recount from the running sequences."""
         in_flight = self._state == BUSY and not self._in_boundary
         after = {seq.admit_no: seq.computed + in_flight for seq in self._decoding}
         after |= {seq.admit_no: seq.computed + chunk for seq, chunk in self._prefilling}
@@ -647,5 +654,5 @@ class ReferenceEngine(EngineShell):
         self._table.check(counts)
 
 
-# Former base classes, whose names were released.
+# An alias for a base class of an earlier release, kept for compatibility.
 ReferenceAdmission = ReferenceEngine

@@ -1,9 +1,9 @@
-"""What both engines do between steps: queueing, aborts, callbacks, pauses, weight loads, draining and stopping.
+"""Logic shared by both simulated engines: queueing, aborts, callbacks, pauses, weight loads and shutdown.
 
-Sharing this code gives simultaneous events the same order on both. The states are IDLE, BUSY (a step is in flight),
-HELD (paused or loading) and STOPPED. `_in_boundary` is set between the end of a step and the scheduling of the next,
-when callbacks may call any method. A pause or load begins at once on an idle engine, and otherwise at the end of the
-current or next boundary (rule E3).
+Sharing this code makes both engines order simultaneous events identically. The states are IDLE, BUSY (a step
+is in flight), HELD (paused or loading weights) and STOPPED. `_in_boundary` is set between the end of a step
+and the scheduling of the next, when callbacks may call any method. A pause or load begins immediately on an
+idle engine, and otherwise at the end of the current or next boundary (rule E3 of `sim.model.engine.base`).
 """
 
 from abc import ABC, abstractmethod
@@ -31,7 +31,7 @@ by_arrival = attrgetter("arrival_index")
 
 
 class Sequence:
-    """A request on an engine: the part of its state that the shell reads."""
+    """The per-request scheduler state that both engine implementations share."""
 
     __slots__ = ("aborted", "admit_no", "request", "running", "visible_t")
 
@@ -39,15 +39,16 @@ class Sequence:
         self.request = request
         self.running = False
         self.aborted = False
-        self.visible_t = -1  # while it is arriving: when the scheduler may see it
-        self.admit_no = -1  # number of its latest admission on this engine: the order of the running
+        self.visible_t = -1  # The tick at which the scheduler may see it, or -1 once it is queued.
+        self.admit_no = -1  # The serial number of its latest admission, which orders running requests.
 
 
 class EngineShell(ABC):
-    """The base class of both engines. `sim.model.engine.base.Engine` documents the public methods.
+    """The base class of both simulated engines, which handles everything that happens between steps.
 
-    An engine has more than 30 attributes, for which Python keeps no inline values. Slots here and in the subclass
-    save the skipping engine a twelfth of its time.
+    `sim.model.engine.base.Engine` documents the public methods. An engine has more than 30 attributes, too
+    many for Python to store inline, so `__slots__` here and in the subclass save `SkipEngine` a twelfth of
+    its run time.
     """
 
     __slots__ = (
@@ -100,15 +101,14 @@ class EngineShell(ABC):
         self._env = clock.env
         self._index = index
         self._spec = spec
-        self._waiting: Any = ()  # the queue's items
-        self._arriving: deque[Any] = (
-            deque()
-        )  # submitted, not yet seen by the scheduler (rule E5), in that order
+        self._waiting: Any = ()  # The queue's items.
+        # Submitted requests that the scheduler cannot see yet (rule E5), in submission order.
+        self._arriving: deque[Any] = deque()
         self._state = IDLE
-        self._since: int = clock.now  # begin of the state, or of the step in flight
+        self._since: int = clock.now  # The start of the current state or step.
         self._in_boundary = False
-        self._head_start = 0  # ticks that the host has had for the next step when it starts (rule E6)
-        self._kick_t = -1  # tick of the pending kick; -1: none
+        self._head_start = 0  # Ticks that the host has already had to launch the next step (rule E6).
+        self._kick_t = -1  # The tick of the pending wake-up from idle, or -1.
         self._num_pauses = 0
         self._loads: deque[tuple[int, int, Callable[[int], None]]] = deque()
         self._loading = False
@@ -121,14 +121,14 @@ class EngineShell(ABC):
         self._num_arrivals = 0
         self._stop_kind = FailureKind.REFUSED
         self._longest_request = spec.longest_request
-        self._step_began_t = -1  # start of the latest step that has ended
-        # Of the latest step with prefill and a blocking launch (rule E6): its chunks, and the end of the launch.
+        self._step_began_t = -1  # The start of the last completed step.
+        # The prefill chunks and the end time of the latest blocking launch (rule E6).
         self._launched: list[Any] = []
         self._launched_t = -1
-        self._host_owed = 0  # ticks that prompts took from that launch
-        self._resubmitted = 0  # ticks of resubmissions that no step has taken yet (rule E9)
-        self._wave = 0  # prompts that the attention ranks prefill side by side (rule E10)
-        # Rule E8, in parts of a token: what each step in flight adds, and what has not yet made a whole token.
+        self._host_owed = 0  # Ticks spent hashing prompts that were submitted during that launch.
+        self._resubmitted = 0  # Resubmission overhead not yet charged to a step, in ticks (rule E9).
+        self._wave = 0  # Prompts that the attention ranks prefill in parallel (rule E10).
+        # Drafts accepted per step, and the accumulated remainder, in 1 / PARTS of a token (rule E8).
         self._accepted = 0
         self._carry = 0
 
@@ -137,28 +137,31 @@ class EngineShell(ABC):
     @property
     @abstractmethod
     def num_running(self) -> int:
-        """Requests admitted and not preempted."""
+        """The number of requests that are admitted and not preempted."""
 
     @abstractmethod
     def _schedule(self) -> bool:
-        """Rules E4-E6 now; whether a step has started."""
+        """Schedule the next step (rules E4 to E6), and return whether one started."""
 
     @abstractmethod
     def _need_boundary(self) -> None:
-        """The engine must look at its state at the next step boundary."""
+        """Make sure that the scheduler runs when the current step ends."""
 
     @abstractmethod
     def _preempt_all(self) -> None:
-        """Preempt every running request, newest first. No step is in flight."""
+        """Preempt every running request, newest first. No step may be in flight."""
 
     @abstractmethod
     def _forget_cache(self) -> None:
-        """No block of now can be hit any more."""
+        """Clear the prefix cache."""
 
-    # The account of time.
+    # Time accounting.
 
     def _enter(self, state: int) -> None:
-        """Account for the state that ends now. A step's own time is counted when it ends."""
+        """Switch to `state`, and add the idle or paused time that just ended to the counters.
+
+        A step's time is counted separately, when the step ends.
+        """
         now = self._clock.now
         if self._state == IDLE:
             self.counters.idle_t += now - self._since
@@ -173,10 +176,10 @@ class EngineShell(ABC):
         if self._state in (IDLE, HELD):
             self._enter(self._state)
 
-    # Rest and start.
+    # Waking from idle.
 
     def _kick(self, delay: int = 0) -> None:
-        """Look for work after `delay` ticks, unless a kick is due by then; one that is due later is void."""
+        """Wake the idle scheduler after `delay` ticks, keeping only the earliest pending wake-up."""
         at = self._clock.now + delay
         if self._kick_t < 0 or at < self._kick_t:
             self._kick_t = at
@@ -197,7 +200,7 @@ class EngineShell(ABC):
             self._await_arrival()
 
     def _see(self, until: int) -> None:
-        """Queue what has become visible up to the tick `until`."""
+        """Move the requests that have reached the scheduler by tick `until` into the waiting queue."""
         arriving = self._arriving
         while arriving and arriving[0].visible_t <= until:
             seq = arriving.popleft()
@@ -205,11 +208,11 @@ class EngineShell(ABC):
             self._push(seq)
 
     def _await_arrival(self) -> None:
-        """At rest, with arrivals: look again when the first of them becomes visible."""
+        """Wake the idle engine when the next submitted request reaches the scheduler."""
         self._kick(max(0, self._arriving[0].visible_t - self._clock.now))
 
     def _held(self) -> bool:
-        """Rule E3: whether the engine holds now instead of scheduling."""
+        """Begin a pending weight load or pause, and return whether there was one (rule E3)."""
         if self._loads:
             self._begin_load()
             return True
@@ -226,7 +229,7 @@ class EngineShell(ABC):
     # Pauses and loads.
 
     def pause(self) -> None:
-        """Hold after the step in flight until `resume`. Pauses nest."""
+        """Pause the engine after the current step, until `resume` is called. Pauses nest."""
         self._num_pauses += 1
         if self._in_boundary:
             return
@@ -236,7 +239,7 @@ class EngineShell(ABC):
             self._need_boundary()
 
     def resume(self) -> None:
-        """End one pause."""
+        """Undo one `pause`."""
         if not self._num_pauses:
             raise ValueError("resume without a pause")
         self._num_pauses -= 1
@@ -244,7 +247,10 @@ class EngineShell(ABC):
             self._leave_hold()
 
     def load_weights(self, version: int, duration_t: int, on_loaded: Callable[[int], None]) -> None:
-        """Pause at the next boundary for `duration_t`, then serve `version`; `on_loaded(start tick)`."""
+        """Pause for `duration_t` ticks after the current step, then serve weight version `version`.
+
+        `on_loaded` is then called with the tick at which the load started.
+        """
         if duration_t < 0:
             raise ValueError(f"a weight load of {duration_t} ticks")
         self._loads.append((version, duration_t, on_loaded))
@@ -282,45 +288,54 @@ class EngineShell(ABC):
 
     # Requests, step boundaries, draining and stopping.
 
-    # What an implementation gives.
+    # Hooks for subclasses.
 
     @abstractmethod
     def _new_sequence(self, request: Request) -> Any:
-        """State of a new request."""
+        """Create the scheduler state for a new request."""
 
     @abstractmethod
     def _arrived(self, seq: Any) -> None:
-        """A request was queued while a step is in flight."""
+        """Handle a request that was queued while a step is in flight."""
 
     @abstractmethod
     def _arrived_unseen(self, seq: Any) -> None:
-        """A request arrived while a step is in flight; it will be visible at a later boundary."""
+        """Handle a request that was submitted during a step, but that the scheduler will only see later."""
 
     @abstractmethod
     def _leave(self, seq: Any) -> None:
-        """Take a running sequence out, release its blocks, write its results."""
+        """Remove a running sequence, release its blocks and write its results to its request."""
 
     @abstractmethod
     def _complete(self) -> list[Request]:
-        """Rule E1 for the step that ends now; the requests that have all their tokens, out, oldest first."""
+        """Complete the current step (rule E1), then remove and return the finished requests, oldest first."""
 
     @abstractmethod
     def _accept_token(self, finished: list[Request]) -> bool:
-        """One round of rule E8, which adds to `finished`; False if nothing decodes or its blocks lack."""
+        """Give every decoding sequence one accepted draft token (rule E8).
+
+        Requests that finish are appended to `finished`.
+
+        Returns:
+            False if nothing is decoding or there are too few KV blocks.
+        """
 
     @abstractmethod
     def _halt(self) -> list[Any]:
-        """Count what ended of the step in flight, drop the rest; all running sequences, oldest first, out."""
+        """Abandon the step in flight, then remove and return all running sequences, oldest first.
+
+        The work done so far is added to the counters.
+        """
 
     @property
     def num_waiting(self) -> int:
-        """Requests queued, those that the scheduler cannot see yet included."""
+        """The number of waiting requests, including those that the scheduler cannot see yet."""
         return len(self._waiting) + len(self._arriving)
 
     # Requests.
 
     def submit(self, request: Request) -> None:
-        """Queue a request, or end it at once if it can never fit or the engine has stopped."""
+        """Queue a request, or fail it immediately if it can never fit or the engine has stopped."""
         request.arrival_index = self._num_arrivals
         self._num_arrivals += 1
         request.submitted_t = self._env._now
@@ -348,7 +363,7 @@ class EngineShell(ABC):
             self._kick()
 
     def _submit_unseen(self, seq: Any, per_token: int, wait: int) -> None:
-        """Rule E5: the scheduler sees it later, and no earlier than what was submitted before it."""
+        """Submit a request that reaches the scheduler after a delay, in submission order (rule E5)."""
         cost = self._cost
         visible_t = self._clock.now + wait + cost.admission + cost.admission_seq * self.num_running
         if per_token:
@@ -388,7 +403,7 @@ class EngineShell(ABC):
         return None
 
     def abort(self, request: Request) -> None:
-        """End a request: at once when it waits or no step is in flight, else at the next boundary."""
+        """Abort a request: immediately if it is waiting or no step is in flight, or else when the step ends."""
         seq: Any = request.state
         if seq is None:
             return
@@ -400,7 +415,7 @@ class EngineShell(ABC):
             was_head = self._waiting[0] is seq
             self._queue.remove(seq)
             if was_head and self._state == BUSY and not self._in_boundary:
-                self._need_boundary()  # the next in the queue may fit where this one did not
+                self._need_boundary()  # The next request may fit although this one did not.
             self._end(request, FailureKind.ABORTED)
             self._check_drained()
         elif self._state != BUSY:
@@ -419,12 +434,15 @@ class EngineShell(ABC):
         self._on_end(request, kind)
 
     def _end_requests(self, finished: list[Request]) -> None:
-        """Rule E2 for requests that have left already: aborted ones leave, callbacks run, which may abort more."""
+        """Remove aborted requests, and run the callbacks of finished and aborted ones (rule E2).
+
+        The requests in `finished` have already been removed. Callbacks may abort more requests.
+        """
         now: int = self._env._now
         while finished or self._aborted:
             aborted: list[Request] = []
             for seq in self._aborted:
-                if seq.running:  # else it has finished at this very boundary
+                if seq.running:  # Otherwise it finished at this same boundary.
                     self._leave(seq)
                     aborted.append(seq.request)
             self._aborted.clear()
@@ -438,7 +456,10 @@ class EngineShell(ABC):
             finished = []
 
     def _boundary(self) -> None:
-        """A step has ended: the rules in their order. `_complete` and `_schedule` are the implementation's."""
+        """Handle the end of a step: complete it, run callbacks, and then pause or schedule the next.
+
+        Subclasses supply `_complete` and `_schedule`.
+        """
         self._clock.enter_step(self._index)
         self.counters.num_wakes += 1
         self._in_boundary = True
@@ -465,18 +486,23 @@ class EngineShell(ABC):
                 self._await_arrival()
 
     def _crowded(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
-        """Rule E10: ticks that the fullest attention rank adds to a step with prefill."""
+        """Return the ticks that the most loaded attention rank adds to a step with prefill (rule E10)."""
         is_budget_spent = batch + tokens >= self._spec.max_num_batched_tokens
         num_prompts = max(self._wave, num_chunks + len(self._waiting) if is_budget_spent else num_chunks)
         self._wave = num_prompts if is_budget_spent else 0
         return self._cost.crowded(num_prompts, tokens, attention_x2)
 
     def _with_host(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
-        """Rule E6: ticks of a step with prefill that begins now; what the host has left of it, it has for the
-        next. `chunks` are the step's (sequence, tokens).
+        """Return the ticks of a prefill step that starts now, including CPU launch overhead (rule E6).
+
+        The host's spare time in this step becomes its head start on the next.
+
+        Args:
+            gpu: The step's GPU time.
+            chunks: The step's (sequence, prefill tokens) pairs.
         """
         cost = self._cost
-        # `cost.host`, without the call: this runs once a step with prefill.
+        # `cost.host` is inlined, because this runs for every step with prefill.
         wait = (cost.floor if tokens <= cost.capture_tokens else cost.eager) + cost.host_seq * num_seqs
         if self._resubmitted:
             wait += self._resubmitted
@@ -496,15 +522,15 @@ class EngineShell(ABC):
             self._launched = chunks[:]
         return duration
 
-    # End of life.
+    # Draining and shutdown.
 
     def drain(self, on_drained: Callable[[], None]) -> None:
-        """Call back once nothing runs or waits."""
+        """Call `on_drained` as soon as no request is running or waiting."""
         self._on_drained.append(on_drained)
         self._check_drained()
 
     def _check_drained(self) -> None:
-        if not self._in_boundary:  # a boundary looks at its end
+        if not self._in_boundary:  # A boundary makes this check itself when it ends.
             self._run_drained()
 
     def _run_drained(self) -> None:
@@ -512,7 +538,7 @@ class EngineShell(ABC):
             self._on_drained.pop(0)()
 
     def stop(self, kind: FailureKind) -> None:
-        """End at once: every request ends with `kind`, tokens of completed steps are kept."""
+        """Stop the engine and fail every request with `kind`, keeping the tokens of completed steps."""
         if self._state == STOPPED:
             return
         running = self._halt()
@@ -528,20 +554,20 @@ class EngineShell(ABC):
         for request in ended:
             request.state = None
             request.end_t = self._clock.now
-            if request.first_token_t > request.end_t:  # a launch still held it back
+            if request.first_token_t > request.end_t:  # A blocking launch was still delaying the token.
                 request.first_token_t = request.end_t
         for request in ended:
             self._on_end(request, kind)
         self._check_drained()
 
     def set_cost(self, cost: CostTable) -> None:
-        """Change the step times from the next step on."""
+        """Replace the step-time model from the next step on."""
         self._cost = self._covering(cost)
         if self._state == BUSY and not self._in_boundary:
             self._need_boundary()
 
     def _covering(self, cost: CostTable) -> CostTable:
-        """The cost table, if it has an entry for every batch."""
+        """Return `cost` after checking that it has an entry for every batch size."""
         wanted = self._spec.max_num_seqs + 1
         if min(len(cost.base), len(cost.per_context)) < wanted:
             raise UserError(
@@ -551,5 +577,5 @@ class EngineShell(ABC):
         return cost
 
 
-# Former base classes, whose names were released.
+# An alias for a base class of an earlier release, kept for compatibility.
 Holds = EngineShell

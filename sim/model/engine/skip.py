@@ -1,18 +1,20 @@
-"""The skipping engine, which computes all steps between two changes of its batch in closed form, exact to the tick.
+"""A fast simulated engine, which computes the steps between batch changes in closed form, exact to the tick.
 
-While the batch only decodes, step j of a *segment* takes alpha + beta * j, so a segment needs one wake-up. It ends
-when a sequence finishes, when KV blocks would run out, or at the boundary after an admissible arrival, abort, pause,
-load or change of costs. Cutting a segment raises the wake version, which cancels the earlier wake-up.
+A *segment* is a run of steps with the same batch. While the batch only decodes, step j takes alpha + beta * j
+ticks, so a segment needs only one wake-up. It ends when a sequence finishes, when KV blocks would run out, or
+at the step boundary after an admissible arrival, abort, pause, weight load or cost change. Shortening a
+segment increments the wake version, which cancels the earlier wake-up.
 
-The step that ends a prefill also yields a token, so it is the first step of a segment and takes `extra` ticks longer.
-Only a step that leaves a prefill unfinished or a request queued is a segment of its own.
+The step that completes a prefill also yields a token, so it is the first step of a segment and takes `extra`
+ticks longer. A step with prefill is a segment by itself only if it leaves a prefill unfinished or a request
+queued.
 
-Nothing is written for each token. A sequence stores where it began to decode, and the engine keeps totals, which
-`recount` verifies. `growth[i % block_size]` sequences need a new block at iteration i. A sequence that leaves early
-stays in the heap of finishes; its `finish` or `admit_no` marks the entry as stale.
+An *iteration* is one token for every decoding sequence. With speculative decoding (rule E8) a step makes
+several, so a segment has fewer steps than iterations, and a step with prefill is always a segment by itself.
 
-An iteration is one token of every decoding sequence. With speculative decoding (rule E8) a step makes several, so a
-segment has fewer steps than iterations, and a step with prefill is always a segment of its own.
+No state is updated per token. A sequence stores where it began to decode, and the engine keeps totals, which
+`recount` verifies. At iteration i, `growth[i % block_size]` sequences need a new block. A sequence that
+leaves early stays in the heap of finish times, where its `finish` or `admit_no` marks the entry as stale.
 """
 
 from heapq import heappop, heappush
@@ -30,9 +32,10 @@ from sim.model.engine.shell import BUSY, STOPPED, EngineShell, Sequence
 
 
 def steps_within(alpha: int, beta: int, span: int) -> int:
-    """Largest j with alpha * j + beta * j * (j - 1) / 2 <= span: how many steps have ended after `span` ticks.
+    """Return how many steps complete in `span` ticks, if step i (from 0) takes alpha + beta * i ticks.
 
-    Needs beta >= 0, alpha > 0, and alpha >= beta or span > 0. The root is guessed in floats, then made exact.
+    This is the largest j with alpha * j + beta * j * (j - 1) / 2 <= span. It requires beta >= 0, alpha > 0,
+    and either alpha >= beta or span > 0. The root is estimated in floating point and then corrected.
     """
     slope = alpha - 0.5 * beta
     j = int(2 * span / (slope + sqrt(slope * slope + 2.0 * beta * span)))
@@ -44,9 +47,12 @@ def steps_within(alpha: int, beta: int, span: int) -> int:
 
 
 def steps_until_blocks_lack(growth: list[int], iteration: int, batch: int, available: int, steps: int) -> int:
-    """The most steps, up to `steps`, that `available` blocks allow after the one scheduled at `iteration`.
+    """Return how many decode steps, up to `steps`, can run before the `available` KV blocks run out.
 
-    `growth[i % block_size]` of the `batch` sequences need a block when iteration i is scheduled.
+    The count includes the step scheduled at `iteration`, which already has its blocks.
+
+    Args:
+        growth: At iteration i, `growth[i % block_size]` of the `batch` sequences need a new block.
     """
     block_size = len(growth)
     cycles = available // batch
@@ -61,9 +67,10 @@ def steps_until_blocks_lack(growth: list[int], iteration: int, batch: int, avail
 
 
 class SkipSequence(Sequence):
-    """A request's tokens and block ranges; while it decodes, both follow from the engine's iteration.
+    """A request's token counts and KV block ranges in `SkipEngine`.
 
-    What is not set here is set at each admission, or when it begins to decode.
+    While the request decodes, both are derived from the engine's iteration counter. Attributes that the
+    constructor does not set are set at each admission or when decoding begins.
     """
 
     __slots__ = (
@@ -81,13 +88,13 @@ class SkipSequence(Sequence):
         "version_base",
     )
 
-    begin: int  # first iteration in which it decodes
-    phase: int  # needs a block in iterations congruent to it
-    version_base: int  # sum of the engine's weight versions before `begin`
-    num_hits: int  # blocks found resident at its admission
-    private_from: int | None  # first block that can never be hit; None: no such block
-    ranges: list[tuple[Chain, int]]  # (chain, end) referenced, in the order of the path
-    claims: list[tuple[Chain, int, int | None]]  # (chain, its first block, end) to add to
+    begin: int  # The first iteration in which it decodes.
+    phase: int  # It needs a new block when iteration % block_size equals this.
+    version_base: int  # The engine's sum of weight versions before `begin`.
+    num_hits: int  # Blocks found in the cache at admission.
+    private_from: int | None  # The first block that never enters the prefix cache, if any.
+    ranges: list[tuple[Chain, int]]  # The referenced (chain, end) ranges, in path order.
+    claims: list[tuple[Chain, int, int | None]]  # The (chain, start, end) ranges that it appends to.
 
     def __init__(self, request: Request) -> None:
         self.request = request
@@ -95,18 +102,21 @@ class SkipSequence(Sequence):
         self.aborted = False
         self.visible_t = -1
         self.admit_no = -1
-        self.known = request.prompt_tokens  # tokens of its context at the latest admission
-        self.computed = 0  # tokens with KV: now, or when it began to decode
-        self.lost = 0  # tokens that had KV before the latest preemption
+        self.known = request.prompt_tokens  # Its context length at the latest admission.
+        self.computed = 0  # Tokens with KV. This is not updated while it decodes.
+        self.lost = 0  # Tokens that had KV before the latest preemption.
         self.decoding = False
-        self.finish = -1  # iteration before which it has all its tokens; -1 unless it decodes
+        self.finish = -1  # The iteration count at which it finishes, or -1 if it is not decoding.
 
 
 Hits = list[tuple[Chain, int]]
 
 
 class SkipEngine(EngineShell):
-    """A replica that jumps from one change of its batch to the next. See `sim.model.engine.base.Engine`."""
+    """A simulated inference engine that jumps from one change of its batch to the next.
+
+    It implements `sim.model.engine.base.Engine`.
+    """
 
     __slots__ = (
         "_alpha",
@@ -140,47 +150,51 @@ class SkipEngine(EngineShell):
         super().__init__(clock, index, spec, cost, on_end, weight_version)
         self._block_size = self._spec.block_size
         self._pool = BlockPool(self._spec.num_blocks)
-        self._running: dict[int, SkipSequence] = {}  # by admission number: oldest first
-        self._prefilling: list[tuple[SkipSequence, int]] = []  # of the step in flight: (sequence, chunk)
-        self._partial: SkipSequence | None = None  # running, not yet decoding; newer than all decoding
+        self._running: dict[int, SkipSequence] = {}  # By admission number, oldest first.
+        self._prefilling: list[tuple[SkipSequence, int]] = []  # This step's (sequence, chunk size) pairs.
+        self._partial: SkipSequence | None = None  # Partly prefilled, and newer than all that decode.
         self._num_decoding = 0
         self._most_decoding = min(self._spec.max_num_seqs, self._spec.max_num_batched_tokens)
-        self._context = 0  # computed tokens of the decoding sequences
-        self._iteration = 0  # iterations ended
+        self._context = 0  # The total computed tokens of the decoding sequences.
+        self._iteration = 0  # The number of completed iterations.
         self._growth = [0] * self._block_size
-        self._finishes: list[tuple[int, int, SkipSequence]] = []  # heap, by iteration and admission number
+        self._finishes: list[tuple[int, int, SkipSequence]] = []  # A heap by (finish, admission number).
         self._num_admitted = 0
-        self._head_may_grow = False  # hits of the blocked head may become more without a change of the batch
+        # Whether the blocked head of the queue may gain cache hits without a change of the batch.
+        self._head_may_grow = False
         self._wake_version = 0
         self._wakes: Callbacks = [self._on_wake]
         self._priority = STEP + index
-        # The segment in flight: `_since` + ... is its time; iteration `_iteration` is scheduled.
+        # The current segment. It starts at `_since`, and iteration `_iteration` is already scheduled.
         self._steps = 0
         self._alpha = 0
         self._beta = 0
-        self._extra = 0  # what its first step lasts longer, a prefill being part of it; 0 once that has ended
-        self._step_version = self.weight_version  # weights of the step in flight
-        self._ended_version = self.weight_version  # weights of the latest step that has ended
-        self._version_sum = 0  # of the weight versions of all iterations
+        self._extra = 0  # Ticks that prefill adds to its first step, or 0 once that step has ended.
+        self._step_version = self.weight_version  # The weight version of the step in flight.
+        self._ended_version = self.weight_version  # The weight version of the last completed step.
+        self._version_sum = 0  # The sum of the weight versions of all iterations.
 
     # Admission and preemption (rules E4 and E5). Only a boundary that preempts visits every running sequence.
 
     @property
     def num_running(self) -> int:
-        """Requests admitted and not preempted."""
+        """The number of requests that are admitted and not preempted."""
         return len(self._running)
 
     def _new_sequence(self, request: Request) -> SkipSequence:
         return SkipSequence(request)
 
     def _arrival_matters(self) -> bool:
-        """Whether an arrival could be admitted before the batch changes."""
+        """Return whether a new request could be admitted before the batch changes."""
         if self._waiting and self._spec.queue_order is QueueOrder.FCFS:
             return False
         return self._num_decoding < self._most_decoding
 
     def _growth_after(self, steps: int) -> int:
-        """Blocks that iterations _iteration + 1 .. _iteration + steps take; that of _iteration is counted."""
+        """Return how many new KV blocks the `steps` decode iterations after the current one need.
+
+        The current iteration's blocks are already allocated.
+        """
         block_size = self._block_size
         cycles, rest = divmod(steps, block_size)
         first = (self._iteration + 1) % block_size
@@ -188,10 +202,10 @@ class SkipEngine(EngineShell):
         blocks = self._num_decoding * cycles + sum(self._growth[first:end])
         return blocks if end <= block_size else blocks + sum(self._growth[: end - block_size])
 
-    # E4 where blocks lack
+    # Scheduling when KV blocks run out (rule E4).
 
     def _schedule_tight(self) -> bool:
-        """Walk over the running sequences in order, preempting; whether anybody was preempted."""
+        """Schedule the running sequences in order, preempting for KV blocks. Return whether any was preempted."""
         pool = self._pool
         now_phase = self._iteration % self._block_size
         taken: dict[int, int] = {}
@@ -231,10 +245,10 @@ class SkipEngine(EngineShell):
         self.counters.num_preemptions += 1
         self._queue.push_back(seq)
 
-    # E5
+    # Admission (rule E5).
 
     def _admit(self, budget: int) -> bool:
-        """Admit from the head of the queue; whether it is blocked with requests left in it."""
+        """Admit requests from the head of the queue, and return whether any are left waiting."""
         waiting = self._waiting
         running = self._running
         spec = self._spec
@@ -268,7 +282,11 @@ class SkipEngine(EngineShell):
         return False
 
     def _lookup(self, seq: SkipSequence) -> tuple[Hits, int, int]:
-        """Resident ranges at the start of the context, their blocks, and how many of them nobody references."""
+        """Look up a sequence's context in the prefix cache.
+
+        Returns:
+            The cached leading ranges, their total blocks, and how many of those blocks are unreferenced.
+        """
         hits: Hits = []
         num_hits = unreferenced = 0
         if not self._spec.enable_prefix_caching:
@@ -302,7 +320,7 @@ class SkipEngine(EngineShell):
         return hits, num_hits, unreferenced
 
     def _scheduled_end(self, writer: SkipSequence, chain: Chain) -> int:
-        """Full blocks of a chain that its writer will have filled when the step being scheduled ends."""
+        """Return how many blocks of `chain` the sequence `writer` will have filled after the step being scheduled."""
         tokens = writer.computed
         if writer.decoding:
             tokens += self._iteration - writer.begin + 1
@@ -326,7 +344,7 @@ class SkipEngine(EngineShell):
             request.cached_tokens = cached
 
     def _claim(self, seq: SkipSequence, hits: Hits, num_hits: int) -> None:
-        """Reference the hits; find the chains that `seq` will add to, and where it may not."""
+        """Reference the cache hits of `seq`, and decide which of its new blocks are cached or stay private."""
         pool = self._pool
         seq.private_from = None
         seq.ranges = ranges = []
@@ -347,8 +365,8 @@ class SkipEngine(EngineShell):
                     pool.reference(chain, count)
                     ranges.append((chain, count))
             elif count or not rest:
-                # The first chain that is not found whole, or one after it, of which nothing is found: only the last
-                # hit can be one of these.
+                # This is the first chain that is not fully cached, or a later one with no hits. Only the last
+                # hit can belong to such a chain.
                 chain = pool.chain(chain_id)
                 found = last_found if chain is last else 0
                 if chain.writer is not None or chain.top > found:
@@ -361,16 +379,16 @@ class SkipEngine(EngineShell):
                 claims.append((chain, start, end))
             start += count
 
-    # Block ranges
+    # Block ranges.
 
     def _blocks_of_chunk(self, seq: SkipSequence, chunk: int) -> int:
-        """New blocks that `chunk` more prefill tokens need."""
+        """Return how many new KV blocks `chunk` more prefill tokens need."""
         block_size = self._block_size
         held = max(-(-seq.computed // block_size), seq.num_hits)
         return max(-(-(seq.computed + chunk) // block_size) - held, 0)
 
     def _schedule_chunk(self, seq: SkipSequence, chunk: int) -> None:
-        """Put a chunk into the step; with the last one the closed chains of the path are complete."""
+        """Add a prefill chunk to the step. The final chunk also marks the sequence's shared prefixes as filled."""
         self._prefilling.append((seq, chunk))
         claims = seq.claims
         if claims and claims[0][2] is not None and seq.computed + chunk == seq.known:
@@ -384,7 +402,7 @@ class SkipEngine(EngineShell):
                     seq.ranges.append((chain, end - start))
 
     def _release(self, seq: SkipSequence, taken: int) -> None:
-        """Give all blocks back, last block first: private and partly filled ones, then chain by chain."""
+        """Release all of a sequence's KV blocks, last first: private and partial blocks, then cached ranges."""
         pool = self._pool
         block_size = self._block_size
         computed = seq.computed
@@ -412,20 +430,23 @@ class SkipEngine(EngineShell):
     def _forget_cache(self) -> None:
         self._pool.forget_all()
 
-    # The segment in flight: when it ends and what cuts it short. Nothing here changes the batch.
+    # Ending the current segment, on time or early. Nothing here changes the batch.
 
     def _arrived(self, seq: Any) -> None:
-        """Cut the segment if the next boundary could admit `seq`: what blocks the head goes on blocking it."""
+        """Wake the scheduler after the current step if it could then admit `seq`.
+
+        A request behind the head of the queue needs no wake-up, because the head stays blocked.
+        """
         if self._steps > 1 and self._waiting[0] is seq and self._num_decoding < self._most_decoding:
             self._need_boundary()
 
     def _arrived_unseen(self, seq: Any) -> None:
-        """Cut the segment at the boundary that may admit `seq`, unless others come first."""
+        """Wake the scheduler at the first step boundary that could admit `seq`, unless other requests are ahead."""
         if self._steps > 1 and self._arriving[0] is seq and self._arrival_matters():
             self._cut(max(self._steps_until_seen(self._since), self._ended_steps() + 1))
 
     def _steps_until_seen(self, begin_t: int) -> int:
-        """Steps of the segment that began at `begin_t` up to the boundary at which the first arrival is visible."""
+        """Return the number of steps from tick `begin_t` until the scheduler sees the next submitted request."""
         visible_t: int = self._arriving[0].visible_t
         if visible_t <= self._launched_t:
             return 1
@@ -434,12 +455,12 @@ class SkipEngine(EngineShell):
         return steps + 1 if self._cost.lag or not steps else steps
 
     def _need_boundary(self) -> None:
-        """End the segment at the next boundary."""
+        """Wake the scheduler when the current step ends, instead of skipping further steps."""
         if self._steps > 1:
             self._cut(self._ended_steps() + 1)
 
     def _cut(self, steps: int) -> None:
-        """End the segment after so many of its steps."""
+        """Shorten the current run of decode steps to at most `steps`, and reschedule its wake-up."""
         if steps < self._steps:
             self._steps = steps
             end = self._since + self._extra + self._alpha * steps + self._beta * (steps * (steps - 1) // 2)
@@ -453,15 +474,15 @@ class SkipEngine(EngineShell):
         if event._value == self._wake_version and self._state == BUSY:
             self._boundary()
 
-    # Time inside a segment.
+    # Progress within a segment.
 
     def _steps_within(self, span: int) -> int:
-        """Steps of the segment in flight that end within `span` ticks of its begin."""
+        """Return how many steps of the current batch end within `span` ticks of its start."""
         span -= self._extra
         return steps_within(self._alpha, self._beta, span) if span >= self._alpha else 0
 
     def _ended_steps(self) -> int:
-        """Steps of the segment in flight whose end has passed."""
+        """Return how many steps of the current batch have ended but are not yet counted."""
         span: int = self._env._now - self._since - self._extra
         alpha = self._alpha
         if span < alpha:
@@ -474,13 +495,16 @@ class SkipEngine(EngineShell):
         return steps
 
     def _with_accepted(self, steps: int) -> int:
-        """The iterations of the next `steps` steps of the segment in flight, whose parts enter the carry."""
+        """Return the tokens per sequence that the next `steps` steps yield, including accepted drafts.
+
+        The fractional remainder is stored in `_carry`.
+        """
         parts = self._carry + self._accepted * steps
         self._carry = parts % PARTS
         return steps + parts // PARTS
 
     def _advance(self, steps: int, tokens: int) -> None:
-        """Count `steps` steps of the segment in flight as ended, which made `tokens` iterations."""
+        """Account for `steps` completed steps, which generated `tokens` tokens per decoding sequence."""
         batch = self._num_decoding
         span = self._extra + self._alpha * steps + self._beta * (steps * (steps - 1) // 2)
         if self._prefilling:
@@ -498,7 +522,7 @@ class SkipEngine(EngineShell):
         self._alpha += self._beta * steps
 
     def _end_prefills(self, end_t: int, version: int) -> None:
-        """The first step of the segment in flight has ended, at `end_t`: what its prefills came to."""
+        """Record the results of the scheduled prefill chunks, whose step ended at tick `end_t`."""
         counters = self.counters
         self._extra = 0
         for seq, chunk in self._prefilling:
@@ -519,7 +543,7 @@ class SkipEngine(EngineShell):
         self._prefilling.clear()
 
     def _catch_up(self) -> None:
-        """Count what has ended of a segment in flight; its end and its wake stay."""
+        """Update the state for the skipped steps that have ended by now, without changing the next wake-up."""
         if self._state == BUSY and self._steps > 1 and not self._in_boundary:
             steps = self._ended_steps()
             if steps:
@@ -531,14 +555,14 @@ class SkipEngine(EngineShell):
     # KV transfer between replicas (rule E7).
 
     def cached_blocks(self, path: Path) -> int:
-        """Full blocks from the start of a context that a request could hit now."""
+        """Return how many leading full blocks of a context are in the prefix cache."""
         if self._state == STOPPED:
             return 0
         self._catch_up()
         return self._resident(path, self._spec.num_blocks)[1]
 
     def install(self, path: Path, first: int, end: int) -> None:
-        """Blocks [first, end) of a context arrive, computed elsewhere by the same weights."""
+        """Cache blocks [first, end) of a context, which another replica computed with the same weights."""
         if self._state == STOPPED or not path:
             return
         self._catch_up()
@@ -554,7 +578,7 @@ class SkipEngine(EngineShell):
         self._claim(seq, hits, num_hits)
         if seq.private_from is not None:
             end = min(end, seq.private_from)
-        room = pool.free + pool.evictable  # without the hits, with what was forgotten
+        room = pool.free + pool.evictable  # This excludes the hits and includes discarded blocks.
         end = min(end, num_hits + room)
         pool.take(end - num_hits)
         seq.computed = end * block_size
@@ -563,7 +587,11 @@ class SkipEngine(EngineShell):
             self._need_boundary()
 
     def _resident(self, path: Path, num_blocks: int) -> tuple[Hits, int, int]:
-        """As `_lookup`, between two schedulings: ranges, their blocks, and how many of them nobody references."""
+        """Look up a context in the prefix cache like `_lookup`, but while no step is being scheduled.
+
+        Returns:
+            The cached leading ranges, their total blocks, and how many of those blocks are unreferenced.
+        """
         hits: Hits = []
         num_hits = unreferenced = 0
         if not self._spec.enable_prefix_caching:
@@ -592,7 +620,10 @@ class SkipEngine(EngineShell):
         return hits, num_hits, unreferenced
 
     def _filled_end(self, writer: SkipSequence, chain: Chain) -> int:
-        """Full blocks of a chain once the step in flight, if any, has ended: its blocks can be hit already."""
+        """Return how many blocks of `chain` the sequence `writer` has filled, counting any step in flight.
+
+        That step's blocks can already be hit in the prefix cache.
+        """
         tokens = writer.computed
         in_flight = self._state == BUSY and not self._in_boundary
         if writer.decoding:
@@ -612,24 +643,24 @@ class SkipEngine(EngineShell):
     # Boundaries: completing one segment and starting the next.
 
     def settle(self) -> None:
-        """Bring `counters` up to the current tick, counting steps that have ended."""
+        """Update `counters` to the current tick, including all steps that have ended."""
         self._catch_up()
         self._settle_rest()
 
     def used_blocks(self) -> int:
-        """Blocks referenced by running requests at the current tick."""
+        """Return the number of KV blocks that running requests currently reference."""
         self._catch_up()
         return self._spec.num_blocks - self._pool.free - self._pool.evictable
 
-    # E1
+    # Step completion (rule E1).
 
     def _complete(self) -> list[Request]:
         tokens = steps = self._steps
         if steps > 1:
-            if self._accepted:  # what the last step accepts follows in rounds
+            if self._accepted:  # The last step's accepted drafts are added later, by `_accept_token`.
                 tokens = self._with_accepted(steps - 1) + 1
             self._pool.take(self._growth_after(tokens - 1))
-        # `_advance` over the whole segment, of which nothing is left to remember.
+        # This inlines `_advance` for the whole segment, so no state is kept for remaining steps.
         alpha, beta, batch = self._alpha, self._beta, self._num_decoding
         last = alpha + beta * (steps - 1)
         span = (alpha + last) * steps // 2
@@ -684,7 +715,7 @@ class SkipEngine(EngineShell):
         return True
 
     def _join_decoding(self, seq: SkipSequence) -> None:
-        """The step that starts now ends its prefill."""
+        """Add a sequence to the decode batch, because the step that starts now completes its prefill."""
         request = seq.request
         iteration = self._iteration
         seq.decoding = True
@@ -699,7 +730,11 @@ class SkipEngine(EngineShell):
         heappush(self._finishes, (finish, seq.admit_no, seq))
 
     def _leave(self, seq: SkipSequence, taken: int = 0) -> None:
-        """Out of the running set at a boundary; `taken` blocks of the step being scheduled go back, too."""
+        """Remove a sequence from the running set at a step boundary, and release its KV blocks.
+
+        Args:
+            taken: Additional blocks to release, which were allocated for the step being scheduled.
+        """
         if seq.decoding:
             steps = self._iteration - seq.begin
             seq.decoding = False
@@ -719,7 +754,7 @@ class SkipEngine(EngineShell):
         del self._running[seq.admit_no]
         self._release(seq, taken + self._spec.state_blocks)
 
-    # E4
+    # Scheduling (rule E4).
 
     def _schedule(self) -> bool:
         pool = self._pool
@@ -750,7 +785,11 @@ class SkipEngine(EngineShell):
         return self._start_segment(preempted or (blocked and self._head_may_grow))
 
     def _start_segment(self, one_step: bool) -> bool:
-        """Rule E6, and how many steps the segment has: one if the queue must be looked at after it."""
+        """Start a run of steps with a fixed batch and schedule its end (rule E6). Return False if idle.
+
+        Args:
+            one_step: Run only one step if requests are waiting, so that the queue is checked again.
+        """
         cost = self._cost
         self._step_version = self.weight_version
         self._accepted = accepted = cost.accepted[self._num_decoding]
@@ -769,7 +808,7 @@ class SkipEngine(EngineShell):
                 part = beta // PARTS
                 alpha += part * self._carry
                 beta += part * accepted
-                # The most steps whose last one begins within these iterations.
+                # Convert iterations to steps: the last step must begin within these iterations.
                 steps = (steps * PARTS - 1 - self._carry) // (PARTS + accepted) + 1
             host = cost.decode_host[batch]
             if prefills:
@@ -777,7 +816,7 @@ class SkipEngine(EngineShell):
                 if host > alpha + beta:
                     steps = 1
             elif host > alpha:
-                # The host is the slower one until the contexts have grown enough.
+                # Steps are host-bound until the contexts have grown enough.
                 if beta:
                     steps = min(steps, (host - alpha + beta - 1) // beta)
                 alpha, beta = host, 0
@@ -788,14 +827,17 @@ class SkipEngine(EngineShell):
         if steps > 1 and self._arriving and self._arrival_matters():
             steps = min(steps, self._steps_until_seen(self._clock.now))
         self._steps = steps
-        # `_wake_in`, without the call: this runs once a segment.
+        # `_wake_in` is inlined, because this runs for every segment.
         self._wake_version = wake_version = self._wake_version + 1
         delay = alpha if steps == 1 else alpha * steps + beta * (steps * (steps - 1) // 2)
         self._clock.wake(self._wakes, self._priority, delay + self._extra, wake_version)
         return True
 
     def _start_prefills(self) -> int:
-        """Ticks of a step with prefill that starts now; who ends its prefill in it decodes from here on."""
+        """Start a step with prefill, and return its duration in ticks.
+
+        Sequences whose prefill completes in this step join the decode batch.
+        """
         tokens = attention_x2 = num_prefills = 0
         for seq, chunk in self._prefilling:
             num_prefills += 1
@@ -817,7 +859,7 @@ class SkipEngine(EngineShell):
         return duration
 
     def _segment_steps(self, batch: int) -> int:
-        """Iterations until a sequence finishes or blocks lack."""
+        """Return the number of decode iterations until a sequence finishes or KV blocks run out."""
         finishes = self._finishes
         while True:
             finish, _, seq = finishes[0]
@@ -831,7 +873,7 @@ class SkipEngine(EngineShell):
             return steps
         return steps_until_blocks_lack(self._growth, self._iteration, batch, available, steps)
 
-    # End of life, and what tests look at.
+    # Shutdown, and consistency checks for tests.
 
     def _halt(self) -> list[SkipSequence]:
         self._catch_up()
@@ -845,13 +887,17 @@ class SkipEngine(EngineShell):
         return running
 
     def check(self) -> None:
-        """Recount all totals from the sequences; AssertionError if one is wrong. Ends no segment."""
+        """Assert that all totals match a recount from the sequences, without changing the next wake-up."""
         self._catch_up()
         recount(self, self._state == BUSY and not self._in_boundary)
 
 
 def recount(engine: SkipEngine, in_flight: bool) -> None:
-    """AssertionError if a total is wrong; `in_flight`: the blocks of the next token are taken already."""
+    """Assert that the engine's token and block totals match a recount from its sequences.
+
+    Args:
+        in_flight: Whether a step is running, so that the next token's blocks are already allocated.
+    """
     block_size = engine._block_size
     engine._pool.check()
     decoding = [seq for seq in engine._running.values() if seq.decoding]
@@ -882,7 +928,7 @@ def recount(engine: SkipEngine, in_flight: bool) -> None:
     assert used == engine._spec.num_blocks - engine._pool.free - engine._pool.evictable
 
 
-# Former base classes, whose names were released.
+# Aliases for base classes of an earlier release, kept for compatibility.
 Admission = SkipEngine
 Flight = SkipEngine
 Handover = SkipEngine

@@ -7,7 +7,7 @@ from libra.core.errors import UserError
 
 
 class QueueOrder(StrEnum):
-    """Order of the waiting queue."""
+    """The order in which waiting requests are admitted."""
 
     FCFS = "fcfs"
     PRIORITY = "priority"
@@ -15,7 +15,7 @@ class QueueOrder(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class EngineSpec:
-    """Scheduler settings of a replica, with the names and defaults of vLLM."""
+    """A replica's scheduler settings, with vLLM's names and defaults."""
 
     max_num_seqs: int = 256
     max_num_batched_tokens: int = 2048
@@ -26,12 +26,14 @@ class EngineSpec:
     queue_order: QueueOrder = QueueOrder.FCFS
     watermark_blocks: int = 0
     keep_cache_on_load: bool = False
-    """Keep prefix blocks made by old weights over a weight load."""
+    """Whether prefix-cache blocks computed with the old weights survive a weight load."""
     state_blocks: int = 0
-    """Blocks that a request holds while it runs, whatever its length: recurrent states and short sliding windows."""
+    """The KV blocks that each running request needs regardless of its length, for recurrent state and short
+    sliding windows.
+    """
 
     def __post_init__(self) -> None:
-        """Refuse settings under which the rules above have no meaning."""
+        """Raise `UserError` if a setting is out of range or inconsistent with another."""
         for name in ("max_num_seqs", "max_model_len", "block_size", "num_blocks"):
             if getattr(self, name) < 1:
                 raise UserError(f"engine: {name} is {getattr(self, name)}; set it to 1 or more")
@@ -54,5 +56,5 @@ class EngineSpec:
 
     @property
     def longest_request(self) -> int:
-        """Prompt and output tokens that a request may have in all: the newest token needs no KV."""
+        """The maximum prompt plus output tokens of a request. The newest token needs no KV."""
         return min(self.max_model_len, (self.num_blocks - self.state_blocks) * self.block_size + 1)

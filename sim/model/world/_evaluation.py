@@ -1,7 +1,8 @@
-"""Evaluations on the simulated engines, by the rules of `executor.runtime.results.evaluation`.
+"""Simulates evaluations on held-out tasks, following `executor.runtime.results.evaluation`.
 
-An engine joins when it has loaded the version that is due, and keeps those weights until the evaluation is over. The
-end of the next train step waits too. Episodes go straight to the engines, so the controller hears nothing of them.
+An engine joins an evaluation once it has loaded the weight version to evaluate, and keeps those weights until
+the evaluation ends. The next train step cannot finish before then either. Episodes go directly to the
+engines, so the controller never sees them.
 """
 
 import itertools
@@ -23,12 +24,18 @@ from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import ChunkLists, Episode, path_of
 
 _FIRST_CHAIN = -(1 << 55)
-"""No chain of a training trajectory has an id from here on, so evaluations share no prefix with them."""
+"""The first id for evaluation episodes and their prefix-cache entries. Training trajectories never use this
+range, so they share no prefix with evaluations.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """An episode of the workload. shared_tokens: of the prompt that it shares with its task's other samples."""
+    """A workload episode that is used as an evaluation sample.
+
+    Attributes:
+        shared_tokens: The prompt tokens shared with the other samples of its task.
+    """
 
     task: int
     columns: ChunkLists
@@ -40,9 +47,12 @@ class _Sample:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationPlan:
-    """samples: the episodes of every evaluation. concurrency: episodes at a time on each engine.
+    """The episodes, interval and concurrency limits of a run's simulated evaluations.
 
-    max_open: the environments that may be open at a time on all engines together; None for no limit.
+    Attributes:
+        samples: The episodes that every evaluation runs.
+        concurrency: The maximum number of concurrent episodes per engine.
+        max_open: The maximum number of open environments across all engines, or None for no limit.
     """
 
     samples: list[_Sample]
@@ -54,7 +64,7 @@ class EvaluationPlan:
     def of(
         cls, load: EvaluationLoad, source: WorkloadSource, concurrency: int, max_open: int | None = None
     ) -> "EvaluationPlan":
-        """Let the workload's first groups stand for the held-out tasks. They repeat if there are too few."""
+        """Build a plan that uses the workload's first groups as held-out tasks, repeating them if too few."""
         groups = itertools.islice(itertools.cycle(_groups(source)), load.num_tasks)
         samples = [
             _Sample(task, *members[number % len(members)])
@@ -65,7 +75,7 @@ class EvaluationPlan:
 
 
 def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int, float, int]]]:
-    """Yield the members of each group, each with the fields of a `_Sample` after its task."""
+    """Yield each group of the workload as a list of tuples with the `_Sample` fields other than `task`."""
     while (chunk := source.next_chunk()) is not None:
         columns, first_turn = ChunkLists(chunk), chunk.first_turn.tolist()
         for _, members in itertools.groupby(range(chunk.num_trajectories), key=chunk.group_id.item):
@@ -76,9 +86,12 @@ def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int,
 
 @dataclass(slots=True)
 class _Evaluation:
-    """waiting: the samples that no engine plays. playing: for each engine that takes part, its samples by episode.
+    """The state of an evaluation in progress.
 
-    unopened: the episodes of `playing` that wait for room under `EvaluationPlan.max_open`, oldest first.
+    Attributes:
+        waiting: The samples not yet assigned to an engine.
+        playing: Each participating engine's samples, by episode id.
+        unopened: The assigned episodes that wait to start because of `EvaluationPlan.max_open`, oldest first.
     """
 
     version: int
@@ -93,14 +106,21 @@ class _Evaluation:
 
 
 class SimEvaluator:
-    """make_environment: the held-out tasks have one of their own, with its own slots.
+    """Runs evaluations on the simulated rollout engines.
 
-    score_group: computes one task's group reward and then calls back; None if the job has no such reward.
-    running_t: the ticks with an evaluation in progress. holding_t: those of them in which the run waited for it.
+    Args:
+        make_environment: Creates the separate environment for held-out tasks, with its own concurrency
+            limits.
+        score_group: Computes one task's group reward and then calls back. None if the job has no group
+            reward.
+
+    Attributes:
+        running_t: The total ticks with an evaluation in progress.
+        holding_t: The part of `running_t` during which the run waited for the evaluation.
     """
 
     engines: SimEngines
-    """The driver sets them, because their events pass through `observe`."""
+    """The rollout engines. The driver sets this after construction, because their events pass through `observe`."""
 
     def __init__(
         self,
@@ -120,11 +140,14 @@ class SimEvaluator:
         self.running_t = self.holding_t = 0
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics of the evaluations that have ended."""
+        """Return the timing metrics of the completed evaluations."""
         return {"evaluation_s": to_seconds(self.running_t), "evaluation_hold_s": to_seconds(self.holding_t)}
 
     def observe(self, send: Callable[[ev.Event], None], event: ev.Event) -> None:
-        """Pass an event of the engines on. An engine joins first, so that no action reaches it before."""
+        """Forward an engine's event to `send`, first adding the engine to an evaluation if one is due.
+
+        This order ensures that no action reaches the engine before it has joined.
+        """
         if type(event) is ev.WeightsLoaded:
             self._on_loaded(event.replica_id, event.version)
         elif type(event) is ev.ReplicaReady and event.closes != NO_ACTION:
@@ -140,7 +163,7 @@ class SimEvaluator:
         self._current.afterwards.append(then)
 
     def join(self, replica_id: ReplicaId, version: int) -> None:
-        """Let an engine with these weights take part in their evaluation, which begins with the first."""
+        """Add an engine to the evaluation of weight version `version`, starting the evaluation if needed."""
         if self._current is None:
             self._current = _Evaluation(version, self._clock.now, deque(self._plan.samples))
         self._current.playing[replica_id] = {}
@@ -161,7 +184,7 @@ class SimEvaluator:
             self._current.wanted_t = self._clock.now
 
     def _fill(self) -> None:
-        """Give every engine episodes up to its limit, and end the evaluation when none is left."""
+        """Assign episodes to each engine up to its limit, and finish the evaluation when none remain."""
         current = self._current
         assert current is not None
         for replica_id, playing in current.playing.items():
@@ -169,7 +192,7 @@ class SimEvaluator:
                 self._begin(current, replica_id, current.waiting.popleft())
         max_open = self._plan.max_open or inf
         while current.unopened and len(self._replica_of) - len(current.unopened) < max_open:
-            # An episode that ended at once would otherwise end inside this method.
+            # Defer the start, or an episode that ends immediately would re-enter this method.
             self._clock.call_later(0, partial(self._start, current.unopened.popleft()))
         if any(current.playing.values()):
             return
@@ -209,7 +232,7 @@ class SimEvaluator:
             self._environment.start(NO_ACTION, StartTrajectory(number, "evaluation"))
 
     def _heard(self, event: ev.Event) -> None:
-        """Take an event of the held-out environment."""
+        """Handle an event from the evaluation's environment."""
         if isinstance(event, ev.TrajectoryStarted):
             self._generate(event.trajectory_id, 0)
         elif isinstance(event, ev.ToolReturned):
@@ -227,7 +250,7 @@ class SimEvaluator:
                 return
             if failure is None:
                 self._environment.after_turn(episode, turn)
-            else:  # It is too long for the engine, which leaves it out.
+            else:  # The turn is too long for the engine, so the episode is skipped.
                 self._close(number)
                 self._played(number)
 
@@ -244,7 +267,7 @@ class SimEvaluator:
         )
 
     def _on_down(self, replica_id: ReplicaId) -> None:
-        """The engine's episodes start again on the others. Without others, the evaluation is abandoned."""
+        """Restart a stopped engine's episodes on the other engines, or abandon the evaluation if none remain."""
         current = self._current
         assert current is not None
         for number, sample in current.playing.pop(replica_id).items():
@@ -262,6 +285,6 @@ class SimEvaluator:
         self.holding_t += 0 if current.wanted_t is None else now_t - current.wanted_t
         for replica_id in current.playing:
             self.engines.release(replica_id)
-        # This may run while the last engine goes down, whose own events must come first.
+        # Defer the callbacks: the last engine may be going down, and its events must come first.
         for then in current.afterwards:
             self._clock.call_later(0, then)

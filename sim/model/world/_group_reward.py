@@ -16,7 +16,7 @@ from sim.model.world._slots import Ended, SlotQueues
 
 
 def score_group(clock: Clock, queues: SlotQueues | None, duration_t: int, ended: Ended) -> None:
-    """Compute one group's reward, in a slot if there are any."""
+    """Simulate computing one group's reward, first waiting for a reward slot if `queues` is given."""
     if queues is None:
         clock.call_later(duration_t, partial(ended, 0.0))
     else:
@@ -24,10 +24,16 @@ def score_group(clock: Clock, queues: SlotQueues | None, duration_t: int, ended:
 
 
 class GroupReward:
-    """Stands between the environment and the controller. record: receives every step, as it would without this."""
+    """A filter between the environment and the controller that delays rewards until a group is scored.
+
+    Args:
+        record: Receives every controller step, unchanged.
+    """
 
     send: Emit
-    """Where events go. The driver sets it, because its event loop needs `on_step` first."""
+    """The callback that delivers events. The driver sets it after construction, because its event loop needs
+    `on_step` first.
+    """
 
     def __init__(
         self,
@@ -45,7 +51,7 @@ class GroupReward:
         self._rewards: dict[GroupId, dict[TrajectoryId, float]] = {}
 
     def emit(self, event: ev.Event) -> None:
-        """Pass an event of the environment on, and keep its reward back."""
+        """Forward an environment event, withholding a finished trajectory's reward until its group is scored."""
         if isinstance(event, ev.TrajectoryFinished):
             group_id = self._view.trajectories[event.trajectory_id].group_id
             self._rewards.setdefault(group_id, {})[event.trajectory_id] = event.reward
@@ -53,7 +59,7 @@ class GroupReward:
         self.send(event)
 
     def on_step(self, step: Step) -> None:
-        """Start scoring the groups that this step has left without a trajectory in flight."""
+        """Record a controller step, and start scoring the groups that have no trajectory left in flight."""
         self._record(step)
         has_drops = any(isinstance(action, DropTrajectory) for action in step.actions)
         if not (has_drops or isinstance(step.event, ev.TrajectoryFinished)):

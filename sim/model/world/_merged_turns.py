@@ -1,8 +1,8 @@
-"""Merges a trajectory's consecutive turns, which makes a simulation several times faster and less exact.
+"""Merges a trajectory's consecutive turns, which makes a simulation several times faster but less exact.
 
-A merged trajectory keeps its output tokens, its last context, its time in tools, and the mean context of a decoded
-token. It loses the fixed cost of each turn that vanishes, and that turn's chance of finding its prefix evicted. The
-last turn stays separate, because its tool call is the reward.
+Merging preserves a trajectory's output tokens, final context length, tool time, and mean context per decoded
+token. It loses each removed turn's fixed overhead and chance of a prefix-cache miss. The last turn stays
+separate, because its tool call computes the reward.
 """
 
 from dataclasses import replace
@@ -13,11 +13,11 @@ from libra.workloads.table import Chunk
 
 
 def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
-    """Return the chunk with at most `max_turns` turns in each trajectory.
+    """Return the chunk with consecutive turns merged, so that no trajectory has more than `max_turns`.
 
     Args:
-        max_turns: At least 2.
-        timeout_s: The limit on a tool call, which applies to each call before their times are added.
+        max_turns: The turn limit, which must be at least 2.
+        timeout_s: The tool timeout, which caps each call before the latencies are summed.
     """
     counts = np.diff(chunk.first_turn)
     turn = np.arange(chunk.num_turns) - np.repeat(chunk.first_turn[:-1], counts)
@@ -32,7 +32,7 @@ def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
     output = sums(outputs)
     mean_context = sums(outputs * (prompts + outputs / 2)) / output
     prompt = np.rint(mean_context - output / 2).astype(np.int64)
-    # A context that shrinks between turns can put that prompt outside the turns' own sizes.
+    # If the context shrinks between turns, this prompt may fall outside the original turns' range.
     longest = np.maximum.reduceat(prompts + outputs, begins)
     prompt = np.maximum(np.minimum(prompt, longest - output), prompts[begins])
     rewritten = sums(np.where(turn > 0, np.roll(prompts + outputs, 1) - chunk.prefix_tokens, 0))

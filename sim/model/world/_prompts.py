@@ -1,4 +1,4 @@
-"""Describes groups to a trainer that computes their prompt once, or skips those whose rewards are all equal."""
+"""Token counts of GRPO groups, for modeling trainers that share prompts or skip equal-reward groups."""
 
 from collections.abc import Iterable
 
@@ -11,7 +11,10 @@ from libra.workloads.table import Chunk, Prefix
 
 
 class GroupPrompts:
-    """Takes prompts and rewards from the workload, and the finished trajectories from the controller's view."""
+    """Tracks each group's shared prompt length and rewards, as input to the trainer's cost model.
+
+    Prompts and rewards come from the workload, and finished trajectories from the controller's view.
+    """
 
     def __init__(self, view: ClusterView, *, skips_equal_rewards: bool) -> None:
         self._view = view
@@ -19,7 +22,7 @@ class GroupPrompts:
         self._tokens: dict[int, int] = {}
 
     def add(self, chunk: Chunk, _: object = None) -> None:
-        """Note the groups of a chunk. `SimSource` may call this for each one that it opens."""
+        """Record the shared prompt lengths and rewards of a chunk. `SimSource` may call this for each chunk."""
         common: dict[int, Prefix] = {}
         for group_id, prefix in zip(chunk.group_id.tolist(), chunk.prefix, strict=True):
             common[group_id] = _common(common.get(group_id, prefix), prefix)
@@ -28,7 +31,10 @@ class GroupPrompts:
             self._rewards.update(zip(chunk.trajectory_id.tolist(), chunk.reward.tolist(), strict=True))
 
     def groups(self, group_ids: Iterable[GroupId]) -> list[Group]:
-        """Describe the complete groups that are computed. Each member computes the prompt's last token itself."""
+        """Return (shared prompt tokens, trajectory lengths) for each complete group that is not skipped.
+
+        The shared count excludes the prompt's last token, which each member computes itself.
+        """
         found: list[Group] = []
         for group_id in group_ids:
             group = self._view.groups[group_id]

@@ -1,4 +1,4 @@
-"""The queues in which sandboxes' starts, tool calls and rewards wait for their slots, in the order of arrival."""
+"""FIFO queues that limit the concurrency of simulated sandbox starts, tool calls and rewards."""
 
 from collections import deque
 from collections.abc import Callable
@@ -9,7 +9,7 @@ from libra.workloads._real_job import EpisodeSlots
 from sim.model.clock import Clock, to_seconds, to_ticks
 
 Ended: TypeAlias = Callable[[float], None]
-"""Called when the work is over, with the seconds that it has waited."""
+"""A callback invoked when the work completes, with the seconds that it spent queued."""
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class _Pool:
 
 @dataclass(slots=True)
 class _Use:
-    """Work that needs a slot of each of `pools`. It takes them in that order, and has `num_taken` so far."""
+    """A job that needs one slot from each of `pools`, acquired in order. It has `num_taken` so far."""
 
     pools: list[_Pool]
     duration_t: int
@@ -32,7 +32,11 @@ class _Use:
 
 @dataclass(slots=True)
 class _Node:
-    """groups: the trajectories that have a sandbox here, by group."""
+    """A sandbox node, with its concurrency slots for tool calls and sandbox starts.
+
+    Attributes:
+        groups: The trajectories that have a sandbox on this node, by group.
+    """
 
     calls: _Pool | None
     starts: _Pool | None
@@ -44,7 +48,10 @@ def _pool(num_slots: int | None) -> _Pool | None:
 
 
 class SlotQueues:
-    """The slots of one environment. Work that takes no time needs none, and should not come here."""
+    """Simulates an environment's concurrency limits on sandbox starts, tool calls and rewards.
+
+    Work that takes no time needs no slot and should bypass this class.
+    """
 
     def __init__(self, clock: Clock, slots: EpisodeSlots, num_nodes: int) -> None:
         self._clock, self._slots = clock, slots
@@ -53,17 +60,17 @@ class SlotQueues:
         starts = (slots.calls_per_node or slots.calls) if slots.limits_starts else None
         count = 1 if slots.calls_per_node is None else num_nodes
         self._nodes = [_Node(_pool(slots.calls_per_node), _pool(starts)) for _ in range(count)]
-        self._node_of: dict[int, _Node] = {}  # by group
-        self._uses: dict[int, _Use] = {}  # the last call or reward of each trajectory
+        self._node_of: dict[int, _Node] = {}  # By group id.
+        self._uses: dict[int, _Use] = {}  # Each trajectory's latest tool call or reward.
         self._next_call_t = 0
 
     def start(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
-        """Start a sandbox. A drop does not interrupt that."""
+        """Queue a sandbox start. Dropping the trajectory does not interrupt it."""
         self._advance(self._use([self._place(trajectory_id, group_id).starts], duration_t, ended))
 
     def call(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
-        """Run a tool call."""
-        # In this order, a busy node holds none of the whole job's slots while it waits for its own.
+        """Queue a tool call, subject to the concurrency and rate limits."""
+        # Take the node's slot first, so that a call waiting on a busy node occupies no job-wide slot.
         use = self._use([self._place(trajectory_id, group_id).calls, self._calls], duration_t, ended)
         self._uses[trajectory_id] = use
         if self._slots.calls_per_s is None:
@@ -74,7 +81,7 @@ class SlotQueues:
         self._clock.call_later(turn_t - self._clock.now, lambda: self._advance(use))
 
     def reward(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
-        """Compute an episode's reward."""
+        """Queue the computation of an episode's reward."""
         if self._slots.rewards_are_calls:
             self.call(trajectory_id, group_id, duration_t, ended)
             return
@@ -82,11 +89,11 @@ class SlotQueues:
         self._advance(use)
 
     def group_reward(self, duration_t: int, ended: Ended) -> None:
-        """Compute the reward of a whole group, which takes one slot."""
+        """Queue the computation of a whole group's reward, which takes one slot."""
         self._advance(self._use([self._rewards], duration_t, ended))
 
     def leave(self, trajectory_id: int, group_id: int) -> None:
-        """The episode is over or dropped. A call under way ends, and its slot is free at once."""
+        """Remove a finished or dropped episode, cancelling any call in flight and freeing its slot immediately."""
         use = self._uses.pop(trajectory_id, None)
         if use is not None and not use.is_over:
             self._release(use)
@@ -98,7 +105,10 @@ class SlotQueues:
             del node.groups[group_id], self._node_of[group_id]
 
     def _place(self, trajectory_id: int, group_id: int) -> _Node:
-        """Return the group's node. A new group gets the one with the fewest, and nodes that tie take turns."""
+        """Assign a trajectory to its group's node, and return that node.
+
+        A new group goes to the node with the fewest groups, with ties broken round-robin.
+        """
         node = self._node_of.get(group_id)
         if node is None:
             number = min(range(len(self._nodes)), key=lambda each: len(self._nodes[each].groups))
@@ -111,7 +121,7 @@ class SlotQueues:
         return _Use([each for each in pools if each is not None], duration_t, self._clock.now, ended)
 
     def _advance(self, use: _Use) -> None:
-        """Take the slots that are still missing, as far as they are free, and begin with all of them."""
+        """Acquire the job's remaining slots in order, and start it once it has them all."""
         if use.is_over:
             return
         for pool in use.pools[use.num_taken :]:
@@ -130,7 +140,7 @@ class SlotQueues:
 
     def _release(self, use: _Use) -> None:
         use.is_over = True
-        # The last pool goes first, so that those who waited there stay ahead of the node's next call.
+        # Release in reverse, so that jobs waiting on the last pool stay ahead of the node's next call.
         for pool in reversed(use.pools[: use.num_taken]):
             pool.num_free += 1
             while pool.num_free and pool.waiting:

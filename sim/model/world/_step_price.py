@@ -1,4 +1,4 @@
-"""The price of a whole train step, for a trainer that can use each trajectory's length."""
+"""The time model of a whole train step, for trainers whose time depends on each trajectory's length."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -7,18 +7,21 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class StepPrice:
-    """A `TrainerPlan.step_s` that also prices lengths. A plain function in its place gets only the totals."""
+    """A train step time model that accepts either batch totals or individual trajectory lengths.
+
+    It serves as `TrainerPlan.step_s`. A plain function used there receives only the totals.
+    """
 
     of_totals: Callable[[Any, int], float]
     of_lengths: Callable[[Sequence[int]], float]
 
     def __call__(self, num_tokens: float, num_trajectories: int) -> float:
-        """Return the seconds for trajectories of equal length."""
+        """Return the seconds of a train step, assuming trajectories of equal length."""
         return self.of_totals(num_tokens, num_trajectories)
 
 
 def whole_step_s(step_s: Callable[[int, int], float], lengths: Sequence[int]) -> float:
-    """Return the seconds of a step on trajectories of these lengths."""
+    """Return the seconds of a train step on trajectories of the given lengths."""
     if isinstance(step_s, StepPrice):
         return step_s.of_lengths(lengths)
     return step_s(sum(lengths), len(lengths))

@@ -1,7 +1,7 @@
-"""The serving engines as the controller meets them: the `RolloutEngines` port over `sim.model.engine`.
+"""The simulator's implementation of the `RolloutEngines` interface.
 
-It turns actions into requests and ended requests into events, and owns the life of each replica. What happens
-inside a replica is `sim.model.engine`'s business.
+It turns controller actions into engine requests and completed requests into events, and manages each
+replica's lifecycle. `sim.model.engine` simulates what happens inside a replica.
 """
 
 from collections.abc import Callable
@@ -24,9 +24,17 @@ from sim.model.world.turn_request import AsideRequest, TurnRequest, failed_event
 
 
 class SimEngines:
-    """The port. `after_turn(episode, turn)` is called when a turn has finished and been reported. `kv_price`: of KV
-    that is copied between replicas; None where it is not. cluster: makes new replicas; None: there are only `plans`.
-    `on_new` hears of each when it is asked for. first_index: of the engines among all on this clock (`Clock`)."""
+    """The simulated rollout replicas, which execute the controller's actions (see `RolloutEngines`).
+
+    Args:
+        after_turn: Called with (episode, turn) after a finished turn has been reported.
+        kv_price: The cost model for KV transfers between replicas, or None if they are disabled.
+        cluster: Creates additional replicas. If None, only those in `plans` exist.
+        first_index: The index of the first engine among all engines on `clock`.
+
+    Attributes:
+        on_new: Called with the id of each additional replica when it is requested.
+    """
 
     def __init__(
         self,
@@ -44,8 +52,9 @@ class SimEngines:
     ) -> None:
         self._clock = clock
         self._first_index = first_index
-        self._broadcast = broadcast  # see `SimTrainer.broadcast`
-        self._receiving: dict[ReplicaId, Callable[[], None]] = {}  # tells the trainer that the load has ended
+        self._broadcast = broadcast  # See `SimTrainer.broadcast`.
+        # Callbacks that notify the trainer when a replica's weight load has ended.
+        self._receiving: dict[ReplicaId, Callable[[], None]] = {}
         self._kind = kind
         self._episodes = episodes
         self._emit = emit
@@ -58,22 +67,22 @@ class SimEngines:
         self._pending: dict[ReplicaId, set[ActionId]] = {plan.replica_id: set() for plan in plans}
         self._migrations = Migrations(clock, emit, kv_price, self._pending)
         self.serves_aborts = True
-        self.num_ended = 0  # turns that ended, well or not
-        self.num_cut_short = 0  # turns that failed with some of their tokens
+        self.num_ended = 0  # Turns that finished or failed.
+        self.num_cut_short = 0  # Turns that failed after generating some tokens.
         self.replicas = {plan.replica_id: Replica(plan) for plan in plans}
 
-    # -- port ---------------------------------------------------------------------------------------------
+    # The `RolloutEngines` interface.
 
     def boot(self) -> None:
-        """The replicas that are there when the run begins."""
+        """Bring up the replicas that exist at the start of the run."""
         for replica in self.replicas.values():
             self.bring_up(replica, NO_ACTION)
 
     def submit(self, action_id: ActionId, action: act.SubmitTurn) -> None:
-        """See `RolloutEngines`."""
+        """Submit a turn to a replica for generation."""
         replica = self.replicas[action.replica_id]
         engine = replica.engine
-        if engine is None:  # it died while the action was under way
+        if engine is None:  # The replica died while the action was in flight.
             now_s = to_seconds(self._clock.now)
             if replica.unnoticed is not None:
                 replica.unnoticed.never_begun.append((action_id, action, now_s))
@@ -100,7 +109,7 @@ class SimEngines:
         engine.submit(request)
 
     def abort(self, action: act.AbortTurn) -> None:
-        """See `RolloutEngines`. A turn that has ended already is left alone, and a dead replica answers nothing."""
+        """Abort a turn. This does nothing if the turn has already ended or its replica is down."""
         request = self._requests.get(action.submit_id)
         if request is not None and self.serves_aborts:
             engine = self.replicas[request.replica_id].engine
@@ -108,7 +117,7 @@ class SimEngines:
                 engine.abort(request)
 
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
-        """See `RolloutEngines`, and `sim.model.world.migrations` for the rules."""
+        """Copy a trajectory's KV cache to another replica, by the rules of `sim.model.world.migrations`."""
         migrations = self._migrations
         if not migrations.possible:
             migrations.refuse(action_id, NO_TRANSFER)
@@ -121,7 +130,7 @@ class SimEngines:
         migrations.start(action_id, action, self._episodes[action.trajectory_id].path, source, target)
 
     def load_weights(self, action_id: ActionId, action: act.LoadWeights) -> None:
-        """See `RolloutEngines`."""
+        """Load a weight version on a replica, pausing its turns during the load."""
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
@@ -146,7 +155,7 @@ class SimEngines:
             )
 
         def begin(ended: Callable[[], None]) -> None:
-            if replica.engine is not engine:  # It went down while it waited for the trainer.
+            if replica.engine is not engine:  # The replica went down while waiting for the trainer.
                 ended()
                 return
             self._end_receiving(action.replica_id)
@@ -163,7 +172,7 @@ class SimEngines:
             self._receiving.pop(replica_id)()
 
     def start(self, action_id: ActionId, action: act.StartReplica) -> None:
-        """See `RolloutEngines`. The replica comes up with the published weights."""
+        """Start a replica, which comes up with the latest published weights."""
         try:
             replica = self.replicas.get(action.replica_id) or self._made(action)
             replica.check_start(action)
@@ -174,7 +183,7 @@ class SimEngines:
         self._clock.call_later(replica.plan.start_t, lambda: self.bring_up(replica, action_id))
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
-        """See `RolloutEngines`."""
+        """Emit `ReplicaDrained` once the replica has no turns left."""
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
@@ -184,7 +193,7 @@ class SimEngines:
         pending.add(action_id)
 
         def on_drained() -> None:
-            if action_id not in pending:  # it went down, and with it its last turn
+            if action_id not in pending:  # The replica went down, which also ended its last turn.
                 return
             pending.discard(action_id)
             self._emit(ev.ReplicaDrained(action_id, action.replica_id))
@@ -192,9 +201,9 @@ class SimEngines:
         engine.drain(on_drained)
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
-        """See `RolloutEngines`."""
+        """Stop a replica and abort its turns."""
         replica = self.replicas.get(action.replica_id)
-        if replica is None:  # its start was refused
+        if replica is None:  # Its start was rejected.
             self._emit(went_down(action_id, FailureKind.REPLICA_LOST))
             return
         engine = replica.engine
@@ -206,7 +215,7 @@ class SimEngines:
         self._emit(ev.ReplicaStopped(action_id, action.replica_id))
 
     def put_to_sleep(self, action_id: ActionId, action: act.SleepReplica) -> None:
-        """See `RolloutEngines`."""
+        """Put a replica to sleep to free its GPU memory, aborting its turns."""
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
@@ -223,19 +232,24 @@ class SimEngines:
         self._clock.call_later(replica.plan.sleep_t, lambda: self._emit(asleep))
 
     def wake(self, action_id: ActionId, action: act.WakeReplica) -> None:
-        """See `RolloutEngines`."""
+        """Wake a sleeping replica, which comes up with the latest published weights."""
         replica = self.replicas[action.replica_id]
         replica.starting = True
         self._clock.call_later(replica.plan.wake_t, lambda: self.bring_up(replica, action_id))
 
-    # -- evaluations --------------------------------------------------------------------------------------
+    # Evaluations.
 
     def hold(self, replica_id: ReplicaId, on_wanted: Callable[[], None], on_down: Callable[[], None]) -> None:
-        """Let the replica's loads and its sleep wait until `release`. See `Hold` for the two callbacks."""
+        """Reserve a replica for an evaluation, deferring its weight loads and sleep until `release`.
+
+        Args:
+            on_wanted: Called whenever an action is deferred.
+            on_down: Called if the replica goes down.
+        """
         self.replicas[replica_id].hold = Hold(on_wanted, on_down)
 
     def release(self, replica_id: ReplicaId) -> None:
-        """End the hold, and do what has waited for that."""
+        """End an evaluation's reservation of a replica, and run the actions that were deferred."""
         replica = self.replicas[replica_id]
         hold, replica.hold = replica.hold, None
         assert hold is not None
@@ -246,7 +260,7 @@ class SimEngines:
     def serve_aside(
         self, replica_id: ReplicaId, episode: Episode, turn: int, ended: Callable[[FailureKind | None], None]
     ) -> None:
-        """Generate a turn on a replica that is held, without any event."""
+        """Generate an evaluation turn on a reserved replica, without emitting any controller event."""
         replica, row = self.replicas[replica_id], episode.row + turn
         assert replica.engine is not None
         if turn:
@@ -262,15 +276,18 @@ class SimEngines:
     def _waits_for_hold(self, replica: Replica, action_id: ActionId, perform: Callable[[], None]) -> bool:
         if replica.hold is None:
             return False
-        self._pending[replica.plan.replica_id].add(action_id)  # It fails if the replica goes down.
+        self._pending[replica.plan.replica_id].add(action_id)  # The action fails if the replica goes down.
         replica.hold.waiting.append((action_id, perform))
         replica.hold.on_wanted()
         return True
 
-    # -- what no action asks for --------------------------------------------------------------------------
+    # Operations that the controller does not request.
 
     def sleep(self, replica_id: ReplicaId) -> None:
-        """A replica that is up gives up its turns, told as `libra.core._bookkeeping.reduce` says."""
+        """Put a running replica to sleep without a controller action, aborting its turns.
+
+        `ReplicaStopped` precedes the turns' failures, as `libra.core._bookkeeping.reduce` requires.
+        """
         replica = self.replicas[replica_id]
         engine, replica.engine = replica.engine, None
         assert engine is not None
@@ -278,7 +295,7 @@ class SimEngines:
         self._put_down(replica, engine)
 
     def lose(self, replica_id: ReplicaId, notice_t: int) -> bool:
-        """The replica dies now, which is known `notice_t` ticks later. False if it was down already."""
+        """Crash a replica, and report it `notice_t` ticks later. Return False if it was already down."""
         replica = self.replicas[replica_id]
         engine = replica.engine
         if engine is None:
@@ -293,16 +310,16 @@ class SimEngines:
         return True
 
     def _notice(self, replica: Replica, unnoticed: Unnoticed) -> None:
-        """A health check finds the replica dead."""
-        replica.unnoticed = None  # before anybody hears of it: the answer may be to start it again
+        """Report a replica's crash, once the simulated health check detects it."""
+        replica.unnoticed = None  # Clear this first, because a policy may respond by restarting the replica.
         unnoticed.notice(replica.plan.replica_id, self._clock.now, self._emit)
 
     def set_slow(self, replica_id: ReplicaId, slow: bool) -> None:
-        """Make the replica a straggler, or no longer."""
+        """Turn a replica's straggler slowdown on or off."""
         self.replicas[replica_id].set_slow(slow)
 
     def sample(self) -> ev.MetricsSampled:
-        """Poll every replica that is up."""
+        """Return the running and waiting request counts and the KV cache usage of every replica that is up."""
         up = [(r, r.engine) for r in self.replicas.values() if r.engine is not None]
         return ev.MetricsSampled(
             tuple(r.plan.replica_id for r, _ in up),
@@ -312,7 +329,7 @@ class SimEngines:
         )
 
     def close(self) -> None:
-        """The run is over: settle the counters of what still runs."""
+        """Finalize the counters of the replicas that are still running at the end of the run."""
         for replica in self.replicas.values():
             if replica.engine is not None:
                 replica.engine.settle()
@@ -320,10 +337,10 @@ class SimEngines:
                 replica.engine = None
             replica.left(to_seconds(self._clock.now))
 
-    # -- inside -------------------------------------------------------------------------------------------
+    # Helpers.
 
     def _made(self, action: act.StartReplica) -> Replica:
-        """One that has never been there. Raises UserError."""
+        """Create and register a replica with a new id, or raise `UserError` if that is not possible."""
         if self._cluster is None:
             raise UserError("no such replica in this cluster")
         replica = Replica(self._cluster.replica(action.replica_id, action.tp, action.node_id))
@@ -333,7 +350,7 @@ class SimEngines:
         return replica
 
     def bring_up(self, replica: Replica, action_id: ActionId) -> None:
-        """It serves from now on, with the published weights."""
+        """Create a replica's engine with the latest published weights, and emit `ReplicaReady`."""
         plan = replica.plan
         replica.starting = False
         version = self._published_version()
@@ -350,20 +367,20 @@ class SimEngines:
         self._emit(plan.ready(action_id, version))
 
     def _cannot(self, replica: Replica, action_id: ActionId) -> None:
-        """The replica is down: the action fails, as soon as that is known."""
+        """Fail an action on a replica that is down, waiting until its crash is detected if necessary."""
         if replica.unnoticed is not None:
             replica.unnoticed.actions.append(action_id)
         else:
             self._emit(ev.ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down"))
 
     def _put_down(self, replica: Replica, engine: Engine) -> None:
-        """It is not to serve any more: all that was pending on it is aborted."""
+        """Shut down a replica's engine, and abort all its turns and pending actions."""
         replica.left(to_seconds(self._clock.now))
         for pending_id in self._take_down(replica, engine, FailureKind.ABORTED):
             self._emit(went_down(pending_id, FailureKind.ABORTED))
 
     def _take_down(self, replica: Replica, engine: Engine, kind: FailureKind) -> list[ActionId]:
-        """End the engine and its turns; what else was pending on it is the caller's to end."""
+        """Stop an engine and fail its turns. Return its other pending actions, which the caller must fail."""
         engine.settle()
         replica.totals.append((replica.ready_s, to_seconds(self._clock.now), engine))
         pending = self._pending[replica.plan.replica_id]

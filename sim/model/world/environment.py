@@ -1,4 +1,4 @@
-"""Episodes' environments: starts, tool calls with a timeout, rewards. The `EnvironmentPort` of the simulator."""
+"""The simulator's `EnvironmentPort`, which models sandbox starts, tool calls and rewards."""
 
 from functools import partial
 
@@ -14,9 +14,12 @@ from sim.model.world.episodes import Episode
 
 
 class SimEnvironment:
-    """See the module. Latencies and outcomes come from the workload; a call longer than the timeout is one.
+    """Simulates each episode's sandbox start, tool calls and reward.
 
-    queues: for the slots of starts, calls and rewards; None where all run at once.
+    Latencies and outcomes come from the workload. A call longer than `tool_timeout_s` times out.
+
+    Args:
+        queues: The concurrency limits on starts, calls and rewards, or None for no limits.
     """
 
     def __init__(
@@ -28,18 +31,18 @@ class SimEnvironment:
         queues: SlotQueues | None = None,
     ) -> None:
         self._queues = queues
-        # The environments that are prepared in a queue, each with the start that waits for it.
+        # Environments being prewarmed through a queue, each with its deferred start event, if any.
         self._preparing: dict[int, ev.TrajectoryStarted | None] = {}
         self._clock = clock
         self._episodes = episodes
         self._timeout_s = tool_timeout_s
         self._emit = emit
         self._returns: Callbacks = [self._returned]
-        self._ready_t: dict[int, int] = {}  # of the prepared environments that wait for their trajectories
+        self._ready_t: dict[int, int] = {}  # When each prewarmed, unused environment is ready.
         self.num_finished = 0
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
-        """See `EnvironmentPort`."""
+        """Prewarm a trajectory's environment, and emit `EnvironmentPrepared` when it is ready."""
         prepared = ev.EnvironmentPrepared(action_id, action.trajectory_id)
         episode = self._episodes[action.trajectory_id]
         latency_t = to_ticks(episode.start_latency_s)
@@ -63,7 +66,7 @@ class SimEnvironment:
         self._emit(ev.TrajectoryStarted(action_id, episode.trajectory_id, 0, waited_s))
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """See `EnvironmentPort`."""
+        """Start a trajectory, and emit `TrajectoryStarted` once its environment is ready."""
         started = ev.TrajectoryStarted(action_id, action.trajectory_id)
         episode = self._episodes[action.trajectory_id]
         latency_s = episode.start_latency_s
@@ -84,16 +87,16 @@ class SimEnvironment:
             self._emit(started)
 
     def drop(self, action: DropTrajectory) -> None:
-        """See `EnvironmentPort`."""
+        """Tear down a dropped trajectory's environment, discarding any tool call in flight."""
         self._ready_t.pop(action.trajectory_id, None)
         episode = self._episodes.pop(action.trajectory_id, None)
-        if episode is not None:  # one that has finished has no environment any more
+        if episode is not None:  # A finished episode no longer has an environment.
             episode.dropped = True
             if self._queues is not None:
                 self._queues.leave(episode.trajectory_id, episode.group_id)
 
     def after_turn(self, episode: Episode, turn: int) -> None:
-        """The turn is over: call its tool, or end the episode."""
+        """Run the tool call that follows a finished turn, or compute the reward after the last turn."""
         latency_s = episode.columns.tool_latency_s[episode.row + turn]
         if latency_s > self._timeout_s:
             latency_s = self._timeout_s
@@ -102,7 +105,7 @@ class SimEnvironment:
             ended = partial(self._answer, episode, turn)
             run(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
             return
-        # The hot path of the world: one SimPy event per turn, without a closure.
+        # This is the simulator's hot path, so it uses one SimPy event per turn and no closure.
         self._clock.wake(self._returns, ARRIVAL, round(latency_s * TICKS_PER_S), (episode, turn))
 
     def _returned(self, returns: Event) -> None:

@@ -1,7 +1,7 @@
-"""Episodes: the world's knowledge of what each live trajectory will do.
+"""The simulator's ground truth about the future turns and tool calls of each live trajectory.
 
-This is the oracle side. Nothing here is reachable from a policy: it learns the length of a turn when the turn
-ends and the latency of a tool when the tool returns.
+Policies cannot access this data. They learn a turn's length when the turn ends, and a tool's latency when the
+tool returns.
 """
 
 import itertools
@@ -14,7 +14,7 @@ _STATUS = tuple(ToolStatus(code) for code in TOOL_STATUS_CODES)
 
 
 class ChunkLists:
-    """A chunk's turn columns as lists: reading one number out of an array costs ten times more."""
+    """The per-turn columns of a workload chunk as Python lists, which index ten times faster than arrays."""
 
     __slots__ = (
         "output_tokens",
@@ -39,10 +39,13 @@ class ChunkLists:
 
 
 class Episode:
-    """One trajectory: its columns, where it stands, and the chains that its context consists of.
+    """The simulator's state for one trajectory: its workload data, its progress and its prefix-cache path.
 
-    row: index of turn 0 in `columns`. num_generated: tokens of the current turn that failed attempts have
-    left in the context. rank: its attention rank on the replica `ranked_on`, the last one that has several.
+    Attributes:
+        row: The index of turn 0 in `columns`.
+        num_generated: The tokens of the current turn that failed attempts have left in the context.
+        rank: Its data-parallel attention rank on replica `ranked_on`, the last multi-rank replica that it
+            used.
     """
 
     __slots__ = (
@@ -88,7 +91,7 @@ class Episode:
 
 
 class Forks:
-    """Chain ids for contexts that leave their history (a rewritten prompt)."""
+    """Allocates new prefix-cache ids for trajectories whose prompt is rewritten between turns."""
 
     __slots__ = ("_ids",)
 
@@ -96,7 +99,7 @@ class Forks:
         self._ids = itertools.count(-(1 << 60))
 
     def enter_turn(self, episode: Episode, turn: int, block_size: int) -> None:
-        """Where turn `turn`'s prompt no longer starts with all of the context so far, branch off the path."""
+        """Fork the episode's prefix-cache path if this turn's prompt does not start with the whole prior context."""
         columns, row = episode.columns, episode.row + turn
         kept = columns.prefix_tokens[row]
         if kept < columns.prompt_tokens[row - 1] + columns.output_tokens[row - 1]:
@@ -104,9 +107,9 @@ class Forks:
 
 
 def path_of(prefix: tuple[tuple[int, int], ...], own_chain: int, block_size: int) -> Path:
-    """Chains of a first prompt: shared ones with their number of full blocks, then the trajectory's own.
+    """Return a first prompt's prefix-cache path: (id, full blocks) of each shared prefix, then `own_chain`.
 
-    A block that straddles two chains counts to the later one.
+    A block that straddles two entries belongs to the later one.
     """
     path: list[tuple[int, int]] = []
     tokens = blocks = 0

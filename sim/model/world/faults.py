@@ -1,7 +1,7 @@
-"""Seeded faults: replicas that die, replicas that are slow, tools that are slow or hang.
+"""Seeded fault injection: replica crashes, stragglers, and slow or hanging tool calls.
 
-Each kind draws from its own stream, indexed by what it hits (replica, chunk), so that switching one on or off
-moves no other draw and every policy of a comparison meets the same faults.
+Each kind of fault has its own random stream, indexed by the replica or workload chunk that it affects.
+Enabling one kind therefore changes no other draws, and all policies in a comparison face the same faults.
 """
 
 import numpy as np
@@ -15,14 +15,14 @@ from sim.model.world.episodes import ChunkLists
 
 
 class ToolFaults:
-    """Slows tool calls in a chunk's columns before the run sees them."""
+    """Injects slow and hanging tool calls into each workload chunk before it is simulated."""
 
     def __init__(self, config: SlowToolConfig, seed: int) -> None:
         self._config = config
         self._seed = seed
 
     def apply(self, columns: ChunkLists, first_trajectory_id: int) -> None:
-        """Change latencies (and, for a hang, the outcome) in place."""
+        """Make randomly chosen tool calls slow or time out, modifying `columns` in place."""
         config = self._config
         if not config.fraction and not config.hang_fraction:
             return
@@ -35,7 +35,7 @@ class ToolFaults:
 
 
 class ReplicaFaults:
-    """Kills and slows replicas at drawn times."""
+    """Injects replica crashes at random times, and slows down randomly chosen replicas."""
 
     def __init__(self, clock: Clock, config: FaultConfig, seed: int, engines: SimEngines) -> None:
         self._clock = clock
@@ -44,7 +44,7 @@ class ReplicaFaults:
         self._engines = engines
 
     def schedule(self) -> None:
-        """Arm all faults; call once, before the run."""
+        """Schedule all replica faults. Call this once, before the run starts."""
         loss = self._config.replica_loss
         if loss.mean_time_between_losses_s > 0:
             for replica_id in self._engines.replicas:

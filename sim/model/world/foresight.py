@@ -1,11 +1,8 @@
-"""What trajectories will still do, for clairvoyant policies: the `Foresight` port over the episodes.
+"""The simulator's `Foresight` interface, which reveals trajectories' futures to oracle policies.
 
-Guarantees that a policy sees the world that it will meet: tool faults are drawn when a chunk of the workload is
-opened, so slow and hanging tools are known with the arrival, and a call that outlasts the time-out counts as long as
-the time-out. Not known are faults of replicas: nobody has decided yet whom they will hit.
-
-A trajectory that has finished or was dropped does nothing more: it has no tokens and no latencies. Only ids that the
-policy has heard of may be asked for.
+A policy sees exactly what the run will encounter. Tool faults are drawn when a workload chunk is loaded, so
+slow and hanging calls are known when a trajectory arrives. Replica faults are not revealed, because the
+trajectories that they will affect are not yet determined.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,21 +21,28 @@ from sim.model.world.source import Opened, open_chunk
 
 
 class EpisodeForesight:
-    """See the module. `episodes`: the live ones, kept by the world."""
+    """An oracle that gives policies the true output lengths and tool latencies of live trajectories.
+
+    A finished or dropped trajectory has empty sequences. Policies may only query trajectories that have
+    arrived.
+
+    Args:
+        episodes: The live episodes, which the simulator keeps up to date.
+    """
 
     def __init__(self, episodes: Mapping[int, Episode], tool_timeout_s: float) -> None:
         self._episodes = episodes
         self._timeout_s = tool_timeout_s
 
     def output_tokens(self, trajectory_id: TrajectoryId) -> Sequence[int]:
-        """See `Foresight`."""
+        """Return the number of output tokens of each turn, starting with turn 0."""
         episode = self._episodes.get(trajectory_id)
         if episode is None:
             return ()
         return episode.columns.output_tokens[episode.row : episode.row + episode.num_turns]
 
     def tool_latency_s(self, trajectory_id: TrajectoryId) -> Sequence[float]:
-        """See `Foresight`."""
+        """Return the seconds of the tool call after each turn, capped at the timeout."""
         episode = self._episodes.get(trajectory_id)
         if episode is None:
             return ()
@@ -47,11 +51,14 @@ class EpisodeForesight:
 
 
 class EpisodeReplay:
-    """The live episodes of a recorded run, made again from its workload, and the foresight over them.
+    """Rebuilds a recorded run's live episodes from its workload, so that oracle policies can be replayed.
 
-    `name`: of the run, for errors. Call `before` with each recorded step before its event is handled, and `after`
-    with it when it has been: an episode is then there exactly as long as it was in the simulation. Memory: what is
-    live, and the chunks, because any group may be requeued.
+    For each recorded step, call `before`, handle the step's event, and then call `after`. Each episode then
+    exists exactly as long as it did in the simulation. Memory grows with the live episodes and all loaded
+    chunks, because any group may be requeued.
+
+    Args:
+        name: The run's name, for error messages.
     """
 
     def __init__(
@@ -71,7 +78,11 @@ class EpisodeReplay:
         self._requeued: dict[int, Opened] = {}
 
     def before(self, step: Step) -> None:
-        """Arrivals and ends. Raises UserError where the workload is not the one that was played."""
+        """Add or remove an episode if the step's event is a trajectory's arrival or completion.
+
+        Raises:
+            UserError: If the workload differs from that of the recorded run.
+        """
         match step.event:
             case ev.TrajectoryArrived() as arrived:
                 coming = self._requeued.pop(arrived.trajectory_id, None) or next(self._coming, None)
@@ -87,7 +98,7 @@ class EpisodeReplay:
                 pass
 
     def after(self, step: Step) -> None:
-        """Drops and requeues that the step asked for."""
+        """Apply the step's actions that drop trajectories or requeue groups."""
         for action in step.actions:
             if isinstance(action, DropTrajectory):
                 self._episodes.pop(action.trajectory_id, None)

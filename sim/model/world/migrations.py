@@ -1,9 +1,11 @@
-"""KV on its way between simulated replicas.
+"""Simulates KV cache transfers between replicas.
 
-Rules. What moves are the full blocks from the start of the trajectory's context that the source could hit when it is
-asked and the target could not (rule E7 of `sim.model.engine.base`); the source keeps them. Copies that leave one
-replica go one after another, and so do copies that come to one. When a copy has arrived the target takes in what
-fits, unless it has other weights by then. A copy ends with the replicas that it is between; its links stay booked.
+A transfer copies the leading full blocks of a trajectory's context that are cached at the source, but not at
+the target, when it is requested (rule E7 of `sim.model.engine.base`). The source keeps its blocks. Each
+replica sends one transfer at a time and receives one at a time.
+
+On arrival, the target stores as many blocks as fit, unless its weights have changed. A transfer fails if
+either replica goes down, but its links stay reserved.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,13 +21,18 @@ from sim.model.world.plan import ReplicaPlan
 from sim.model.world.replica import Replica
 
 KvPrice: TypeAlias = Callable[[int, ReplicaPlan, ReplicaPlan], tuple[int, int]]
-"""(tokens, source, target) -> (bytes, ticks of the copy)."""
+"""A cost model that maps a KV transfer's (tokens, source, target) to its (bytes, duration in ticks)."""
 
 NO_TRANSFER: Final = "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
 
 
 class Migrations:
-    """price: None where KV is not transferred. pending: actions under way by replica, which end with it."""
+    """Schedules and tracks simulated KV cache transfers between replicas.
+
+    Args:
+        price: The transfer cost model, or None if transfers are disabled.
+        pending: The in-flight actions of each replica, which fail if it goes down.
+    """
 
     def __init__(
         self, clock: Clock, emit: Emit, price: KvPrice | None, pending: dict[ReplicaId, set[ActionId]]
@@ -40,17 +47,17 @@ class Migrations:
 
     @property
     def possible(self) -> bool:
-        """Whether KV is transferred at all."""
+        """Whether KV transfer is enabled."""
         return self._price is not None
 
     def refuse(self, action_id: ActionId, message: str) -> None:
-        """It cannot be done."""
+        """Reject a migration by emitting `ActionFailed`."""
         self._emit(ActionFailed(action_id, FailureKind.REFUSED, message))
 
     def start(
         self, action_id: ActionId, action: MigrateTrajectory, path: Path, source: Replica, target: Replica
     ) -> None:
-        """Copy what the context `path` has at the source. Both replicas are up."""
+        """Start copying the cached KV blocks of context `path` from `source` to `target`. Both must be up."""
         sender, receiver = source.engine, target.engine
         assert self._price is not None
         assert sender is not None
@@ -97,7 +104,10 @@ class Migrations:
         self._clock.call_later(start_t + copy_t - self._clock.now, arrived)
 
     def cut(self, action_ids: Iterable[ActionId]) -> None:
-        """These have ended with a replica: whoever else they were pending on hears no more of them."""
+        """Cancel the transfers among `action_ids`, whose replica went down, without emitting any event.
+
+        They are also removed from the other replica's pending actions.
+        """
         for action_id in action_ids:
             if action_id in self._moving:
                 self._forget(action_id)

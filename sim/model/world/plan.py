@@ -1,4 +1,4 @@
-"""What the simulated cluster is made of, and what it could be made of while a run goes on."""
+"""Specifications of the simulated cluster's replicas and trainer, and factories for reconfiguring them."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,9 +14,13 @@ from sim.model.engine.spec import EngineSpec
 
 @dataclass(frozen=True, slots=True)
 class ReplicaPlan:
-    """What a replica is made of. load_t: ticks to load weights; start_t: ticks from start to ready.
+    """The placement, engine settings and timings of one simulated rollout replica.
 
-    sleep_t, wake_t: ticks to free its GPUs for a colocated trainer, and to serve again with new weights.
+    Attributes:
+        load_t: Ticks to load weights.
+        start_t: Ticks from starting to being ready.
+        sleep_t: Ticks to free its GPUs for a colocated trainer.
+        wake_t: Ticks to resume serving with new weights.
     """
 
     replica_id: ReplicaId
@@ -31,7 +35,7 @@ class ReplicaPlan:
     wake_t: int = 0
 
     def ready(self, closes: ActionId, version: WeightVersion) -> ReplicaReady:
-        """It serves these weights."""
+        """Build the `ReplicaReady` event that completes action `closes` with the given weight version."""
         spec = self.spec
         return ReplicaReady(
             closes,
@@ -46,15 +50,19 @@ class ReplicaPlan:
 
 
 _SharedPrice: TypeAlias = Callable[[Sequence[Group], int, bool, bool], float]
-"""Seconds from groups, the number of DP ranks (0 for all), whether the step is streamed, and whether it ends."""
+"""A function from (groups, DP ranks or 0 for all, is streamed, is the step's last part) to training seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainerPlan:
-    """What a trainer is made of: seconds of `step_s(num_tokens, num_trajectories)` and of a publication.
+    """The timing model of a simulated trainer.
 
-    part_s(trajectory_tokens, num_ranks, last): seconds of a part of a streamed step on so many DP ranks, 0 for all;
-    None derives them from `step_s`. shared_s: replaces both for a trainer that shares prompts or skips groups.
+    Attributes:
+        step_s: Maps (num_tokens, num_trajectories) to the seconds of a train step.
+        publish_s: The seconds to publish weights.
+        part_s: Maps (trajectory_tokens, DP ranks or 0 for all, last) to the seconds of one part of a streamed
+            step. If None, the time is derived from `step_s`.
+        shared_s: Replaces `step_s` and `part_s` for a trainer that shares prompts or skips groups.
     """
 
     step_s: Callable[[int, int], float]
@@ -63,7 +71,7 @@ class TrainerPlan:
     shared_s: _SharedPrice | None = None
 
     def streamed_part_s(self, trajectory_tokens: Sequence[int], num_ranks: int = 0, *, last: bool) -> float:
-        """Seconds of a part of a streamed step. The last part includes the update."""
+        """Return the seconds of one part of a streamed train step. The last part includes the optimizer update."""
         if self.part_s is not None:
             return self.part_s(trajectory_tokens, num_ranks, last)
         whole_s = self.step_s(sum(trajectory_tokens), len(trajectory_tokens))
@@ -71,24 +79,31 @@ class TrainerPlan:
 
 
 class Trainers(Protocol):
-    """The trainer in every layout that it may get, given as in `RunStarted`."""
+    """The trainer's timing models for all its possible parallel layouts, given as tuples as in `RunStarted`."""
 
     def plan(self, numbers: tuple[int, ...]) -> TrainerPlan:
-        """What it is made of. Raises UserError where it cannot be built."""
+        """Return the trainer's timing model for a layout, or raise `UserError` if the layout is infeasible."""
         ...
 
     def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
-        """What it takes to get from one to another. moves: on other GPUs."""
+        """Return the time to change the trainer's layout from `before` to `after`.
+
+        Args:
+            moves: Whether the trainer moves to different GPUs.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The cluster, who has its GPUs at the start, and what a plan may bring.
+    """The simulated cluster's size, its initial GPU allocation, and factories for later plan changes.
 
-    train_layout, node_gpus: as in `RunStarted`. replica: makes one, by id, TP degree and node; raises UserError.
-    trainers: None where the trainer keeps its layout, or there is none. restart: what each change but a loan takes,
-    for the executor's trainer.
+    Attributes:
+        train_layout, node_gpus: The trainer's initial layout and GPUs, as in `RunStarted`.
+        replica: Creates a replica from its id, TP size and node. It may raise `UserError`.
+        trainers: The timing models by layout, or None if the trainer has a fixed layout or does not exist.
+        restart: The time that the executor's trainer takes for any resize other than borrowing or returning
+            replicas.
     """
 
     num_nodes: int

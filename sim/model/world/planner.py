@@ -1,7 +1,4 @@
-"""The solver in simulated time: asked at once, answered after as long as it is said to take. The `PlannerPort`.
-
-What it takes on this machine never counts, so a run stays the same to the byte.
-"""
+"""The simulator's `PlannerPort`, which gives the resource planner's solver a fixed simulated latency."""
 
 from libra.core.actions import SolvePlan
 from libra.core.errors import UserError
@@ -12,7 +9,14 @@ from sim.model.clock import Clock, to_ticks
 
 
 class SimPlanner:
-    """See the module. solve: None where the experiment plans nothing. solve_s: simulated seconds of each answer."""
+    """Runs the plan solver immediately, and delivers its result after a fixed simulated delay.
+
+    The solver's wall-clock time is ignored, so runs are reproducible byte for byte.
+
+    Args:
+        solve: The solver, or None if the experiment does no planning.
+        solve_s: The simulated seconds that each solve takes.
+    """
 
     def __init__(self, clock: Clock, solve: Solve | None, solve_s: float, emit: Emit) -> None:
         self._clock = clock
@@ -21,7 +25,7 @@ class SimPlanner:
         self._emit = emit
 
     def solve(self, action_id: ActionId, action: SolvePlan) -> None:
-        """See `PlannerPort`."""
+        """Solve for a resource plan, and emit `PlanReady`, or `ActionFailed` if there is no solver or plan."""
         if self._solve is None:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, "this run has no solver"))
             return
