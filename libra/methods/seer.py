@@ -1,11 +1,13 @@
-"""Seer's divided rollout and context-aware scheduling (arXiv 2511.14617, Algorithm 2), a router.
+"""A router with Seer's divided rollout and context-aware scheduling (arXiv 2511.14617, Algorithm 2).
 
-Turns run in chunks, each on a replica with KV room for it. A group's first sample probes its length and goes first,
-shortest probe first. The others follow by their group's longest finished sample, and unknown groups count as longest.
+Turns are generated in chunks, each on a replica with enough free KV cache. Each group's first sample is a
+length probe. Probes run first, shortest first. Other samples follow in descending order of their group's
+longest finished sample, and groups of unknown length count as longest.
 
-Departures: there is no shared KV pool, so a chunk that moves or waits long is prefilled again, and it stays where it
-was unless another replica has far more room. There is no rule against starvation. Grouped drafts are a setting of the
-engines, not of this router. The paper gives no chunk size.
+Differences from the paper: there is no shared KV pool, so a chunk that moves or waits long is prefilled
+again. A chunk therefore stays on its replica unless another has far more free cache. Nothing prevents
+starvation. Grouped speculative decoding is an engine setting, not part of this router. The paper gives no
+chunk size.
 """
 
 import math
@@ -18,14 +20,14 @@ from typing import Any
 from libra import api
 
 _MOVE_FOR = 4
-"""A chunk leaves its prefix cache only for a replica with room for this many more like it."""
+"""The extra free KV cache, in multiples of a chunk's need, that justifies leaving its prefix cache."""
 
 
 @dataclass(frozen=True)
 class SeerConfig:
     chunk_tokens: int = 4096
     context: bool = True
-    """False is divided rollout alone, in order of arrival."""
+    """Whether to schedule by estimated group length. If false, chunks run in order of arrival."""
 
     def __post_init__(self) -> None:
         if self.chunk_tokens < 1:
@@ -35,10 +37,12 @@ class SeerConfig:
 class Seer:
     def __init__(self, config: SeerConfig, rng: Any) -> None:
         self.config = config
-        self.longest: dict[int, int] = {}  # by group; a resume restarts the groups in flight
-        self.queue: list[tuple[tuple[float, ...], api.TrajectoryId]] = []  # a heap of ranks and trajectories
-        self.chunks: dict[int, int] = {}  # the KV tokens that each trajectory in flight has reserved
-        self.reserved: defaultdict[int, int] = defaultdict(int)  # their sum by replica
+        # The longest finished sample by group. Not checkpointed, since a resume restarts the groups in
+        # flight.
+        self.longest: dict[int, int] = {}
+        self.queue: list[tuple[tuple[float, ...], api.TrajectoryId]] = []  # A heap of (rank, trajectory).
+        self.chunks: dict[int, int] = {}  # The KV tokens reserved by each trajectory in flight.
+        self.reserved: defaultdict[int, int] = defaultdict(int)  # The total reserved KV tokens by replica.
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
         if isinstance(event, api.TurnFinished | api.TurnFailed):
@@ -58,7 +62,7 @@ class Seer:
         yield from self.submit(view)
 
     def learn(self, done: api.TrajectoryView, view: api.ClusterView) -> None:
-        """Update the group's estimate, and rank its waiting members again."""
+        """Update a group's length estimate from a finished sample, and re-rank its waiting samples."""
         self.longest[done.group_id] = max(self.longest.get(done.group_id, 0), done.output_tokens)
         for t in view.groups[done.group_id].members():
             if t.place is api.Place.READY:
@@ -72,7 +76,7 @@ class Seer:
         return 1, -self.longest.get(t.group_id, math.inf)
 
     def submit(self, view: api.ClusterView) -> Iterator[api.Action]:
-        """Submit chunks by rank, until one finds no room."""
+        """Submit queued generation chunks in priority order, stopping at the first that fits no replica."""
         chunk = self.config.chunk_tokens
         while self.queue:
             rank, trajectory_id = self.queue[0]
@@ -88,7 +92,10 @@ class Seer:
             heappop(self.queue)
 
     def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> api.ReplicaId | None:
-        """Return the replica for a chunk. An empty one takes any chunk."""
+        """Return the replica for a chunk that needs `need` KV tokens, or None if none has capacity.
+
+        An empty replica accepts a chunk of any size.
+        """
         best, most, home = None, -math.inf, view.replicas.get(t.replica_id)
         for r in view.replicas_in(api.ReplicaStatus.READY):
             reserved = self.reserved[r.replica_id]

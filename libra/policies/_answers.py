@@ -1,4 +1,4 @@
-"""Checks what a user's policy returns, and finds the line of the user's code that an error should name."""
+"""Validation of the return values of user-defined policies, and source locations for error messages."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -18,29 +18,36 @@ _KINDS: Final[dict[type, tuple[type, str]]] = {
     str: (str, "text"),
 }
 _HOOKS: Final = ("choose", "choose_batch", "order", "on_event")
-"""The methods that a user's policy may define, by how likely each is to be behind a wrong action."""
+"""The methods that a user's policy may define, with the likeliest source of an invalid action first."""
 
 _Check: TypeAlias = tuple[Any, Callable[[Any], bool], str]
-"""The type that needs no test, a test for other values, and what passes it, in words."""
+"""A field check: the type that always passes, a predicate for other values, and a description of valid values."""
 
 
 class WrongAnswer(TypeError):
-    """A user's function returned something else than Libra expects. The message is complete, with its place."""
+    """An error for an invalid return value from a user's function.
+
+    The message is complete and includes the source location.
+    """
 
     @classmethod
     def of(cls, function: Any, answer: object, expected: str, place: str = "") -> "WrongAnswer":
-        """Return the error. place: by default that of the function."""
+        """Build the error for `function` returning the invalid value `answer`.
+
+        Args:
+            place: The `file:line` to report. Defaults to the function's definition.
+        """
         name, place = getattr(function, "__name__", "the function"), place or place_of(function)
         return cls(f"{name}() returned {answer!r:.160}, but {expected}" + (f" ({place})" if place else ""))
 
 
 def is_users(policy: object) -> bool:
-    """Return whether a policy's class is none of Libra's."""
+    """Return whether the policy's class is user-defined rather than built into Libra."""
     return not _is_libras(type(policy).__module__)
 
 
 def place_of(function: Any) -> str:
-    """Return `file:line` of a user's function, and an empty string for any other."""
+    """Return the `file:line` of a user-defined function, or an empty string for anything else."""
     code = getattr(inspect.unwrap(getattr(function, "func", function)), "__code__", None)
     if code is None or _is_libras(getattr(function, "__module__", "")):
         return ""
@@ -48,7 +55,7 @@ def place_of(function: Any) -> str:
 
 
 def place_of_class(cls: type[Any]) -> str:
-    """Return `file:line` of a user's class, and an empty string if its source is not known, as in a notebook."""
+    """Return the `file:line` of a class, or "" if its source is unavailable, as in a notebook."""
     try:
         return f"{inspect.getfile(cls)}:{inspect.getsourcelines(cls)[1]}"
     except (OSError, TypeError):
@@ -56,7 +63,11 @@ def place_of_class(cls: type[Any]) -> str:
 
 
 def place_of_answer(policy: object, answer: object) -> str:
-    """Return the user's line that is most likely behind an action of this answer of `on_event`."""
+    """Return the `file:line` of the user code that most likely produced an action.
+
+    Args:
+        answer: The return value of the policy's `on_event`.
+    """
     frame = getattr(answer, "gi_frame", None)
     if frame is not None and not _is_libras(frame.f_globals.get("__name__")):
         return f"{frame.f_code.co_filename}:{frame.f_lineno}"
@@ -65,29 +76,29 @@ def place_of_answer(policy: object, answer: object) -> str:
 
 
 def own_functions(policy: object) -> dict[str, Any]:
-    """Return the functions that the user's classes of a policy define, by name."""
+    """Return the policy's methods that are defined in user code rather than in Libra, by name."""
     classes = [each for each in reversed(type(policy).__mro__) if not _is_libras(each.__module__)]
     members = {name: member for each in classes for name, member in vars(each).items()}
     return {name: each for name, each in members.items() if inspect.isfunction(each)}
 
 
 def own_methods(policy: object) -> dict[str, Any]:
-    """Return the public ones of those functions."""
+    """Return the policy's public methods that are defined in user code, by name."""
     return {name: each for name, each in own_functions(policy).items() if name[0] != "_"}
 
 
 def libras_base(policy: object) -> type[Any] | None:
-    """Return the class of Libra's that a user's policy extends, if any."""
+    """Return the built-in Libra class that a user's policy extends, or None."""
     return next((each for each in type(policy).__mro__[1:] if _is_libras(each.__module__)), None)
 
 
 def overrides_of(policy: object) -> list[str]:
-    """Return the names of the methods of that class which the user has replaced."""
+    """Return the names of the public base class methods that a user's policy overrides."""
     return [name for name in own_methods(policy) if hasattr(libras_base(policy), name)]
 
 
 def check_action(policy: Any, answer: object, action: object) -> None:
-    """Raise WrongAnswer if this is an action with a field that cannot be recorded."""
+    """Raise `WrongAnswer` if a field of `action` has a type that cannot be written to the run record."""
     for name, (plain, fits, kind) in _checks_of(type(action)):
         value = getattr(action, name)
         if type(value) is not plain and not fits(value):
@@ -96,7 +107,7 @@ def check_action(policy: Any, answer: object, action: object) -> None:
 
 
 def check_callable(what: str, function: Any, parameters: str) -> None:
-    """Raise TypeError unless a function can be called with these parameters, which are separated by commas."""
+    """Raise TypeError unless `function` accepts the comma-separated positional `parameters`."""
     if not callable(function):
         raise TypeError(f"{what} is {function!r:.60}; give a function of ({parameters})")
     if not takes(function, parameters):
@@ -105,7 +116,10 @@ def check_callable(what: str, function: Any, parameters: str) -> None:
 
 
 def takes(function: Any, parameters: str) -> bool:
-    """Return whether a function accepts that many positional arguments. One without a signature counts as such."""
+    """Return whether `function` accepts the comma-separated positional `parameters`.
+
+    Returns True if its signature cannot be inspected.
+    """
     try:
         signature = inspect.signature(function, follow_wrapped=False)
     except (TypeError, ValueError):
@@ -124,7 +138,7 @@ def _is_libras(module: object) -> bool:
 @cache
 def _checks_of(kind: type) -> list[tuple[str, _Check]]:
     if not (issubclass(kind, _ACTIONS) and is_dataclass(kind)):
-        return []  # The controller refuses it.
+        return []  # Not an action, so the controller will reject it.
     hints = get_type_hints(kind)
     return [(each.name, _check_of(hints[each.name])) for each in fields(kind)]
 

@@ -1,4 +1,4 @@
-"""Suggests what the author of a policy may have meant, when it fails, stalls or never acts."""
+"""Debugging hints for user-defined policies that fail, stall the run or never act."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -32,11 +32,14 @@ _OF_A_KEY: Final = {
     "columns": "; a group has only the columns that the policy's attribute prompt_columns lists",
     "costs": "; the keys of costs are TP sizes, as in costs[replica.tp]",
 }
-"""Hints for a KeyError, by a name that the failing function uses."""
+"""Hints for a KeyError, keyed by a variable or attribute name that the failing function uses."""
 
 
 def incomplete_subclass(error: BaseException, policy: object) -> str:
-    """Say what a subclass failed to set up, if that is why Libra's base class missed an attribute."""
+    """Explain an AttributeError in a built-in policy that a user's subclass caused, or return "".
+
+    The subclass may have omitted `super().__init__`, or its config may not extend the base config.
+    """
     base = libras_base(policy)
     if base is None or not (isinstance(error, AttributeError) and _is_in_libras_policy(error)):
         return ""
@@ -58,7 +61,7 @@ def _is_in_libras_policy(error: BaseException) -> bool:
 
 
 def error_hint(error: BaseException, policy: object) -> str:
-    """Return a remark to append to what a policy raised, or an empty string."""
+    """Return a hint to append to the message of an exception raised by a policy, or ""."""
     *_, (frame, _) = walk_tb(error.__traceback__)
     is_in_base = libras_base(policy) is not None and _is_in_libras_policy(error)
     if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
@@ -70,10 +73,10 @@ def error_hint(error: BaseException, policy: object) -> str:
         return next((hint for name, hint in _OF_A_KEY.items() if name in _names_in(frame)), "")
     if not isinstance(error, AttributeError):
         return ""
-    # The class is known by its module, because the command line checks a file before it imports numpy.
+    # Identify the class by its module name, because the CLI checks a file before it imports numpy.
     if type(error.obj).__module__ == "numpy.random._generator":
         return "; rng is a numpy Generator, with methods such as integers, choice and random"
-    # From Python 3.13 on, the error of a write has `obj` too, and would pass for that of a misspelt name.
+    # From Python 3.13, a failed attribute write also sets `obj`, and would be mistaken for a misspelt name.
     if _OF_A_VIEW.match(str(error)) and "no __dict__" in str(error):
         return _READ_ONLY
     if isinstance(error.obj, int) and any(
@@ -94,7 +97,11 @@ def _names_in(frame: FrameType) -> set[str]:
 
 
 def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
-    """Name the user's policy that a stalled run waits for, and what it should do. policies: by role."""
+    """Return a hint on which user policy is stalling the run and what it should return, or "".
+
+    Args:
+        policies: The policies by role.
+    """
     for role, is_awaited, expected in (
         ("routing", view.count(Place.READY), "SubmitTurn for the ready turns"),
         (
@@ -117,7 +124,10 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
 
 
 def misspelt_overrides(policy: object) -> Iterator[str]:
-    """For a subclass that overrides nothing, yield a warning for each method that nothing of it calls."""
+    """Yield a warning for each uncalled method of a policy subclass that overrides nothing.
+
+    Such a method is probably a misspelt override.
+    """
     base, methods = libras_base(policy), own_methods(policy)
     if base is None or overrides_of(policy):
         return
@@ -132,11 +142,11 @@ def misspelt_overrides(policy: object) -> Iterator[str]:
 
 
 def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
-    """Yield a warning for each ignored type of event that a method of the user's policy names."""
-    if RunStarted in ignored:  # It has nothing to do in this job, as a training policy without a trainer.
+    """Yield a warning for each event type that a user's policy refers to but lists in `ignores`."""
+    if RunStarted in ignored:  # The policy is disabled in this job, like a training policy without a trainer.
         return
     for name, method in own_functions(policy).items():
-        if name == "__init__":  # which may compute `ignores`
+        if name == "__init__":  # The constructor may use event types to compute `ignores`.
             continue
         for event in sorted({each.__name__ for each in ignored}.intersection(method.__code__.co_names)):
             yield (
@@ -146,7 +156,7 @@ def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
 
 
 def _of_placement(policy: object) -> str:
-    """Say what is wrong with a router that has a `choose`, or return an empty string."""
+    """Describe how a stalled router misuses `Placement` or `choose`, or return ""."""
     placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
     if any(map(len, placements)):
         return "must return a replica from choose(), which returned None for the waiting turns"

@@ -1,8 +1,8 @@
-"""Starts environments while their trajectories are still in the backlog (`start_ahead`).
+"""Sandbox prewarming (`start_ahead`): starts environments for trajectories that await admission.
 
-Admission is untouched: a trajectory samples its first token only once it is admitted, in the same order as before.
-The environments that wait always belong to the front of the backlog. An admission policy that starts from that
-front therefore uses them up before it starts any other, which keeps the limit (invariant I12).
+Admission is unaffected: trajectories are admitted in the same order, and sample no token before that.
+Prewarmed environments always belong to the front of the backlog. An admission policy that admits in order
+therefore uses them all before it starts any other, which preserves the environment limit (invariant I12).
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,15 +22,19 @@ _REASON: Final = "ahead of its batch"
 
 @dataclass(frozen=True, slots=True)
 class StartAheadConfig:
-    """Start the environments of the next trajectories before these are admitted."""
+    """Sandbox prewarming, which starts the environments of upcoming trajectories before they are admitted."""
 
     enabled: bool = False
-    """Start environments ahead. No token is sampled early."""
+    """Whether to prewarm environments. No token is sampled early."""
     max_environments: int | None = None
-    """Maximum live environments, running and waiting; null lets one batch wait besides those in flight."""
+    """The maximum number of live environments, both in use and prewarmed. Null allows one prewarmed batch in
+    addition to the trajectories in flight.
+    """
     evaluation_environments: int = 0
-    """The environments that an evaluation may have open, which `max_environments` keeps free. With 0, it may have
-    `max_concurrent_rollouts`; a job with `max_environments` and evaluations between train steps must set this."""
+    """The number of environments reserved for evaluation, out of `max_environments`. With 0, an evaluation
+    may open `max_concurrent_rollouts` environments. A job that sets `max_environments` and evaluates between
+    train steps must set this.
+    """
 
     def __post_init__(self) -> None:
         if self.max_environments is not None and self.max_environments < 1:
@@ -41,7 +45,7 @@ class StartAheadConfig:
             )
 
     def check_room(self, max_concurrent_rollouts: int) -> None:
-        """Raise ValueError if the trajectories in flight alone could exceed the limit."""
+        """Raise ValueError if prewarming is on and `max_environments` is too low for rollouts plus evaluation."""
         least = max_concurrent_rollouts + self.evaluation_environments
         if self.enabled and self.max_environments is not None and self.max_environments < least:
             kept = " and evaluation_environments" if self.evaluation_environments else ""
@@ -53,7 +57,7 @@ class StartAheadConfig:
 
 @dataclass(frozen=True, slots=True)
 class AheadLimits:
-    """The limits on rollouts' environments. total_steps: None without a trainer."""
+    """The limits on live and prewarmed rollout environments. `total_steps` is None without a trainer."""
 
     max_live: int
     max_waiting: int
@@ -63,17 +67,17 @@ class AheadLimits:
 
 
 class StartAhead:
-    """Prepares the environments at the front of the backlog, and fetches the prompts for them."""
+    """A policy that prewarms the environments of the next trajectories, and fetches prompts for them."""
 
     ignores = frozenset({ev.TurnFinished, ev.TrajectoryStarted, ev.EnvironmentPrepared, ev.RunEnding})
 
     def __init__(self, limits: AheadLimits) -> None:
         self._limits = limits
-        self._groups: list[GroupId] = []  # prepared and not yet admitted, oldest first
-        self._num_started = 0  # groups that had been admitted when that list was last pruned
+        self._groups: list[GroupId] = []  # Prewarmed but not yet admitted, oldest first.
+        self._num_started = 0  # The number of admitted groups when `_groups` was last pruned.
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Fill the room that finished, dropped and admitted trajectories have left."""
+        """Prewarm more environments as finished, dropped and admitted trajectories free up capacity."""
         limits = self._limits
         room = min(limits.max_waiting, limits.max_live - view.num_active) - view.num_prepared
         if room <= 0 or view.failure or opens_no_gate(event, view):
@@ -86,9 +90,9 @@ class StartAhead:
             self._num_started = view.num_groups_started
             groups[:] = [each for each in groups if each in view.groups and not view.groups[each].num_started]
         needed = self._groups_needed(view) - len(groups)
-        if needed < 0:  # Admission has gone beyond the last step.
+        if needed < 0:  # More groups were admitted or prewarmed than the remaining steps need.
             return
-        # `islice` would walk past all prepared trajectories even if no other is left.
+        # Without this test, `islice` would iterate over all prewarmed trajectories even if none follows them.
         backlog = view.backlog.values() if len(view.backlog) > view.num_prepared else ()
         for trajectory in islice(backlog, view.num_prepared, view.num_prepared + room):
             group_id = trajectory.group_id
@@ -105,7 +109,7 @@ class StartAhead:
             yield FetchPrompts(int(wanted), _REASON)
 
     def _groups_needed(self, view: ClusterView) -> float:
-        """The groups that the run must still admit to reach its last step. Each dropped group adds one."""
+        """Return how many more groups must be admitted to reach the last step, replacing dropped ones."""
         limits = self._limits
         if limits.total_steps is None:
             return inf

@@ -1,7 +1,7 @@
-"""Saves and restores what policies return from `state_dict`.
+"""Checkpointing of policy state, through `state_dict` and `load_state_dict`.
 
-The format is JSON, so that a resume or a replay executes no stored code. Containers that JSON lacks are stored as
-`{"tuple": [...]}`, and a dict as its pairs, so integer keys stay integers.
+The format is JSON, so that resuming or replaying executes no stored code. Containers that JSON lacks are
+tagged, as in `{"tuple": [...]}`. Dicts are stored as key-value pairs to preserve integer keys.
 """
 
 import json
@@ -15,21 +15,23 @@ from libra.core.errors import PolicyError, UserError
 from libra.policies.guard import described, name_of
 
 STATE_FILE: Final = "policy_state.json"
-"""In a checkpoint, and in the record of a run that resumed from it."""
+"""The name of the policy state file, in a checkpoint and in the record of a run resumed from it."""
 
 _SCALARS: Final = (type(None), bool, int, float, str)
 _COLLECTIONS: Final[dict[str, type[Any]]] = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
 def has_state_dict(policy: object) -> bool:
-    """Return whether a policy saves its state."""
+    """Return whether a policy has state to checkpoint."""
     return hasattr(policy, "state_dict")
 
 
 def save_states(policies: Mapping[str, Any], on_error: Callable[[PolicyError], None] | None = None) -> bytes:
-    """Return the content of `STATE_FILE` for these policies by role; empty if none has state.
+    """Serialize the policies' states to JSON, keyed by role, or return b"" if none has state.
 
-    Raises PolicyError for a state that cannot be saved, or gives that to `on_error` and leaves the state out.
+    Raises:
+        PolicyError: If a state cannot be saved. If `on_error` is given, it receives the error instead, and
+            that state is omitted.
     """
     states: dict[str, Any] = {}
     for role, policy in policies.items():
@@ -57,16 +59,22 @@ def _saved(policy: Any) -> Any:
         if not isinstance(state, dict):
             raise TypeError(f"state_dict() is a {type(state).__name__}; return a dict")
         encoded = _encoded(state, "state_dict()")
-        json.dumps(encoded)  # It refuses huge integers and arrays of long doubles.
+        json.dumps(encoded)  # Fails on huge integers and on arrays of long doubles.
     except Exception as error:
         raise PolicyError(f"policy {name} cannot be saved: {error}") from error
     return encoded
 
 
 def load_states(policies: Mapping[str, Any], content: bytes, place: object) -> list[str]:
-    """Give each policy its state, and return the roles that got one. Raises PolicyError and UserError.
+    """Restore the policies' saved states, and return the roles that were restored.
 
-    content: of `STATE_FILE`, which lies at `place`; empty where there is none.
+    Args:
+        content: The contents of `STATE_FILE`, or empty if there is no such file.
+        place: The file's location, for error messages.
+
+    Raises:
+        UserError: If the content is corrupt.
+        PolicyError: If a policy's `load_state_dict` fails.
     """
     try:
         states = {role: _decoded(state) for role, state in json.loads(content or "{}").items()}

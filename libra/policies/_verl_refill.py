@@ -1,8 +1,9 @@
-"""`verl_refill`: how the synchronous trainer of verl starts groups under `filter_groups`.
+"""The `verl_refill` admission policy, which imitates verl's synchronous trainer under `filter_groups`.
 
-verl starts a batch, and two more groups for each that it filters out, until it has kept a batch. Then it waits for
-the rest. Here a step's batch is all that verl generated, and each group that ends earns an equal share of the later
-ones, so no reward is needed. A group holds its place until its last sample has ended.
+verl starts a batch, then two more groups for each group that it filters out, until it has kept a full batch.
+It then waits for the remaining groups. Here, a step's batch is everything that verl generated, and each
+finished group releases an equal fraction of the extra groups, so no rewards are needed. A group occupies its
+concurrency slots until its last sample finishes.
 """
 
 import math
@@ -17,11 +18,11 @@ from libra.policies.admission import Admission, AdmissionConfig, check_intake
 
 @dataclass(frozen=True, slots=True)
 class VerlRefillConfig(AdmissionConfig):
-    """Config of `verl_refill`."""
+    """The settings of the `verl_refill` admission policy."""
 
     kind: Literal["verl_refill"] = "verl_refill"  # pyright: ignore[reportIncompatibleVariableOverride]
     kept_groups: int | None = None
-    """The groups of a step that verl trains on, and starts at once; null means all of `batch_size`."""
+    """The number of groups per step that verl trains on, and starts immediately. Null means all of `batch_size`."""
 
     def __post_init__(self) -> None:
         check_intake(self)
@@ -30,7 +31,7 @@ class VerlRefillConfig(AdmissionConfig):
 
 
 class VerlRefill(Admission):
-    """Starts a step's groups in waves, as verl does when it replaces those that it has filtered out."""
+    """Starts a step's groups in waves, as verl does when it replaces filtered groups."""
 
     def __init__(self, config: VerlRefillConfig, rng: np.random.Generator) -> None:
         super().__init__(config, rng)
@@ -42,7 +43,8 @@ class VerlRefill(Admission):
         if kept is None or kept >= generated or not config.training:
             return fresh
         started, ended = self._intake.groups_unconsumed(view), len(view.complete_groups)
-        # Half as many were filtered out as were added, and verl added the last when a batch besides those had ended.
+        # verl adds two groups per filtered group, so half of `generated - kept` were filtered. It added the
+        # last ones once those and `kept` more had finished.
         last_end = kept + (generated - kept) / 2
         earned = kept + math.ceil(ended * (generated - kept) / last_end) - started
         places = max(1, config.max_concurrent_rollouts // config.n_samples) - (started - ended)

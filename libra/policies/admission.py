@@ -1,11 +1,13 @@
-"""The gates that all admission policies share, and `concurrency_and_staleness`, which starts whatever they allow.
+"""The limits that all admission policies share, and the default policy, `concurrency_and_staleness`.
 
 - Concurrency: at most `max_concurrent_rollouts` trajectories are in flight.
-- Work ahead: at serving version v, counted from the start of the run, at most (v + 1 + max_batches_ahead) batches
-  have started, not counting dropped groups. By default that key equals max_head_offpolicyness, which keeps that bound
-  if groups are consumed oldest first. It is AReaL's rule (arXiv 2505.24298) in whole groups: a started group is
-  always completed, because the trainer may wait for it.
-- Weights: without partial rollout nothing starts between a publication and the last load.
+- Staleness: at serving version v, counted from the start of the run, at most (v + 1 + `max_batches_ahead`)
+  batches have started, excluding dropped groups. `max_batches_ahead` defaults to `max_head_offpolicyness`,
+  which satisfies that staleness bound if groups are consumed oldest first. This is AReaL's rule (arXiv
+  2505.24298), applied to whole groups: a started group is always completed, because the trainer may wait for
+  it.
+- Weight sync: without partial rollout, nothing starts from the publication of new weights until the last
+  replica has loaded them.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,11 +24,11 @@ from libra.core.views import ClusterView, TrajectoryView
 
 
 class IntakeConfig(Protocol):
-    """Fields of every admission policy's config. `prefetch_trajectories` is its own, the others are run-wide."""
+    """The fields that every admission config has. All but `prefetch_trajectories` are run-wide settings."""
 
     @property
     def prefetch_trajectories(self) -> int:
-        """The backlog is refilled when it falls below this."""
+        """The number of waiting trajectories below which more prompts are fetched."""
         ...
 
     @property
@@ -44,36 +46,39 @@ class IntakeConfig(Protocol):
 
 
 def check_intake(config: IntakeConfig) -> None:
-    """Raise ValueError where a limit is below one."""
+    """Raise ValueError if `prefetch_trajectories` or `max_concurrent_rollouts` is below 1."""
     for name in ("prefetch_trajectories", "max_concurrent_rollouts"):
         if getattr(config, name) < 1:
             raise ValueError(f"{name} must be at least 1, got {getattr(config, name)}")
 
 
 def opens_no_gate(event: ev.Event, view: ClusterView) -> bool:
-    """Whether an event is one of the many after which no trajectory may start that could not before."""
+    """Return whether admission can skip this frequent event, because it lets no new trajectory start."""
     match event:
         case ev.ToolReturned():
-            return event.trajectory_id in view.trajectories  # one that was dropped is not there any more
+            return event.trajectory_id in view.trajectories  # A dropped trajectory is no longer in the view.
         case ev.TrajectoryArrived():
-            return view.supply is Supply.PULL  # `PromptsFetched` follows
+            return view.supply is Supply.PULL  # A `PromptsFetched` event will follow.
         case _:
             return False
 
 
 @dataclass(frozen=True, slots=True)
 class Intake:
-    """The admission gates and the prompt backlog."""
+    """Shared admission logic that applies the concurrency and staleness limits, and fetches prompts."""
 
     config: IntakeConfig
 
     @property
     def groups_per_step(self) -> int:
-        """Groups of a train step."""
+        """The number of groups in one train step."""
         return max(1, self.config.batch_size // self.config.n_samples)
 
     def room(self, view: ClusterView) -> int:
-        """Trajectories of the backlog that concurrency and weights let start now; 0 or less: none."""
+        """Return how many trajectories the concurrency limit and weight sync allow to start now.
+
+        The result may be negative, and is 0 if the backlog is empty.
+        """
         if not view.backlog:
             return 0
         room = self.config.max_concurrent_rollouts - view.num_active
@@ -83,7 +88,7 @@ class Intake:
         return not self.config.partial_rollout and view.serving_version < view.trainer.published_version
 
     def groups_fresh(self, view: ClusterView) -> int:
-        """New groups that staleness lets begin; without a trainer, all."""
+        """Return how many new groups the staleness limit allows to start. Without a trainer, all may start."""
         if not self.config.training:
             return view.count(Place.BACKLOG)
         per_step = self.groups_per_step
@@ -92,7 +97,10 @@ class Intake:
         return max(0, due + groups_ahead(batches_ahead(self.config), per_step) - held)
 
     def groups_unconsumed(self, view: ClusterView) -> int:
-        """Groups that have begun and that no train step has taken yet. (Every step but the last takes as many.)"""
+        """Return the number of started groups that no train step has consumed yet.
+
+        This relies on every step but the last consuming `groups_per_step` groups.
+        """
         trainer = view.trainer
         num_steps = trainer.version - view.first_version + trainer.stepping
         return view.num_groups_started - view.num_groups_discarded - num_steps * self.groups_per_step
@@ -100,9 +108,9 @@ class Intake:
     def starts(
         self, view: ClusterView, order: Iterable[TrajectoryView], new_groups: int, reason: str
     ) -> list[Action]:
-        """Start trajectories of the backlog in this order while there is room.
+        """Return actions that start waiting trajectories in the given order, up to the concurrency limit.
 
-        Ends before the group that would be one too many. Looks at the view once.
+        Stops at the first group beyond `new_groups` new ones. The view does not change during the call.
         """
         actions: list[Action] = []
         room = self.room(view)
@@ -120,7 +128,10 @@ class Intake:
         return actions
 
     def fetch(self, view: ClusterView, num_starting: int, num_set_aside: int = 0) -> Sequence[Action]:
-        """A `FetchPrompts` where the backlog is low, without those that are about to start or set aside for later."""
+        """Return a `FetchPrompts` action if too few trajectories are waiting to start.
+
+        Those that are about to start (`num_starting`) or deferred (`num_set_aside`) do not count.
+        """
         num_backlog = len(view.backlog) - num_starting - num_set_aside
         if (
             num_backlog < self.config.prefetch_trajectories
@@ -136,13 +147,15 @@ class Intake:
 
 @dataclass(frozen=True, slots=True)
 class AdmissionConfig:
-    """Config of `concurrency_and_staleness`."""
+    """The settings of the default admission policy, `concurrency_and_staleness`."""
 
     kind: Literal["concurrency_and_staleness"] = "concurrency_and_staleness"
     prefetch_trajectories: int = 64
-    """Fetch more prompts when the backlog has fewer trajectories than this."""
+    """Fetch more prompts when fewer trajectories than this are waiting to start."""
     beyond_last_step: bool = True
-    """Keep starting groups that no remaining step can train on; with false, replicas run empty at the end."""
+    """Whether to keep starting groups that no remaining step can train on. If false, replicas run out of work
+    at the end of the run.
+    """
     training: bool = True
     total_steps: int = 100
     batch_size: int = 32
@@ -157,7 +170,7 @@ class AdmissionConfig:
 
 
 def _checked(order: Any) -> Iterator[TrajectoryView]:
-    """Yield what a subclass's `order` returned. Raises TypeError if that is not a series of trajectories."""
+    """Yield the result of a subclass's `order`, raising TypeError unless it is an iterable of trajectories."""
     fix = "it must return trajectories of view.backlog.values()"
     if not isinstance(order, Iterable):
         raise TypeError(f"order() returned {order!r:.60}; {fix}")
@@ -170,9 +183,11 @@ def _checked(order: Any) -> Iterator[TrajectoryView]:
 def _completing_groups(
     view: ClusterView, order: Iterable[TrajectoryView], num_groups: int
 ) -> Iterator[TrajectoryView]:
-    """Yield the rest of partly started groups, then `order` up to `num_groups` new groups, then the rest of those.
+    """Reorder the backlog so that every started group gets completed.
 
-    The trainer waits for whole groups, so no order may leave a started group behind one that the gates hold back.
+    Yields the remaining members of partly started groups, then `order` up to `num_groups` new groups, then
+    the remaining members of those new groups. The trainer waits for whole groups, so a started group must
+    never queue behind a group that the admission limits block.
     """
     yield from (each for each in view.backlog.values() if view.groups[each.group_id].num_started)
     begun: dict[GroupId, set[TrajectoryId]] = {}
@@ -195,21 +210,26 @@ def _frees_slot(event: ev.Event, view: ClusterView) -> bool:
 
 
 class Admission:
-    """Starts as many trajectories as the gates allow. A subclass may override `order`."""
+    """Starts as many trajectories as the concurrency and staleness limits allow.
+
+    A subclass may override `order`.
+    """
 
     ignores = frozenset({ev.TurnFinished, ev.TrajectoryStarted})
-    """Nothing in these opens a gate, nor do policies answer them by a drop, which may."""
+    """Event types that cannot let a new trajectory start, either directly or by causing a policy to drop one."""
     admits_in_order = True
-    """It starts prepared trajectories before others, within `max_concurrent_rollouts`, as `start_ahead` requires."""
+    """Whether the policy starts prewarmed trajectories first and respects `max_concurrent_rollouts`, as
+    `start_ahead` requires.
+    """
 
     def __init__(self, config: AdmissionConfig, rng: np.random.Generator) -> None:
         self._config = config
         self._intake = Intake(config)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Start what the gates let through; fetch when the backlog is low."""
+        """Start the trajectories that the limits allow, and fetch prompts if the backlog is low."""
         is_subclass = type(self) is not Admission
-        # Only a subclass may have held starts back until a slot is free.
+        # Only a subclass can have delayed starts until a tool slot is free.
         if opens_no_gate(event, view) and not (is_subclass and _frees_slot(event, view)):
             return ()
         intake = self._intake
@@ -224,9 +244,12 @@ class Admission:
         return actions
 
     def order(self, view: ClusterView, num_groups: int) -> Iterable[TrajectoryView]:
-        """Return the backlog in the order in which it should start. Staleness lets `num_groups` new groups begin.
+        """Return the waiting trajectories in the order in which they should start.
 
-        Any order is safe: the rest of a partly started group starts first, wherever it stands.
+        Any order is safe, because the remaining members of a partly started group always start first.
+
+        Args:
+            num_groups: The number of new groups that the staleness limit allows to start.
         """
         return view.backlog.values()
 

@@ -1,20 +1,22 @@
-"""The one policy interface.
+"""The interface that all scheduling policies implement.
 
-A policy hears every event, reads the view, and returns the actions it wants. It is a plain object: no base
-class, no clock, no I/O after its construction, no randomness but its given generator. The same object runs in the
-simulator and on a cluster, and a recorded run can be fed to a fresh one to get the same actions.
+A policy receives every event, reads the cluster view and returns actions. It is a plain object with no base
+class. It must not read a clock, do I/O after construction, or use randomness other than its own generator.
+The same object then runs in the simulator and on a cluster, and replaying a recorded run into a new instance
+gives the same actions.
 
-The constructor takes `(config, rng)`: the policy's own frozen dataclass and a numpy Generator of its own
-stream. Fields of the dataclass that share a name with a run-wide setting (`SHARED_SETTINGS`) are filled from
-there; the others come from the policy's section of the experiment. A constructor may ask for more by the names of
-further parameters (table `GIVEN`); one that asks for what only one world has runs in that world only. A config may
-have a method `check_replicas(tp_degrees)`, asked when an experiment is loaded: ValueError, beginning with the field's
-name, refuses the replicas that it begins with.
+The constructor takes `(config, rng)`: the policy's frozen dataclass, and a numpy Generator with its own
+stream. Config fields named after a run-wide setting (`SHARED_SETTINGS`) are filled from that setting, and the
+others from the policy's section of the experiment. The constructor may request the dependencies in `GIVEN` by
+parameter name. If only one backend provides a dependency, the policy runs only there.
 
-Order within an event: recovery, training, admission, routing. Each action is noted in the view as soon as the
-controller takes it from the iterable, so a policy sees what those before it have just asked for, and a policy
-written as a generator sees its own earlier actions too. (One that returns a list has looked at the view once.)
-After a drop every policy hears `TrajectoriesDropped`, so those earlier in the order can act on it at once.
+A config may define `check_replicas(tp_degrees)`, which is called when the experiment is loaded. To reject the
+initial replicas, it raises a ValueError whose message starts with the field's name.
+
+Policies are called in the order recovery, training, admission, routing. The controller applies each action to
+the view as soon as it takes it from the iterable. A policy therefore sees the actions of earlier policies,
+and a generator also sees its own earlier actions, unlike a policy that returns a list. After a drop, every
+policy receives `TrajectoriesDropped`, so those earlier in the order can react immediately.
 """
 
 from collections.abc import Iterable
@@ -42,9 +44,10 @@ SHARED_SETTINGS: Final = frozenset(
         "training",
     }
 )
-"""Run-wide settings that a policy's config may declare as fields. Two are booleans that follow from others:
-`training` (there is a trainer) and `kv_transfer` (`heterogeneous_rollout.engine.kv_transfer` allows
-`MigrateTrajectory`)."""
+"""The run-wide settings that a policy's config may declare as fields. Two are derived booleans: `training`
+(the run has a trainer) and `kv_transfer` (`heterogeneous_rollout.engine.kv_transfer` allows
+`MigrateTrajectory`).
+"""
 
 GIVEN: Final[dict[str, str]] = {
     "costs": "ReplicaCost by TP size, as the experiment prices its replicas",
@@ -56,25 +59,29 @@ GIVEN: Final[dict[str, str]] = {
     "train_layout": "TrainLayout that the trainer begins with",
     "transitions": "TransitionCost of changes of the cluster",
 }
-"""What a constructor may ask for after `(config, rng)`, by parameter name."""
+"""The dependencies that a policy's constructor may request after `(config, rng)`, by parameter name."""
 
 GIVEN_EVERYWHERE: Final = frozenset(
     {"costs", "evidence", "kv_copies", "problem", "splitter", "train_layout", "transitions"}
 )
-"""Those that every world has. A policy that asks for another runs in the simulator only."""
+"""The constructor dependencies that both backends provide. A policy that requests any other runs only in the
+simulator.
+"""
 
 
 class Policy(Protocol):
-    """Admission gate, trainer loop, router, recovery: all of them.
+    """The protocol for all scheduling policies, such as admission, training, routing and recovery.
 
-    A policy may have an attribute `ignores`, a frozenset of event types that it never answers; the controller then
-    does not ask it. That is a saving and nothing else: without it the policy hears everything.
+    A policy may also define these members:
 
-    With `state_dict()` and `load_state_dict(state)`, as in torch, its state is kept in checkpoints.
-    `prompt_columns` lists the columns of the data that it wants to see in `GroupView.columns`.
-    If `idle_because` is a text when a simulation ends, the run warns with it that the policy never acted.
+    - `ignores`: a frozenset of event types that the controller need not pass to the policy. This is only an
+      optimization. By default, the policy receives every event.
+    - `state_dict()` and `load_state_dict(state)`: as in torch, they keep the policy's state in checkpoints.
+    - `prompt_columns`: the dataset columns that the policy needs in `GroupView.columns`.
+    - `idle_because`: if this text is not empty when a simulation ends, the run warns that the policy never
+      acted, and gives it as the reason.
     """
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Actions in answer to `event`, handled at `now` (seconds since the start of the run)."""
+        """Return the actions to take in response to `event`. `now` is in seconds since the start of the run."""
         ...

@@ -1,8 +1,8 @@
-"""Time-sharing of GPUs between the trainer and the replicas (`colocate: true`), for any training policy.
+"""Helpers for training policies that time-share GPUs between trainer and rollout (`colocate: true`).
 
-The cycle is: the replicas on the trainer's GPUs sleep, the trainer steps and publishes, and they wake with the new
-weights. Turns in flight when a replica goes to sleep keep their tokens. They resume on a dedicated replica, which has
-GPUs of its own and never sleeps, or after the wake-up.
+In each cycle, the replicas on the trainer's GPUs sleep, the trainer steps and publishes its weights, and the
+replicas wake with the new weights. Turns interrupted by the sleep keep their tokens. They resume after the
+wake-up, or on a dedicated replica, which has its own GPUs and never sleeps.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,24 +18,27 @@ _SPREAD = "the trainer's GPUs serve again"
 
 
 def shared_in(view: ClusterView, status: ReplicaStatus) -> Sequence[ReplicaView]:
-    """The replicas on the GPUs of a colocated trainer that have this status."""
+    """Return the rollout replicas that share GPUs with a colocated trainer and have the given status."""
     found, dedicated = view.replicas_in(status), view.trainer.dedicated_replicas
     return [each for each in found if each.replica_id not in dedicated] if dedicated else found
 
 
 def shared_replicas(view: ClusterView) -> list[ReplicaView]:
-    """The replicas on the GPUs of a colocated trainer."""
+    """Return the rollout replicas that share GPUs with a colocated trainer."""
     dedicated = view.trainer.dedicated_replicas
     return [each for each in view.replicas.values() if each.replica_id not in dedicated]
 
 
 def trainer_may_step(view: ClusterView) -> bool:
-    """Whether the trainer's GPUs are free of replicas. Always true when it has GPUs of its own."""
+    """Return whether all rollout replicas have vacated the trainer's GPUs. Always true without colocation."""
     return not view.trainer.colocated or all(each.status in VACANT for each in shared_replicas(view))
 
 
 def sleep_replicas(view: ClusterView) -> Iterator[Action]:
-    """Vacate the GPUs for a train step. A starting replica cannot sleep, so the others serve until it is up."""
+    """Put the replicas on the trainer's GPUs to sleep for a train step.
+
+    A starting replica cannot sleep, so the others keep serving until it is ready.
+    """
     if shared_in(view, ReplicaStatus.STARTING):
         return
     for replica in shared_in(view, ReplicaStatus.READY):
@@ -43,19 +46,19 @@ def sleep_replicas(view: ClusterView) -> Iterator[Action]:
 
 
 def wake_replicas(view: ClusterView) -> Iterator[Action]:
-    """Return the GPUs to rollout. Call it only while the trainer does not occupy them."""
+    """Wake all sleeping rollout replicas. Call this only while the trainer is not using their GPUs."""
     for replica in view.replicas_in(ReplicaStatus.ASLEEP):
         yield WakeReplica(replica.replica_id, f"version {view.trainer.published_version}")
 
 
 def dp_ranks_of(view: ClusterView) -> dict[ReplicaId, frozenset[int]]:
-    """The trainer's data-parallel ranks that each shared replica keeps from computing while it is awake."""
+    """Map each colocated replica to the trainer's data-parallel ranks that it blocks while awake."""
     places = [(each.replica_id, each.tp, each.node_id) for each in shared_replicas(view)]
     return dp_ranks_by_replica(view.trainer.layout, places)
 
 
 def free_dp_ranks(view: ClusterView) -> tuple[int, ...]:
-    """The data-parallel ranks of a colocated trainer that may accumulate gradients now."""
+    """Return the colocated trainer's data-parallel ranks whose GPUs are free to accumulate gradients."""
     free, blocked = set[int](), set[int]()
     for replica_id, ranks in dp_ranks_of(view).items():
         (free if view.replicas[replica_id].status in VACANT else blocked).update(ranks)
@@ -63,20 +66,23 @@ def free_dp_ranks(view: ClusterView) -> tuple[int, ...]:
 
 
 class Spreading:
-    """Hands the trajectories that have gathered on some replicas, while others were down, back to the router."""
+    """Rebalances trajectories that piled up on some replicas while others were down, by rerouting them."""
 
     def __init__(self, reason: str = _SPREAD) -> None:
         self._reason = reason
         self._aborted: set[TrajectoryId] = set()
 
     def after_wake(self, view: ClusterView) -> Iterator[Action]:
-        """Once all are up, each dedicated replica keeps its share by GPUs, of long and short contexts alike."""
+        """Evict the dedicated replicas' excess trajectories for rerouting, once all colocated replicas are up."""
         if any(each.status is not ReplicaStatus.READY for each in shared_replicas(view)):
             return
         yield from self.from_replicas(view.trainer.dedicated_replicas, view)
 
     def from_replicas(self, replica_ids: Iterable[ReplicaId], view: ClusterView) -> Iterator[Action]:
-        """Each of these ready replicas keeps its share by GPUs, of long and short contexts alike."""
+        """Evict the excess trajectories from the given ready replicas, so that they are rerouted.
+
+        Each replica keeps a share proportional to its GPUs, with an even mix of long and short contexts.
+        """
         self._aborted.clear()
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
         per_gpu = sum(each.num_resident for each in ready) / sum(each.tp for each in ready)
@@ -93,7 +99,7 @@ class Spreading:
                     yield EvictTrajectory(trajectory.trajectory_id, self._reason)
 
     def after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
-        """A turn has failed, perhaps because it was aborted here."""
+        """Evict a trajectory whose turn has just failed, if that turn was aborted for rebalancing."""
         if trajectory_id in self._aborted:
             self._aborted.remove(trajectory_id)
             if trajectory_id in view.trajectories:

@@ -1,7 +1,7 @@
-"""DAPO's dynamic sampling (arXiv 2503.14476): groups whose rewards are all equal are dropped.
+"""DAPO's dynamic sampling (arXiv 2503.14476), which drops groups whose rewards are all equal.
 
-Admission does not count dropped groups, so it starts others in their place. A group with an unknown reward (`nan`) is
-kept, and placeholder rewards are ignored. Memory: the rewards of live groups.
+Admission does not count dropped groups, so it starts replacements. A group with an unknown reward (`nan`) is
+kept, and placeholder rewards are ignored. Only the rewards of live groups stay in memory.
 """
 
 from collections.abc import Iterator
@@ -14,11 +14,11 @@ from libra.core.ids import DropReason, GroupId, TrajectoryId
 from libra.core.views import ClusterView
 
 _EQUAL_REWARDS: Final = 2e-8
-"""Rewards within this range count as equal. Beyond it, one is far enough from the mean to have an advantage."""
+"""The range within which rewards count as equal. With a wider range, some sample has a nonzero advantage."""
 
 
 class DynamicSampling:
-    """Filters complete groups, and stops the run after `max_filtered_groups` in a row were dropped."""
+    """Drops groups with all-equal rewards, and stops the run after `max_filtered_groups` drops in a row."""
 
     def __init__(self, max_filtered_groups: int) -> None:
         self._limit = max_filtered_groups
@@ -26,7 +26,7 @@ class DynamicSampling:
         self._num_in_a_row = 0
 
     def note(self, event: ev.TrajectoryFinished | ev.TrajectoryScored, view: ClusterView) -> None:
-        """Remember a reward until its group is complete."""
+        """Store a trajectory's reward until its group is complete."""
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is None:
             return
@@ -37,7 +37,7 @@ class DynamicSampling:
         )
 
     def filter(self, view: ClusterView) -> Iterator[Action]:
-        """Judge each group that has become complete since the last call."""
+        """Drop each group that has completed since the last call, if its rewards are all equal."""
         for group_id in [key for key in view.complete_groups if key in self._rewards]:
             known = self._rewards.pop(group_id)
             members = [member.trajectory_id for member in view.groups[group_id].members()]

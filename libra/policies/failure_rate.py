@@ -1,4 +1,4 @@
-"""Drops trajectories whose environment failed, and stops the run when too many do. For any recovery policy."""
+"""A helper for recovery policies that drops failed episodes and stops the run if too many fail."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -9,23 +9,23 @@ from libra.core.ids import DropReason, TrajectoryId
 
 
 class FailureRate:
-    """Stops the run when more than `max_rate * window` of the last `window` episodes ended without a reward."""
+    """Stops the run when more than `max_rate * window` of the last `window` episodes have failed."""
 
     def __init__(self, max_rate: float, window: int) -> None:
         self._max_rate = max_rate
         self._window = window
         self._num_ended = 0
-        self._failed: deque[int] = deque()  # Positions among the ended episodes.
+        self._failed: deque[int] = deque()  # The sequence numbers of recently failed episodes.
 
     def on_finished(self, event: ev.TrajectoryFinished | ev.TrajectoryScored) -> Iterable[Action]:
-        """Count the episode, and drop it if it has an error in the place of a reward."""
+        """Count a finished episode, and drop it if it has an error instead of a reward."""
         if event.error:
             return self.on_failed(event.trajectory_id, DropReason.ENVIRONMENT_FAILED, event.error)
         self._num_ended += 1
         return ()
 
     def on_failed(self, trajectory_id: TrajectoryId, reason: DropReason, error: str) -> Iterable[Action]:
-        """Count a failed episode and drop it."""
+        """Count and drop a failed episode, and stop the run if the failure rate is too high."""
         self._num_ended += 1
         failed = self._failed
         failed.append(self._num_ended)

@@ -1,10 +1,12 @@
-"""`kv_aware`: admission that keeps the contexts in flight within the replicas' KV caches.
+"""The `kv_aware` admission policy, which keeps the contexts in flight within the replicas' KV caches.
 
-When contexts outgrow a cache, they evict each other between turns and every turn recomputes its whole prompt. This
-policy counts each replica's contexts. When they no longer fit, it pauses the newest trajectories: their next turn is
-withheld from the router until there is room. The oldest are never paused, so long trajectories cannot starve. No
-group starts while the paused contexts alone would fill the caches. While everything fits, and for trajectories of one
-turn, which the engine's own scheduler handles, it acts as `concurrency_and_staleness` does.
+When contexts outgrow a cache, they evict each other between turns, and every turn recomputes its whole
+prompt. This policy totals each replica's contexts and pauses the newest trajectories when they no longer fit,
+by withholding their next turn from the router. The oldest are never paused, so long trajectories cannot
+starve. No group starts while the paused contexts alone would fill the caches.
+
+The policy behaves like `concurrency_and_staleness` while everything fits, and for single-turn trajectories,
+which the engine's own scheduler handles.
 """
 
 import math
@@ -23,18 +25,20 @@ from libra.policies.base import Policy
 from libra.policies.guard import ignored_by
 
 _RESUME_BELOW: Final = 0.9
-"""Share of the budget up to which trajectories resume. The rest is room for the running ones to grow."""
+"""The fraction of the KV budget up to which paused trajectories resume. The remainder lets running ones grow."""
 _MEMORY_TURNS: Final = 2000
-"""The expected output is a mean over about this many turns."""
+"""The approximate number of turns in the moving average of output length."""
 
 
 @dataclass(frozen=True, slots=True)
 class KvAwareConfig(AdmissionConfig):
-    """Config of `kv_aware`."""
+    """The settings of the `kv_aware` admission policy."""
 
     kind: Literal["kv_aware"] = "kv_aware"  # pyright: ignore[reportIncompatibleVariableOverride]
     kv_budget_fraction: float = 1.0
-    """Share of a replica's KV cache that its trajectories' contexts may fill; above 1 overcommits it."""
+    """The fraction of a replica's KV cache that its trajectories' contexts may fill. Values above 1
+    overcommit the cache.
+    """
 
     def __post_init__(self) -> None:
         AdmissionConfig.__post_init__(self)
@@ -46,7 +50,7 @@ class KvAwareConfig(AdmissionConfig):
 
 @dataclass(slots=True)
 class _Account:
-    """Context tokens of one replica's trajectories. `tokens` and `paused_tokens` are the two sums."""
+    """The context tokens of one replica's running and paused trajectories, with the total of each."""
 
     running: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
     paused: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
@@ -69,7 +73,10 @@ class _Account:
 
 
 class KvBudget:
-    """Which trajectories fit into which cache. Those without a replica are in the account of `NO_REPLICA`."""
+    """Tracks context tokens per replica, and pauses and resumes trajectories to fit each KV cache.
+
+    Trajectories without a replica are counted under `NO_REPLICA`.
+    """
 
     def __init__(self, fraction: float) -> None:
         self._fraction = fraction
@@ -81,17 +88,17 @@ class KvBudget:
         self.resumed: list[TrajectoryId] = []
 
     def is_paused(self, trajectory_id: TrajectoryId) -> bool:
-        """Whether its next turn has to wait."""
+        """Return whether the trajectory's next turn must wait for KV cache space."""
         home = self._homes.get(trajectory_id)
         return home is not None and trajectory_id in self._accounts[home].paused
 
     def learn(self, turn: ev.TurnFinished) -> None:
-        """Update the tokens that a turn adds to its context, on average over its duration."""
+        """Update the moving average of the tokens that a running turn adds to its context (half its output)."""
         self._num_turns += 1
         self._output += (turn.output_tokens / 2 - self._output) / min(self._num_turns, _MEMORY_TURNS)
 
     def count(self, trajectory: TrajectoryView, view: ClusterView) -> None:
-        """Enter a trajectory's present context and replica, and pause others if they no longer fit."""
+        """Record a trajectory's context size and replica, and pause the newest ones if the cache overflows."""
         trajectory_id, home = trajectory.trajectory_id, trajectory.replica_id
         former = self._homes.get(trajectory_id, home)
         was_paused = self._remove(trajectory_id)
@@ -113,7 +120,7 @@ class KvBudget:
             self._resume(former, view)
 
     def rebalance(self, view: ClusterView) -> None:
-        """Forget what was dropped, follow what has lost its replica, and resume the oldest that fit."""
+        """Forget dropped trajectories, recount those that changed replica, and resume the oldest that fit."""
         if len(self._homes) <= view.num_active and not any(each.paused for each in self._accounts.values()):
             return
         for trajectory_id, home in list(self._homes.items()):
@@ -127,32 +134,33 @@ class KvBudget:
             self._resume(home, view)
 
     def finish(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
-        """Give its room to the oldest that are paused."""
+        """Release a finished trajectory's KV budget, and resume the oldest paused trajectories that fit."""
         if trajectory_id in self._homes:
             self._remove(trajectory_id)
-            for home in self._accounts:  # Those without a replica wait for room anywhere.
+            for home in self._accounts:  # Trajectories without a replica can use space on any replica.
                 self._resume(home, view)
         self._forget_dropped(view)
 
     def must_wait(self, trajectory: TrajectoryView, view: ClusterView) -> bool:
-        """Enter a trajectory's context after a tool call, and return whether its next turn has to wait."""
+        """Record a trajectory's context size after a tool call, and return whether its next turn must wait."""
         self.count(trajectory, view)
         if not self.is_paused(trajectory.trajectory_id):
             return False
-        self._forget_dropped(view)  # Otherwise it could wait for a trajectory that causes no more events.
+        # Otherwise it could wait for a dropped trajectory, which produces no more events.
+        self._forget_dropped(view)
         return self.is_paused(trajectory.trajectory_id)
 
     def is_overfull(self, view: ClusterView) -> bool:
-        """Whether the paused contexts alone would fill the caches."""
+        """Return whether the contexts of paused trajectories alone exceed the total KV budget."""
         paused = sum(account.paused_tokens for account in self._accounts.values())
         return paused > 0 and paused > self._pool(view)
 
     def _forget_dropped(self, view: ClusterView) -> None:
-        if len(self._homes) > view.num_active:  # No event tells of a drop.
+        if len(self._homes) > view.num_active:  # Some tracked trajectories have been dropped.
             self.rebalance(view)
 
     def _remove(self, trajectory_id: TrajectoryId) -> bool:
-        """Whether it was paused."""
+        """Stop tracking a trajectory, and return whether it was paused."""
         was_paused = self.is_paused(trajectory_id)
         if (home := self._homes.pop(trajectory_id, None)) is not None:
             self._accounts[home].remove(trajectory_id)
@@ -175,7 +183,7 @@ class KvBudget:
             self.resumed.append(oldest)
 
     def _budget(self, home: ReplicaId, view: ClusterView) -> float:
-        """0 unless the replica serves; unlimited for an engine that does not report its capacity."""
+        """Return a replica's KV budget in tokens: 0 if it is not serving, infinite if it reports no capacity."""
         replica = view.replicas.get(home)
         if replica is None or replica.status is not ReplicaStatus.READY:
             return 0.0
@@ -186,7 +194,7 @@ class KvBudget:
 
 
 class HeldRouting:
-    """A router that hears of a paused trajectory's tool result only when the trajectory resumes."""
+    """A router wrapper that withholds a paused trajectory's tool result until the trajectory resumes."""
 
     def __init__(self, router: Policy, budget: KvBudget) -> None:
         self.wrapped_policy = router
@@ -195,7 +203,7 @@ class HeldRouting:
         self._held: dict[TrajectoryId, ev.ToolReturned] = {}
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """The router's answer to the event, and to the results that are no longer withheld."""
+        """Forward the event to the router unless it is withheld, plus the tool results of resumed trajectories."""
         budget = self._budget
         if isinstance(event, ev.ToolReturned):
             trajectory = view.trajectories.get(event.trajectory_id)
@@ -218,7 +226,7 @@ class HeldRouting:
 
 
 class KvAware(Admission):
-    """Starts and pauses trajectories so that their contexts fit into the KV caches."""
+    """Starts and pauses trajectories so that their contexts fit in the KV caches."""
 
     def __init__(self, config: KvAwareConfig, rng: np.random.Generator) -> None:
         super().__init__(config, rng)
@@ -226,17 +234,17 @@ class KvAware(Admission):
 
     @property
     def idle_because(self) -> str:
-        """See `Policy`."""
+        """The reason to report if the policy never paused a trajectory, or an empty string if it did."""
         return (
             "" if self._budget.has_paused else "it paused no trajectory, which it can do only between turns"
         )
 
     def gate(self, router: Policy) -> Policy:
-        """The policy that takes the router's place."""
+        """Wrap the router so that it does not submit the turns of paused trajectories."""
         return HeldRouting(router, self._budget)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Resume what fits, then start what fits."""
+        """Resume the paused trajectories that fit in the KV caches, then admit new ones."""
         match event:
             case ev.ToolReturned() if event.trajectory_id in view.trajectories:
                 return ()

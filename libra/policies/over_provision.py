@@ -1,22 +1,4 @@
-"""`over_provision`: more groups under way than a train step takes, and the step takes those that are first complete.
-
-At most `over_provision_factor` x (batch_size / n_samples) groups have begun that no step has taken yet, so nobody
-waits for the stragglers of a batch. What is left when a step has its groups is, by `surplus`,
-
-    carry   carried over: it goes on, over a weight load too, and the next round is filled up beside it (partial
-            rollout as in APRIL, arXiv 2509.18521). Its tokens are then a version older, so this needs a staleness
-            bound of at least 1. The staleness gate holds as well, so nothing is begun that could not be trained on in
-            time, and a trainer that waits for what would be too old (`on_stale: wait`) still does;
-    drop    given up in whole groups (`DropReason.SURPLUS`) as soon as enough groups are complete: turns in flight are
-            aborted, and no member of such a group ever finishes, so none is trained on in part. A group may begin
-            while the step that comes next would still find it fresh. Prompts that are dropped are lost to the run,
-            and the long ones are lost more often.
-
-It aborts before it drops, and sets a timer that is due at once, because released records replay with these actions.
-A new policy needs neither: `DropTrajectory` aborts, and `TrajectoriesDropped` wakes the trainer.
-
-Memory: the trajectories that are being aborted, and the dropped groups that are not gone yet.
-"""
+"""The `over_provision` admission policy, which avoids waiting for the stragglers of a batch."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -38,15 +20,15 @@ _WHY: Final = "the step has its groups"
 
 @dataclass(frozen=True, slots=True)
 class OverProvisionConfig:
-    """Config of `over_provision`."""
+    """The settings of the `over_provision` admission policy."""
 
     kind: Literal["over_provision"] = "over_provision"
     over_provision_factor: float = 1.25
-    """Groups started for each group that a step needs."""
+    """The number of groups to start for each group that a train step needs."""
     surplus: Literal["carry", "drop"] = "carry"
-    """Whether to `carry` surplus groups into later steps or `drop` them."""
+    """Whether to `carry` surplus groups over into later train steps or `drop` them."""
     prefetch_trajectories: int = 64
-    """Fetch more prompts when the backlog has fewer trajectories than this."""
+    """Fetch more prompts when fewer trajectories than this are waiting to start."""
     training: bool = True
     batch_size: int = 32
     n_samples: int = 4
@@ -71,7 +53,26 @@ class OverProvisionConfig:
 
 
 class OverProvision:
-    """See the module."""
+    """Starts more groups than a train step needs, so that the step can use the first to complete.
+
+    At most `over_provision_factor` x (batch_size / n_samples) groups are started but unconsumed. Once a step
+    has its groups, `surplus` decides what happens to the others:
+
+    - `carry`: They continue, even across a weight sync, and new groups top up the next round (partial rollout
+      as in APRIL, arXiv 2509.18521). Their tokens are then one version older, which requires a staleness
+      bound of at least 1. The staleness limit on admission still applies, so nothing starts that could not be
+      trained on in time. With `on_stale: wait`, the trainer still waits for groups that would become too
+      stale.
+    - `drop`: They are dropped as whole groups (`DropReason.SURPLUS`) and their turns are aborted, so no group
+      is partly trained on. A group may start only if it would be fresh enough for the next step. Dropped
+      prompts are lost to the run, and long ones are lost more often.
+
+    The policy aborts turns before dropping them, and sets an immediate timer, so that records from earlier
+    releases still replay. A new policy needs neither: `DropTrajectory` aborts the turn, and
+    `TrajectoriesDropped` wakes the trainer.
+
+    It stores only the trajectories being aborted and the dropped groups that are still in the view.
+    """
 
     ignores = frozenset({ev.TrajectoryStarted})
     admits_in_order = True
@@ -82,13 +83,13 @@ class OverProvision:
         self._limit = ceil(config.over_provision_factor * self._intake.groups_per_step)
         self._drops = config.training and config.surplus == "drop"
         self._most_lag = min(config.max_head_offpolicyness, batches_ahead(config))
-        self._done_for = -1  # version of the step for which the surplus was dropped
-        self._doomed: set[TrajectoryId] = set()  # their turns were aborted
+        self._done_for = -1  # The version of the step whose surplus was already dropped.
+        self._doomed: set[TrajectoryId] = set()  # To be dropped once their aborted turns end.
         self._dropped: set[GroupId] = set()
         self._woken = False
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Drop what is surplus, start what the gates let through, fetch when the backlog is low."""
+        """Drop surplus groups, start the trajectories that the limits allow, and fetch prompts if needed."""
         has_dropped = False
         if self._drops:
             num_live = len(view.trajectories)
@@ -104,7 +105,7 @@ class OverProvision:
             return
         if self._intake.room(view) > 0:
             yield from self._intake.starts(view, view.backlog.values(), self._new_groups(view), "gates open")
-        yield from self._intake.fetch(view, 0)  # the view has taken the starts in
+        yield from self._intake.fetch(view, 0)  # The view already reflects the starts above.
 
     def _new_groups(self, view: ClusterView) -> int:
         intake = self._intake
@@ -114,13 +115,13 @@ class OverProvision:
         if not self._drops:
             return min(room, intake.groups_fresh(view))
         if self._is_batch_waiting(view):
-            return 0  # what began now would be waited for, or be surplus at once
+            return 0  # A group started now would either delay the step or be surplus immediately.
         trainer = view.trainer
         next_step_at = trainer.version + trainer.stepping
         return room if next_step_at - view.serving_version <= self._most_lag else 0
 
     def _is_batch_waiting(self, view: ClusterView) -> bool:
-        """Whether enough groups are complete for a step that has not begun."""
+        """Return whether a full batch of complete groups is waiting for its train step to start."""
         return not view.trainer.stepping and len(view.complete_groups) >= self._intake.groups_per_step
 
     def _drop_surplus(self, view: ClusterView) -> Iterator[Action]:
@@ -142,7 +143,11 @@ class OverProvision:
             yield from self._give_up(group)
 
     def _give_up(self, group: GroupView) -> Iterator[Action]:
-        """Finished members first: a group some of whose members finished and whose others are dropped is complete."""
+        """Drop a surplus group, aborting the turns of the members that are generating.
+
+        Finished members are dropped first. Otherwise the group would count as complete once the others are
+        gone.
+        """
         self._dropped.add(group.group_id)
         for member in sorted(group.members(), key=lambda member: member.place is not Place.FINISHED):
             if member.place is not Place.GENERATING:
@@ -152,7 +157,7 @@ class OverProvision:
                 yield AbortTurn(member.trajectory_id, member.submit_id, _WHY)
 
     def _drop_doomed(self, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """A turn that was aborted is over, in whichever way; a late member of a dropped group has arrived."""
+        """Drop a surplus trajectory once its aborted turn ends, or if it arrives after its group was dropped."""
         match event:
             case ev.TurnFinished() | ev.TurnFailed() if event.trajectory_id in self._doomed:
                 self._doomed.discard(event.trajectory_id)

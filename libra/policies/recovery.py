@@ -1,14 +1,4 @@
-"""`give_up_or_restart`: retries or drops what failed. It runs first, so the other policies see its drops at once.
-
-- A failed turn returns to the router. Its trajectory is dropped if the turn is too long or fails `max_turn_failures`
-  times in a row, or if the environment does not start.
-- An episode that ends with an error in the place of a reward is dropped. Too many stop the run (`max_failure_rate`).
-- If an episode's sandbox was lost with its node, its group is sampled again, which counts as no failure.
-- A lost replica that is still wanted restarts in place, at most `max_restarts` times. If it cannot, `StopReplica`
-  retires it and frees its GPUs.
-- If no train step begins for `timeout_s`, turns in flight are aborted and routed again with their tokens. After
-  `max_retries` such rounds the unfinished trajectories are dropped; finished ones stay.
-"""
+"""The `give_up_or_restart` recovery policy, which handles failed turns, episodes and replicas."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -39,17 +29,22 @@ _ACTIVE: Final = frozenset(LIVE_PLACES) - {Place.BACKLOG, Place.FINISHED, Place.
 
 
 class CollectionWatch:
-    """timeout_s: 0 for no limit. It counts from the end of a train step, or from the start of the run."""
+    """A watchdog that retries, and eventually drops, trajectories when a batch takes too long to collect.
+
+    Args:
+        timeout_s: The time allowed since the last train step ended or the run started, or 0 for no limit.
+    """
 
     def __init__(self, timeout_s: float, max_retries: int) -> None:
         self._timeout_s = timeout_s
         self._max_retries = max_retries
         self._window = 0
         self._retries = 0
-        self._given_up: set[tuple[TrajectoryId, ActionId]] = set()  # by the turn that was aborted for it
+        # (Trajectory, aborted turn) pairs to drop once the turn ends.
+        self._given_up: set[tuple[TrajectoryId, ActionId]] = set()
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Arm the timer, and do what is due when it fires."""
+        """Restart the batch timer after each train step, and retry or drop late trajectories when it fires."""
         if self._timeout_s <= 0:
             return ()
         match event:
@@ -70,7 +65,9 @@ class CollectionWatch:
 
     def _late(self, now: float, view: ClusterView) -> Iterator[Action]:
         if not view.num_pending and not view.count(Place.IN_TOOL):
-            return  # nothing is late: nothing moves at all, which another timer would only hide
+            # Nothing is in flight, so the run is stalled rather than late. Another timer would only hide
+            # that.
+            return
         yield self._armed(now)
         if view.trainer.stepping or view.trainer.publishing:
             return
@@ -96,24 +93,26 @@ _TRAINER_POLL_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class RecoveryConfig:
-    """Config of `give_up_or_restart`."""
+    """The settings of the `give_up_or_restart` recovery policy."""
 
     kind: Literal["give_up_or_restart"] = "give_up_or_restart"
     max_turn_failures: int = 3
-    """Consecutive failed turns after which a trajectory is dropped (aborts not counted)."""
+    """The number of consecutive failed turns after which a trajectory is dropped. Aborted turns do not count."""
     restart_delay_s: float = 5.0
-    """Pause before each restart of a replica."""
+    """The delay before each restart of a replica."""
     max_restarts: int = 3
-    """Maximum restarts of each replica in a run."""
+    """The maximum number of restarts of each replica in a run."""
     batch_collection_timeout_s: float = 0.0
-    """Time without a batch after a train step until turns in flight are retried; 0 waits forever."""
+    """How long to wait for the next batch after a train step before retrying the turns in flight. 0 waits forever."""
     batch_collection_max_retries: int = 2
-    """Consecutive retries after which unfinished trajectories are dropped."""
+    """The number of consecutive batch timeout retries after which unfinished trajectories are dropped."""
     training: bool = True
     max_failure_rate: float = 0.25
-    """Stop the run when the environment or reward failed in more than this share of `failure_window` episodes."""
+    """Stop the run if the environment or reward failed in more than this fraction of the last
+    `failure_window` episodes.
+    """
     failure_window: int = 200
-    """Number of most recent episodes that `max_failure_rate` applies to."""
+    """The number of most recent episodes over which `max_failure_rate` is measured."""
 
     def __post_init__(self) -> None:
         if self.max_turn_failures < 1:
@@ -135,7 +134,22 @@ class RecoveryConfig:
 
 
 class Recovery:
-    """See the module."""
+    """Retries or drops failed trajectories, and restarts lost replicas.
+
+    This policy runs first, so the others see its drops immediately.
+
+    - A failed turn returns to the router. Its trajectory is dropped if the prompt is too long, if the turn
+      fails `max_turn_failures` times in a row, or if the environment does not start.
+    - An episode that ends with an error instead of a reward is dropped. Too many such errors stop the run
+      (`max_failure_rate`).
+    - If a node failure destroys an episode's sandbox, its group is sampled again. This does not count as a
+      failure.
+    - A lost replica that is still wanted restarts in place, at most `max_restarts` times. If it cannot,
+      `StopReplica` retires it and frees its GPUs.
+    - If no train step starts within `batch_collection_timeout_s`, turns in flight are aborted and rerouted
+      with their tokens. After `batch_collection_max_retries` such rounds, unfinished trajectories are dropped
+      and finished ones are kept.
+    """
 
     ignores = frozenset({ev.TurnFinished, ev.ToolReturned, ev.TrajectoryStarted})
 
@@ -150,7 +164,7 @@ class Recovery:
             )
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Drop trajectories that cannot go on; restart replicas after `restart_delay_s`."""
+        """Drop trajectories that cannot continue, and restart lost replicas after `restart_delay_s`."""
         if self._watch is not None:
             answer = self._watch.on_event(now, event, view)
             if answer:
@@ -185,7 +199,7 @@ class Recovery:
                 return ()
 
     def _after_turn(self, event: ev.TurnFailed, view: ClusterView) -> Iterable[Action]:
-        if event.trajectory_id not in view.trajectories:  # It was dropped while it generated.
+        if event.trajectory_id not in view.trajectories:  # It was dropped while generating.
             return ()
         if event.kind is FailureKind.PROMPT_TOO_LONG:
             reason = DropReason.PROMPT_TOO_LONG
@@ -214,7 +228,7 @@ class Recovery:
 
 
 def _restart(replica: ReplicaView, view: ClusterView) -> Iterable[Action]:
-    """Its time has come, if it is down still and should not be."""
+    """Restart a replica that is still down and wanted, or retire it if its GPUs have been taken."""
     if replica.status not in GONE or not replica.wanted:
         return ()
     if not _has_room(replica, view):
@@ -223,11 +237,11 @@ def _restart(replica: ReplicaView, view: ClusterView) -> Iterable[Action]:
 
 
 def _give_up(replica: ReplicaView, why: str) -> Iterable[Action]:
-    """It is down and stays so."""
+    """Permanently retire a replica that is down, unless it has already been stopped."""
     return (StopReplica(replica.replica_id, f"given up: {why}"),) if replica.wanted else ()
 
 
 def _has_room(replica: ReplicaView, view: ClusterView) -> bool:
-    """Its GPUs, or as many others of its node, are free."""
+    """Return whether the replica's nodes have enough free GPUs to restart it."""
     shares = node_shares(replica.node_id, replica.tp, view.gpus_per_node)
     return not view.free_gpus or all(view.free_gpus[node] >= count for node, count in shares)

@@ -1,7 +1,7 @@
-"""Policies by name: the built-in ones, and anybody's own as `file.py:Class` or `package.module:Class`.
+"""Lookup of policies by built-in name, or as `file.py:Class` or `package.module:Class`.
 
-A policy class is found with its config: the type that its constructor declares for `config`. A class from
-outside needs nothing but that and `on_event`.
+A policy's config class is the annotated type of its constructor's `config` parameter. A user-defined class
+needs only that annotation and an `on_event` method.
 """
 
 import dataclasses
@@ -41,10 +41,12 @@ Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recov
 
 @dataclass(frozen=True, slots=True)
 class PolicyEntry:
-    """A policy class, its config class and what its first docstring line says.
+    """A registry entry with a policy's name, role, class and config class.
 
-    asks: parameters of the constructor after `(config, rng)`, names of `libra.policies.base.GIVEN`. digest: of a
-    class that was copied from another process, the hash of the original.
+    Attributes:
+        asks: The constructor's parameters after `(config, rng)`, which are keys of
+            `libra.policies.base.GIVEN`.
+        digest: The hash of the original class, if this one was copied from another process.
     """
 
     kind: str
@@ -56,17 +58,17 @@ class PolicyEntry:
 
     @property
     def is_own(self) -> bool:
-        """Whether the class is the user's, not Libra's."""
+        """Whether the policy class is user-defined rather than built into Libra."""
         return not self.policy.__module__.startswith("libra.")
 
     @property
     def is_simulated_only(self) -> bool:
-        """Whether it asks for what only the simulator knows."""
+        """Whether the policy's constructor needs a dependency that only the simulator provides."""
         return not self.asks <= GIVEN_EVERYWHERE
 
     @property
     def summary(self) -> str:
-        """One line for listings: the class's own docstring, or its module's where that says nothing."""
+        """A one-line description for listings, from the policy's class docstring or else its module's."""
         for text in (self.policy.__doc__, inspect.getmodule(self.policy).__doc__):  # type: ignore[union-attr]
             line = (text or "").strip().split("\n")[0]
             if line and line != "See the module.":
@@ -81,7 +83,7 @@ def _entry(
 
 
 def _asks(policy: type[Any]) -> frozenset[str]:
-    """Parameters that the constructor has beside `config` and `rng`, those with a default left out."""
+    """Return the constructor's parameters after `config` and `rng` that are required or listed in `GIVEN`."""
     parameters = list(inspect.signature(policy.__init__).parameters.values())[3:]
     return frozenset(p.name for p in parameters if p.name in GIVEN or p.default is inspect.Parameter.empty)
 
@@ -113,22 +115,29 @@ ROUTER_ALIASES: Final = {
     "round_robin": "round_robin",
     "weighted_by_tp": "weighted",
 }
-"""Names that stand for `load_balance` with this `load_balance_strategy`."""
+"""Router names that are shorthand for `load_balance`, mapped to their `load_balance_strategy`."""
 
 
 def kinds(role: Role) -> list[str]:
-    """Names of the built-in policies of a role."""
+    """Return the names of the built-in policies for a role."""
     return [kind for (of, kind) in BUILT_IN if of == role]
 
 
 def may_set_priorities(router: str) -> bool:
-    """Whether turns of this router may differ in priority: built-in ones say so by an attribute `sets_priorities`."""
+    """Return whether the named router may give turns different priorities.
+
+    Built-in routers declare this with `sets_priorities`. All others are assumed to.
+    """
     entry = BUILT_IN.get(("routing", router))
     return entry is None or getattr(entry.policy, "sets_priorities", False)
 
 
 def find_policy(role: Role, kind: str) -> PolicyEntry:
-    """The policy named `kind`, or the class at `file.py:Class` or `package.module:Class`. Raises UserError."""
+    """Look up a policy by built-in name, `file.py:Class` or `package.module:Class`.
+
+    Raises:
+        UserError: If the policy is unknown or invalid.
+    """
     entry = BUILT_IN.get((role, kind))
     if entry is not None:
         return entry
@@ -148,23 +157,29 @@ def find_policy(role: Role, kind: str) -> PolicyEntry:
 
 
 def load_file(kind: str) -> PolicyEntry:
-    """Return the policy at `FILE.pickle:Class`, under its own name if importing gave it. Raises UserError."""
+    """Load a pickled policy from `FILE.pickle:Class`, raising UserError on failure.
+
+    The entry keeps its saved name if the class is importable, and is otherwise named `kind`.
+    """
     entry: PolicyEntry = load_saved(Path(kind.rpartition(":")[0]), lambda saved: with_hints(*saved))
     return entry if is_importable(entry.policy) else dataclasses.replace(entry, kind=kind)
 
 
 def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> PolicyEntry:
-    """Return the entry of a class from a snapshot. Stored jobs name this function."""
+    """Build the registry entry for a policy class that was restored from a pickled snapshot.
+
+    Stored jobs refer to this function by name.
+    """
     return dataclasses.replace(entry_for_class(role, policy, kind), digest=digest)
 
 
 def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
-    """Check that a class can serve as a policy and find its config type. Raises UserError."""
+    """Validate a policy class and build its registry entry, raising UserError if it is invalid."""
     if not callable(getattr(policy, "on_event", None)):
         raise UserError(f"{kind}: a policy needs a method on_event(self, now, event, view)")
     try:
         config = config_class(policy)
-    except Exception as error:  # text annotations are code
+    except Exception as error:  # Evaluating string annotations can raise anything.
         raise UserError(
             f"{kind}: the constructor's annotations cannot be read ({type(error).__name__}: {error}); "
             "name the config's class there"
@@ -188,9 +203,9 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
 
 
 def _check_methods(policy: type[Any], kind: str) -> None:
-    """Raise UserError for a method of the user's that Libra could not call."""
+    """Raise UserError if a method of a user's policy has a signature that Libra cannot call."""
     called = {"on_event": "now, event, view"}
-    if not _asks(policy):  # What it asks for comes by keyword.
+    if not _asks(policy):  # Requested dependencies are passed by keyword.
         called["__init__"] = "config, rng"
     if policy.on_event is Admission.on_event:
         called["order"] = "view, num_groups"
@@ -203,15 +218,16 @@ def _check_methods(policy: type[Any], kind: str) -> None:
 
 
 def source_of(entry: PolicyEntry) -> str:
-    """Source text of the policy's module, or of its methods in a notebook.
+    """Return the source code of the policy's module, or of its methods if it is defined in a notebook.
 
-    Raises UserError if there is none.
+    Raises:
+        UserError: If the source is unavailable.
     """
     module = inspect.getmodule(entry.policy)
     try:
         if module is not None and module.__name__ != "__main__":
             return inspect.getsource(module)
-        # A notebook's cells are no file, but each function knows the cell that it came from.
+        # A notebook has no source file, but the source of each function can be read from its cell.
         methods = [method for method in vars(entry.policy).values() if inspect.isfunction(method)]
         return "\n".join(inspect.getsource(method) for method in methods)
     except (OSError, TypeError) as error:

@@ -1,7 +1,7 @@
-"""Streaming training (`stream_training: true`): which complete groups may join a step before its batch is whole.
+"""Selection of the groups to train on before their batch is complete (`stream_training: true`).
 
-A group whose gradients are accumulated cannot leave its step. So places are kept for older groups that are still in
-flight and that no later step could take within the staleness bound.
+Once a group's gradients are accumulated, it cannot leave its train step. Batch slots are therefore reserved
+for older groups in flight that no later step could use within the staleness bound.
 """
 
 from collections.abc import Iterable
@@ -12,7 +12,12 @@ from libra.core.views import ClusterView, GroupView
 
 
 def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int | None) -> list[GroupView]:
-    """Complete groups that may be accumulated now, oldest first. max_staleness: None keeps no places."""
+    """Return the complete groups whose gradients may be accumulated now, oldest first.
+
+    Args:
+        max_staleness: The staleness bound, used to reserve batch slots for older groups in flight. None
+            reserves no slots.
+    """
     complete = view.complete_groups
     if len(complete) == len(view.trainer.accumulated):
         return []
@@ -22,7 +27,8 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
         (groups[key].version_min, False, groups[key]) for key in groups if key in free
     ]
     newest = max([version for version, _, _ in begun], default=-1)
-    # Only older groups in flight keep places. They may yet get tokens from the replica that lags most.
+    # Only older groups in flight reserve slots. They may still get tokens from the replica with the oldest
+    # weights.
     for group in [each for each in groups.values() if serving < newest or 0 <= each.version_min < newest]:
         if group.num_started and group.group_id not in complete:
             begun.append(
@@ -43,12 +49,16 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
 
 
 def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:
-    """The length of each trajectory of complete groups."""
+    """Return the length in tokens of each trajectory in the given complete groups."""
     return tuple(member.prompt_tokens for group in groups for member in group.members())
 
 
 def first_groups(waiting: list[GroupView], num_ranks: int, tokens: float) -> list[GroupView]:
-    """A chunk for only some DP ranks, which the others cannot join: at least `tokens`, and enough to balance them."""
+    """Return the first waiting groups to accumulate on a subset of the data-parallel ranks.
+
+    Other ranks cannot join later, so take only enough groups to reach `tokens` and to balance the load over
+    `num_ranks`.
+    """
     total = longest = 0
     for count, group in enumerate(waiting, 1):
         total, longest = total + group.num_tokens, max(longest, *trajectory_tokens([group]))
@@ -60,7 +70,7 @@ def first_groups(waiting: list[GroupView], num_ranks: int, tokens: float) -> lis
 def accumulate(
     chunk: list[GroupView], view: ClusterView, dp_ranks: tuple[int, ...] = ()
 ) -> AccumulateGradients:
-    """The action that adds these groups to the next step, on all data-parallel ranks or on `dp_ranks`."""
+    """Return the action that accumulates these groups' gradients, on `dp_ranks` or on all ranks if empty."""
     group_ids = tuple(group.group_id for group in chunk)
     return AccumulateGradients(
         group_ids, trajectory_tokens(chunk), f"step {view.trainer.version + 1}", dp_ranks

@@ -1,21 +1,6 @@
-"""`tail_batching`: prompts that proved long are set aside and run together, in rounds of their own.
+"""The `tail_batching` admission policy, after RollPacker (arXiv 2509.21009).
 
-A batch is as slow as its longest trajectory. Where long prompts are scattered every batch has one; gathered, most
-batches have none, and few are slow (RollPacker, arXiv 2509.21009). A round is the groups of one train step. A *short*
-round starts no prompt known to be long: those stay in the backlog. When as many of them have come together as a step
-takes, the next round is a *long* one and starts nothing else. A prompt is long when its trajectories that have
-finished (siblings, earlier epochs, earlier runs) were on average above the quantile `tail_quantile` of all; one of
-which none has finished is not known to be.
-
-Both gates of `concurrency_and_staleness` hold, and groups that have begun are completed first. Rounds follow each
-other in the order of admission, which is that of consumption, oldest first. A short round that has run out of
-prompts waits for the source; where that has no more, or pushes, or two rounds of long prompts have come together, it
-takes long ones. A long round that has run out is over. So nothing is put off for ever.
-
-What RollPacker does besides, aborting a straggler and running its prompt again later, is in
-`libra.methods.rollpacker`.
-
-Memory: `MAX_PROMPTS` prompts of the length table.
+RollPacker also aborts stragglers and reruns their prompts later. That part is in `libra.methods.rollpacker`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,18 +18,18 @@ from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.causal.length import OnlineLengths
 
 _MIN_FINISHED: Final = 16.0
-"""Trajectories that must have finished before any prompt counts as long: a quantile of fewer is noise."""
+"""The number of trajectories that must finish before any prompt counts as long. A quantile of fewer is too noisy."""
 
 
 @dataclass(frozen=True, slots=True)
 class TailBatchingConfig:
-    """Config of `tail_batching`."""
+    """The settings of the `tail_batching` admission policy."""
 
     kind: Literal["tail_batching"] = "tail_batching"
     tail_quantile: float = 0.8
-    """Defer prompts whose mean length is above this quantile of all trajectories."""
+    """Defer prompts whose mean output length is above this quantile of all trajectory lengths."""
     prefetch_trajectories: int = 64
-    """Fetch more prompts when the backlog, without deferred prompts, has fewer trajectories than this."""
+    """Fetch more prompts when fewer trajectories than this are waiting to start, not counting deferred prompts."""
     training: bool = True
     batch_size: int = 32
     n_samples: int = 4
@@ -60,7 +45,22 @@ class TailBatchingConfig:
 
 
 class TailBatching:
-    """See the module."""
+    """Defers prompts with long rollouts, and runs them together in separate batches.
+
+    A batch is as slow as its longest trajectory, so gathering the long prompts leaves most batches fast. A
+    prompt is long if the mean length of its finished trajectories (siblings, earlier epochs, earlier runs)
+    exceeds the `tail_quantile` of all lengths. A prompt with no finished trajectory counts as short.
+
+    A round is the groups of one train step. A short round leaves long prompts in the backlog. Once they fill
+    a step, the next round is long and starts only those. Rounds are admitted and consumed in the same order,
+    oldest first. The limits of `concurrency_and_staleness` apply, and started groups are completed first.
+
+    No prompt is deferred forever. A short round that runs out of prompts waits for more, but takes long ones
+    if the source is exhausted or push-based, or if two rounds' worth have accumulated. A long round that runs
+    out of prompts ends.
+
+    Lengths are stored for at most `MAX_PROMPTS` prompts.
+    """
 
     def __init__(
         self,
@@ -73,15 +73,15 @@ class TailBatching:
         self._intake = Intake(config)
         self._lengths = OnlineLengths(evidence)
         self._limit = self._learned_limit()
-        self._left = 0  # groups that the round under way may still begin
+        self._left = 0  # The number of groups that the current round may still start.
         self._is_long_round = False
         self.idle_because = (
             "no prompt was known to be long, which takes an earlier epoch or a trajectory history"
         )
-        self._num_set_aside = 0  # trajectories, as of the last look at the backlog
+        self._num_set_aside = 0  # Deferred trajectories, as of the last scan of the backlog.
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Start what gates and round let through; fetch when the backlog is low."""
+        """Update the length estimates, start the trajectories that are due, and fetch prompts if needed."""
         if self._lengths.on_event(event, view) is not None:
             self._limit = self._learned_limit()
         if isinstance(event, ev.TurnFinished | ev.TrajectoryStarted) or opens_no_gate(event, view):
@@ -93,7 +93,7 @@ class TailBatching:
         yield from intake.fetch(view, 0, min(self._num_set_aside, len(view.backlog)))
 
     def _learned_limit(self) -> float:
-        """Mean tokens above which a prompt is long; 0 while too little has finished to say."""
+        """Return the mean output tokens above which a prompt is long, or 0 if too few trajectories finished."""
         table = self._lengths.lengths.all
         return table.quantile(self._config.tail_quantile) if table.weight >= _MIN_FINISHED else 0.0
 
@@ -102,7 +102,7 @@ class TailBatching:
         return tokens is not None and tokens > self._limit
 
     def _ordered(self, view: ClusterView, new_groups: int) -> Iterator[TrajectoryView]:
-        """The backlog in the order in which it may start; rounds move on as groups are taken."""
+        """Yield waiting trajectories in start order, advancing the current batch as groups are consumed."""
         if not new_groups:
             yield from (known for known in view.backlog.values() if view.groups[known.group_id].num_started)
             return
@@ -129,7 +129,7 @@ class TailBatching:
             yield from waiting[group_id]
 
     def _next_group(self, view: ClusterView, short: list[GroupId], long: list[GroupId]) -> GroupId | None:
-        """Take the next group off its list; `None` where the round waits for more prompts."""
+        """Pop the next group to start from `short` or `long`, or return None to wait for more prompts."""
         size = self._intake.groups_per_step
         if self._left <= 0 or (self._is_long_round and not long):
             self._left = size

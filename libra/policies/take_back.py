@@ -1,10 +1,4 @@
-"""When a colocated, streaming trainer takes its GPUs back from rollout.
-
-Data-parallel ranks accumulate gradients without each other, so they come back one by one. The trainer takes as many
-GPUs as the complete groups (on-policy, also those expected next) would keep busy until the batch is complete: few
-while much remains to generate, and all but the last replica's as the tail drains. An empty replica costs nothing to
-take. The trainer's speed and the course of a batch are estimated from earlier steps.
-"""
+"""Reclaiming of GPUs from rollout by a colocated, streaming trainer."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -22,23 +16,32 @@ from libra.policies.colocation import dp_ranks_of, shared_in, shared_replicas
 _READY: Final = ReplicaStatus.READY
 _ACTIVE: Final = frozenset({Place.READY, Place.GENERATING, Place.IN_TOOL})
 _NEWEST_WEIGHT: Final = 0.3
-"""Of the last step in the estimates."""
+"""The weight of the latest train step in the moving averages."""
 _KV_SHARE: Final = 0.8
-"""Of their KV caches, the most that the replicas left awake may need; contexts still grow."""
+"""The fraction of their KV caches that the replicas left awake may need at most, since contexts keep growing."""
 _CAUTION: Final = 5.0
-"""Each batch in flight adds this many times the expected wait; chosen on simulations at staleness 0 to 4."""
+"""A safety margin: each batch in flight adds this many times the expected wait. Tuned on simulations at
+staleness 0 to 4.
+"""
 _LEAD: Final = 1.5
-"""GPUs taken for each one that the complete groups would fill for a given wait, because more groups will complete."""
+"""The GPUs to reclaim per GPU that the complete groups would keep busy for the expected wait. It exceeds 1
+because more groups will complete.
+"""
 _CHUNK_SHARE: Final = 0.3
-"""Of the time that the batch is expected to need still, the most that one chunk should take."""
+"""The maximum duration of an accumulation chunk, as a fraction of the batch's expected remaining time."""
 _FIRST_LOAD: Final = 0.25
-"""In the first step, the replicas left awake get at most this share of a batch's load on each."""
+"""In the first step, the maximum load on a replica left awake, as a fraction of its load under a full batch."""
 _FIRST_KV_SHARE: Final = 0.05
-"""They also fill at most this share of their KV caches, since long contexts slow decoding most."""
+"""In the first step, the maximum KV cache usage of the replicas left awake. Long contexts slow decoding most."""
 
 
 class _Point(NamedTuple):
-    """finished: trajectories of the next batch. tokens: of all complete groups, on-policy only."""
+    """A snapshot of the progress in collecting the next batch.
+
+    Attributes:
+        finished: The batch's finished trajectories.
+        tokens: The tokens of all complete groups, or 0 in off-policy runs.
+    """
 
     time_s: float
     finished: int
@@ -50,9 +53,17 @@ def _no_estimate(view: ClusterView) -> float | None:
 
 
 class TakeBack:
-    """See the module. wait_s: a policy's own estimate of the time until the batch is complete, or None.
+    """Decides when a colocated, streaming trainer reclaims its GPUs from rollout.
 
-    guesses: on-policy, it also takes GPUs in the first step, when there is nothing to estimate from.
+    Data-parallel ranks accumulate gradients independently, so they are reclaimed one by one. The trainer
+    takes as many GPUs as the complete groups (on-policy, also those expected next) would keep busy until the
+    batch is complete. That is few while much remains to be generated, and all but the last replica's as the
+    tail drains. Taking an empty replica costs nothing. Trainer speed and batch progress are estimated from
+    earlier steps.
+
+    Args:
+        wait_s: Returns the policy's own estimate of the time until the batch is complete, or None.
+        guesses: Whether an on-policy run also reclaims GPUs in the first step, before there are estimates.
     """
 
     def __init__(
@@ -68,19 +79,21 @@ class TakeBack:
         self._guesses = guesses and not max_staleness
         self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
         self._batch_size = groups_per_step * group_size
-        self._progress = [_Point(0.0, 0, 0)]  # since the last step
-        # By trajectories finished; nan until a batch has passed that number.
+        self._progress = [_Point(0.0, 0, 0)]  # Snapshots since the last train step.
+        # Indexed by the number of finished trajectories. NaN until a batch has passed that number.
         self._remaining_s = np.full(self._batch_size + 1, np.nan)
         self._remaining_tokens = np.full(self._batch_size + 1, np.nan)
-        # Since the last step: by n, the groups due at the next one that have finished n trajectories or more.
+        # For each n, how many groups that the next step must take have finished at least n trajectories.
+        # Reset at each step.
         self._num_reached: Counter[int] = Counter()
-        self._dropped_before = 0  # at that step; -1 if a group that it left had lost members
+        # The drop count at the last step, or -1 if a group left over then had dropped members.
+        self._dropped_before = 0
         self._token_gpu_s = 0.0
-        self._step_gpu_s = 0.0  # of the step that is being accumulated
-        self._may_admit = False  # admission has yet to hear of the event at hand
+        self._step_gpu_s = 0.0  # GPU-seconds spent so far on the current step.
+        self._may_admit = False  # True if admission, which runs later, may start work on the current event.
 
     def note(self, now: float, event: ev.Event, view: ClusterView) -> None:
-        """Follow the trajectories' ends and the trainer's work."""
+        """Update the estimates of batch progress and trainer speed from an event."""
         self._may_admit = isinstance(event, ev.ReplicaReady | ev.WeightsLoaded | ev.PromptsFetched)
         match event:
             case ev.TrajectoryFinished() if not view.trainer.stepping and self._wait_s(view) is None:
@@ -104,7 +117,10 @@ class TakeBack:
                 pass
 
     def may_take(self, view: ClusterView) -> bool:
-        """A quick test that holds whenever `replicas_to_take` would name any."""
+        """Return whether `replicas_to_take` might return any replica.
+
+        This check is cheap and has no false negatives.
+        """
         held, complete = view.trainer.accumulated, view.complete_groups
         if view.trainer.stepping or view.trainer.accumulating or len(complete) == len(held):
             return False
@@ -117,7 +133,7 @@ class TakeBack:
         return any(missing_gpus >= each.tp or not each.num_resident for each in ready)
 
     def replicas_to_take(self, waiting: Sequence[GroupView], view: ClusterView) -> list[ReplicaView]:
-        """The replicas that should sleep now, so that the trainer can accumulate the `waiting` groups."""
+        """Return the rollout replicas to put to sleep so that the trainer can accumulate the `waiting` groups."""
         ready, shared = view.replicas_in(_READY), shared_in(view, _READY)
         missing_gpus = (
             self._wanted_gpus(waiting, view) - _train_gpus(view) + sum([each.tp for each in shared])
@@ -139,7 +155,7 @@ class TakeBack:
         return taken
 
     def chunk_tokens(self, num_ranks: int, view: ClusterView) -> float:
-        """The tokens that so many DP ranks can compute before others are likely to join them."""
+        """Return how many tokens `num_ranks` DP ranks can train on before more ranks are likely to become free."""
         remaining_s = self._wait_s(view)
         if remaining_s is None:
             remaining_s = float(self._remaining_s[self._progress[-1].finished])
@@ -148,7 +164,10 @@ class TakeBack:
         return _CHUNK_SHARE * remaining_s * num_ranks / _dp_size(view) * _train_gpus(view) / self._token_gpu_s
 
     def _wanted_gpus(self, waiting: Sequence[GroupView], view: ClusterView) -> float:
-        """The most that would not run dry at any later point of the batch, less a margin for one that comes late."""
+        """Return the most GPUs that the trainer could keep busy until the batch is complete.
+
+        The estimate from earlier steps includes a margin for a batch that arrives late.
+        """
         wait_s = self._wait_s(view)
         if wait_s is not None:
             return (
@@ -160,16 +179,16 @@ class TakeBack:
         if not self._remaining_s[finished] > 0:
             return 0.0
         tokens = sum([group.num_tokens for group in waiting])
-        if self._max_staleness:  # batches that overlap arrive too irregularly to count on
+        if self._max_staleness:  # Overlapping batches finish too irregularly to count on future groups.
             tokens_per_s = tokens / float(self._remaining_s[finished])
-        else:  # fmax reads what is not known yet as 0
+        else:  # `fmax` treats unknown (NaN) entries as 0.
             until_s = self._remaining_s[finished] - np.fmax(self._remaining_s[finished + 1 :], 0.0)
             arriving = self._remaining_tokens[finished] - np.fmax(self._remaining_tokens[finished:-1], 0.0)
             tokens_per_s = float(((tokens + np.maximum(arriving, 0.0)) / np.maximum(until_s, 1e-9)).min())
         return self._token_gpu_s * tokens_per_s / (1 + _CAUTION * view.num_active / self._batch_size)
 
     def _guessed_gpus(self, view: ClusterView) -> float:
-        """As many as leave the other replicas so lightly loaded that they decode hardly slower."""
+        """Return how many GPUs the trainer can take in the first step while barely slowing down decoding."""
         unfinished = self._batch_size - view.count(Place.FINISHED) - view.count(Place.TRAINING)
         ready = shared_in(view, _READY)
         polled = sum([each.sampled.kv_used_fraction * each.tp for each in ready if each.sampled])
@@ -183,10 +202,14 @@ class TakeBack:
         return _Point(now, min(self._num_finished(view), self._batch_size), tokens)
 
     def _num_finished(self, view: ClusterView) -> int:
-        """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
+        """Return the number of finished trajectories in the groups most likely to form the next batch.
+
+        Those are the groups that would be too stale for any later step, then the groups nearest to
+        completion.
+        """
         num_finished = view.count(Place.FINISHED) + view.count(Place.TRAINING)
         if self._num_reached.total() == num_finished and self._dropped_before == _num_dropped(view):
-            # Every trajectory that has ended was counted, which spares a look at all groups.
+            # The counter covers every finished trajectory, so there is no need to scan all groups.
             return sum([min(count, self._groups_per_step) for count in self._num_reached.values()])
         oldest = view.trainer.version - self._max_staleness
         due: list[int] = []
@@ -200,7 +223,7 @@ class TakeBack:
         return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
 
     def _learn_course(self, num_tokens: int) -> None:
-        """For each number of finished trajectories that the last batch passed, the time and tokens still to come."""
+        """Update the expected remaining time and tokens, by number of finished trajectories, from the last batch."""
         times_s, counts, tokens = [np.array(column) for column in zip(*self._progress, strict=True)]
         counts = np.maximum.accumulate(counts)
         passed = np.arange(int(counts[0]) + 1, int(counts[-1]))
@@ -226,7 +249,7 @@ def _dp_size(view: ClusterView) -> int:
 
 
 def _blocks(replicas: Sequence[ReplicaView], view: ClusterView) -> list[list[ReplicaView]]:
-    """The smallest sets of these replicas whose sleep frees whole data-parallel ranks."""
+    """Partition the replicas into the smallest sets that free whole data-parallel ranks when asleep."""
     ranks_of = dp_ranks_of(view)
     blocks = sleeping_together({each.replica_id: ranks_of[each.replica_id] for each in replicas})
     return [[view.replicas[replica_id] for replica_id in block] for block in blocks]
@@ -237,7 +260,10 @@ def _load(block: Sequence[ReplicaView]) -> float:
 
 
 def _has_room(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
-    """Whether the replicas `left` can hold all trajectories. Only a poll shows the tokens of turns in flight."""
+    """Return whether the replicas in `left` have capacity for all active trajectories.
+
+    Polled KV usage is checked too, because only it includes the tokens of turns in flight.
+    """
     room = _KV_SHARE * sum([each.kv_capacity_tokens for each in left])
     polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])
     if polled > room or view.count(Place.GENERATING) > sum([each.max_num_seqs for each in left]):

@@ -1,35 +1,38 @@
-"""`async_grpo`: when the trainer steps, publishes, and replicas refresh their weights.
+"""The `async_grpo` training policy, which schedules train steps and weight syncs.
 
-A step takes `batch_size // n_samples` complete groups, those with the oldest tokens first. Before it starts the
-policy makes sure that nothing still under way would thereby exceed `max_head_offpolicyness`:
+A step takes `batch_size // n_samples` complete groups, oldest first. A group is as old as its oldest token.
+Ties are broken by completion order, or by prompt order (as in AReaL) if `max_batches_ahead` differs from
+`max_head_offpolicyness`.
 
-    wait           the step waits until those have finished for whom the steps to come would be too late (nothing
-                   is lost; with a bound of 0 this is synchronous training);
-    drop           the step starts; groups that are then too old are given up, in flight or not;
-    drop_finished  as in verl, such a group goes on, and is replaced when the trainer finds it complete.
+`on_stale` handles groups in flight that a step would push beyond `max_head_offpolicyness`:
 
-Where `max_batches_ahead` differs from that limit, groups of equal age are taken in the order of their prompts, as in
-AReaL, and otherwise as they became complete.
+- `wait`: The step waits for the groups that later steps could not use in time. Nothing is lost, and a bound
+  of 0 gives synchronous training.
+- `drop`: The step starts, and groups that become too stale are dropped, even in flight.
+- `drop_finished`: As in verl, a stale group continues, and is replaced once the trainer finds it complete.
 
-A group is as old as its oldest token. Those under way may yet go on at the replica whose weights lag most, when they
-lose theirs or a router moves them, so `wait` reckons with that. Where replicas come up with weights older than those
-that admission counted on, it has nobody left to wait for in the end and gives up what no step can take.
+`wait` assumes that a group in flight may continue on the replica with the oldest weights, after rerouting or
+the loss of its replica. If replicas start with older weights than admission assumed, it eventually has
+nothing left to wait for, and drops the groups that no step can use.
 
-A group in which fewer than `min_group_size` trajectories finished has no advantage to learn from and is given
-up. When the source is exhausted and nothing is under way, what is left makes a last, shorter step. With
-`dynamic_sampling`, groups whose rewards are all equal are dropped too (`libra.policies.dynamic_sampling`).
+A group with fewer than `min_group_size` finished trajectories gives no advantage to learn from, and is
+dropped. With `dynamic_sampling`, so are groups whose rewards are all equal
+(`libra.policies.dynamic_sampling`). Once the source is exhausted and nothing is in flight, the remaining
+groups form a final, smaller step.
 
-After every `sync_interval`-th step the weights are published and loaded by the replicas: all at once
-(`parallel`) or one after another (`serial`). With `partial_rollout` turns in flight go on under the new
-weights; without it loading waits until no trajectory is under way, so that none mixes versions. A publication or load
-that fails is tried again after `sync_retry_s`.
+Every `sync_interval` steps, the weights are published, and the replicas load them all at once (`parallel`) or
+one at a time (`serial`). With `partial_rollout`, turns in flight continue under the new weights. Without it,
+loading waits until no trajectory is in flight, so that none mixes versions. A failed publication or load is
+retried after `sync_retry_s`.
 
-A colocated trainer puts the replicas to sleep once it has a batch, and wakes them when it has none left. Without
-`partial_rollout` it first waits until no trajectory is in flight, unless dedicated replicas can finish them.
+A colocated trainer puts the replicas to sleep once it has a batch, and wakes them when it has none left.
+Without `partial_rollout`, it first waits for the trajectories in flight, unless dedicated replicas can finish
+them.
 
-With `stream_training` an idle trainer accumulates the gradients of complete groups (`libra.policies.streaming`). A
-colocated one takes its GPUs back for that as the tail drains (`libra.policies.take_back`), and keeps them until the
-step is published. It takes the last replica once only rewards are outstanding (`libra.policies._tail`).
+With `stream_training`, an idle trainer accumulates the gradients of complete groups
+(`libra.policies.streaming`). A colocated trainer reclaims its GPUs for this as the tail drains
+(`libra.policies.take_back`), and keeps them until the step is published. It takes the last replica once only
+rewards are outstanding (`libra.policies._tail`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -76,16 +79,17 @@ _OVER = (Place.FINISHED, Place.TRAINING)
 
 @dataclass(frozen=True, slots=True)
 class TrainLoopConfig:
-    """Config of `async_grpo`."""
+    """The settings of the `async_grpo` training policy."""
 
     kind: Literal["async_grpo"] = "async_grpo"
     on_stale: Literal["wait", "drop", "drop_finished"] = "wait"
-    """Whether a step waits for groups that it would make too stale, aborts and drops them, or drops them only once
-    they have finished."""
+    """How to handle groups that a train step would make too stale. `wait` delays the step, `drop` aborts and
+    drops the groups, and `drop_finished` drops them once they have finished.
+    """
     min_group_size: int = 2
     """Drop a group that ends with fewer finished trajectories than this."""
     sync_retry_s: float = 5.0
-    """Pause before a failed weight sync is tried again."""
+    """The delay before a failed weight sync is retried."""
     training: bool = True
     batch_size: int = 32
     n_samples: int = 4
@@ -95,10 +99,11 @@ class TrainLoopConfig:
     partial_rollout: bool = True
     rollout_weight_reload_strategy: Literal["parallel", "serial"] = "parallel"
     dynamic_sampling: bool = False
-    """Drop groups whose rewards are all equal and start others in their place, as DAPO does."""
+    """Whether to drop and replace groups whose rewards are all equal, as DAPO does."""
     max_filtered_groups: int | None = None
-    """Stop the run when dynamic sampling drops this many groups in a row; null means ten batches, and at least
-    200."""
+    """Stop the run when dynamic sampling drops this many groups in a row. Null means ten batches' worth, and
+    at least 200.
+    """
     stream_training: bool = False
     streaming_rule: Literal["large_parts", "small_parts"] = field(default="large_parts", kw_only=True)
     max_batches_ahead: float | None = field(default=None, kw_only=True)
@@ -129,13 +134,13 @@ class TrainLoop:
 
     def __init__(self, config: TrainLoopConfig, rng: np.random.Generator) -> None:
         if not config.training:
-            self.ignores = frozenset(get_args(ev.Event))  # there is nothing to drive
+            self.ignores = frozenset(get_args(ev.Event))  # There is no trainer to drive.
         self._config = config
         self._groups_per_step = max(1, config.batch_size // config.n_samples)
         self._min_group_size = min(config.min_group_size, config.n_samples)
         self._has_two_limits = batches_ahead(config) != config.max_head_offpolicyness
         self._doomed: set[TrajectoryId] = set()
-        self._failed_loads: set[ReplicaId] = set()  # not tried again before the timer
+        self._failed_loads: set[ReplicaId] = set()  # Not retried until the retry timer fires.
         self._failed_publication = False
         limit = config.max_filtered_groups or max(200, 10 * self._groups_per_step)
         self._sampling = DynamicSampling(limit) if config.dynamic_sampling else None
@@ -143,7 +148,7 @@ class TrainLoop:
         self._tail: Tail | None = None
         self._hears_turns_for_tail = False
         if config.stream_training:
-            # A subclass may bring a config class of its own, which lacks the field.
+            # A subclass may use its own config class, which lacks this field.
             has_large_parts = getattr(config, "streaming_rule", "large_parts") == "large_parts"
             ahead = batches_ahead(config)
             bound = config.max_head_offpolicyness if ahead else 0
@@ -155,10 +160,11 @@ class TrainLoop:
                 self._hears_turns_for_tail = ev.TurnFinished in self.ignores
                 self.ignores = frozenset(self.ignores) - {ev.TurnFinished}
         self._spreading = Spreading()
-        self._has_taken = False  # replicas sleep for the next step's gradients, not since the last step
+        # True if replicas sleep for the next step's gradients, rather than still sleeping from the last step.
+        self._has_taken = False
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Drive steps, publications and loads; drop what has become too old."""
+        """Start the train steps and weight syncs that are due, and drop groups that have become too stale."""
         if not self._config.training:
             return ()
         if self._tail is not None and view.trainer.colocated:
@@ -190,7 +196,10 @@ class TrainLoop:
                 return self._advance(view)
 
     def _after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
-        """A doomed trajectory can be dropped now; one that was dropped may have completed its group."""
+        """Handle a failed turn or a tool result, dropping the trajectory if it was aborted as stale.
+
+        Then advance the training loop, because a dropped trajectory may have completed its group.
+        """
         if trajectory_id in self._doomed:
             self._doomed.discard(trajectory_id)
             trajectory = view.trajectories.get(trajectory_id)
@@ -201,7 +210,7 @@ class TrainLoop:
         lends = self._take_back is not None and view.trainer.colocated and self._config.partial_rollout
         if (
             not lends or trajectory_id not in view.trajectories
-        ):  # a replica that sleeps aborts many turns at once
+        ):  # Avoid advancing for each of the many turns that a replica aborts when it goes to sleep.
             yield from self._advance(view)
 
     def _after_finish(
@@ -233,7 +242,10 @@ class TrainLoop:
         yield from self._advance(view)
 
     def _after_failure(self, now: float, view: ClusterView) -> Iterator[Action]:
-        """A sync that failed would most likely fail again at once; a replica that was lost comes back up to date."""
+        """Schedule a delayed retry of a failed weight sync, since an immediate retry would likely fail too.
+
+        A lost replica needs no retry, because it restarts with the latest weights.
+        """
         match view.closed:
             case LoadWeights(replica_id=replica_id):
                 waits = bool(self._failed_loads) or self._failed_publication
@@ -279,7 +291,7 @@ class TrainLoop:
             yield self._step(batch, view)
 
     def _keeps_stale_groups(self, view: ClusterView) -> bool:
-        """Whether complete groups that are too old stay for now, so that their replacements get the next weights."""
+        """Return whether to delay dropping stale complete groups, so that their replacements get the next weights."""
         if self._config.on_stale != "drop_finished":
             return False
         trainer = view.trainer
@@ -302,7 +314,7 @@ class TrainLoop:
         )
 
     def _stream(self, view: ClusterView) -> Iterator[Action]:
-        """Accumulate what is complete, except before a resize, which would discard the gradients."""
+        """Accumulate the gradients of complete groups, unless a pending trainer resize would discard them."""
         if view.trainer.colocated and (
             shared_in(view, ReplicaStatus.STARTING) or shared_in(view, ReplicaStatus.STOPPING)
         ):
@@ -340,7 +352,8 @@ class TrainLoop:
             yield AccumulateGradients((), (), "no replica is left to complete the batch")
 
     def _awaits_only_rewards(self, view: ClusterView) -> bool:
-        # Dynamic sampling may yet drop a group, and its replacement would cost all accumulated gradients.
+        # Dynamic sampling may still drop a group, and generating its replacement would discard all
+        # accumulated gradients.
         if self._tail is None or self._sampling is not None or not view.trainer.colocated:
             return False
         return self._tail.awaits_only_rewards(view)
@@ -353,7 +366,7 @@ class TrainLoop:
             yield accumulate(waiting, view)
 
     def _lend(self, view: ClusterView) -> Iterator[Action]:
-        """Give an idle trainer's GPUs to rollout, unless a trajectory could mix versions there."""
+        """Wake the replicas on an idle trainer's GPUs, unless a trajectory could then mix weight versions."""
         if not view.trainer.dedicated_replicas or not self._would_mix_versions(view):
             yield from wake_replicas(view)
 
@@ -362,16 +375,22 @@ class TrainLoop:
         return not self._config.partial_rollout and behind and view.num_active > 0
 
     def _awaits_wake(self, view: ClusterView) -> bool:
-        """Loads admit the next batch, which must not crowd the dedicated replicas just before the others are up."""
+        """Return whether weight loads should wait for the colocated replicas to wake.
+
+        A load admits the next batch, which would otherwise crowd onto the dedicated replicas.
+        """
         waking = (ReplicaStatus.ASLEEP, ReplicaStatus.STARTING)
         return not view.trainer.blocks_replicas and any(shared_in(view, status) for status in waking)
 
     def _has_partial_trajectories(self, view: ClusterView) -> bool:
-        """Whether an unfinished trajectory has tokens, or is generating its first."""
+        """Return whether any unfinished trajectory has generated tokens or is generating its first."""
         return any(each.version_min >= 0 and each.place not in _OVER for each in view.trajectories.values())
 
     def _publication(self, view: ClusterView) -> Iterator[Action]:
-        """Due after every `sync_interval`-th step but the last. One that fails stays due: no step comes before it."""
+        """Publish the trainer's weights after every `sync_interval`-th step, except the last step.
+
+        A failed publication remains due, and no step starts until it succeeds.
+        """
         trainer = view.trainer
         if trainer.stepping or trainer.publishing or trainer.version % self._config.sync_interval:
             return
@@ -381,7 +400,7 @@ class TrainLoop:
             yield PublishWeights(trainer.version, f"after step {trainer.version}")
 
     def choose_batch(self, view: ClusterView) -> list[GroupView]:
-        """The groups of the next step, or none if it has to wait."""
+        """Return the groups for the next train step, or an empty list if the step must wait."""
         complete = view.complete_groups
         if len(complete) < self._groups_per_step:
             over = view.source_exhausted and not view.backlog and not view.num_active and not view.fetching
@@ -399,27 +418,31 @@ class TrainLoop:
         return batch
 
     def batch_wait_s(self, view: ClusterView) -> float | None:
-        """The expected time until the next batch is complete, by which a streaming trainer takes shared GPUs back.
+        """Return the expected seconds until the next batch is complete, or None to estimate from earlier steps.
 
-        None leaves the estimate to the course of earlier steps.
+        A colocated, streaming trainer uses this to decide when to reclaim its GPUs from rollout.
         """
         return None
 
     def _awaits_old(self, view: ClusterView) -> bool:
-        """Whether a group under way would be too old after the next step: the usual reason to wait, found at once."""
+        """Return whether a group in flight would be too stale after the next train step.
+
+        This is a fast check for the most common reason to wait.
+        """
         limit = self._oldest_allowed(view) + 1
         complete = view.complete_groups
         return any(
             0 <= group.version_min < limit and group_id not in complete
-            for group_id, group in view.groups.items()  # oldest first
+            for group_id, group in view.groups.items()  # Oldest first.
         )
 
     def _rest_stays_fresh(self, batch: list[GroupView], view: ClusterView) -> bool:
-        """Whether all groups that have begun could still be consumed in time, oldest first, after a step on `batch`.
+        """Return whether, after a step on `batch`, all other started groups can meet the staleness bound.
 
-        Looking at the next step only is not enough: younger groups may overtake until more old ones are left than
-        the steps before their limit can take, and then no step is allowed any more. True also if nobody is under
-        way: waiting helps nobody then.
+        Groups are assumed to be consumed oldest first. Checking only the next step is not enough: younger
+        groups could overtake until more old groups remain than the steps before their deadline can consume,
+        which would block every step. Also returns True if no group is in flight, since waiting would not
+        help.
         """
         taken = {group.group_id for group in batch}
         complete, serving = view.complete_groups, view.serving_version
@@ -439,7 +462,7 @@ class TrainLoop:
         return all(first + k // self._groups_per_step <= oldest for k, oldest in enumerate(versions))
 
     def load_weights(self, view: ClusterView) -> Iterable[Action]:
-        """The `LoadWeights` that are due now: by default, for every replica that is behind."""
+        """Yield the `LoadWeights` actions that are due, by default for every replica with outdated weights."""
         target = view.trainer.published_version
         if view.serving_version >= target or (not self._config.partial_rollout and view.num_active):
             return
@@ -455,7 +478,7 @@ class TrainLoop:
                     return
 
     def _drop_useless(self, view: ClusterView) -> Iterator[Action]:
-        """Give up complete groups that no step may use: too short ones, and stale ones whatever `on_stale` says."""
+        """Drop complete groups that have too few finished samples or are too stale, regardless of `on_stale`."""
         limit = self._oldest_allowed(view)
         useless = [
             group
@@ -470,11 +493,11 @@ class TrainLoop:
                 yield DropTrajectory(member.trajectory_id, reason, why)
 
     def _oldest_allowed(self, view: ClusterView) -> int:
-        """Version of the oldest token that the next step may take (I5)."""
+        """Return the oldest weight version whose tokens the next step may train on (invariant I5)."""
         return view.trainer.version - self._config.max_head_offpolicyness
 
     def _drop_stale(self, view: ClusterView) -> Iterator[Action]:
-        """Give up groups that no coming step may use."""
+        """Drop all groups that are too stale for any future step, aborting their turns in flight."""
         limit = self._oldest_allowed(view)
         stale: list[GroupId] = [
             group_id for group_id, group in view.groups.items() if 0 <= group.version_min < limit
@@ -489,7 +512,7 @@ class TrainLoop:
 
 
 def _is_serving(view: ClusterView) -> bool:
-    """Whether a replica serves, or will again, without the GPUs that the trainer holds."""
+    """Return whether any replica is serving, or will serve again, without the GPUs that the trainer occupies."""
     dedicated = view.trainer.dedicated_replicas
     return any(
         each.status is ReplicaStatus.READY or (each.wanted and each.replica_id in dedicated)
@@ -498,7 +521,10 @@ def _is_serving(view: ClusterView) -> bool:
 
 
 def _holds_groups(answer: Any) -> bool:
-    """Whether an answer of `choose_batch` can be a batch. An iterator is not looked into, which would use it up."""
+    """Return whether a result of `choose_batch` is an iterable of groups.
+
+    An iterator is accepted unchecked, because checking would consume it.
+    """
     if isinstance(answer, Iterator):
         return True
     return isinstance(answer, Iterable) and all(hasattr(each, "group_id") for each in cast(Any, answer))

@@ -1,5 +1,6 @@
-"""What a trajectory's past says of the rest of it: causal signals of tool returns, and the evidence kept of them.
+"""Prediction of a trajectory's remaining length from its tool results so far and from finished trajectories.
 
-Pure and shared: routing policies learn from it online, both drivers write it down, `python -m sim route-accuracy`
-measures it. Nothing here knows of replicas or decides where a turn goes.
+The code is pure and shared: routing policies use it to learn online, both backends to record trajectory
+history, and `python -m sim route-accuracy` to measure accuracy. It knows nothing of replicas and makes no
+routing decisions.
 """

@@ -1,7 +1,7 @@
-"""What the finished samples of each prompt have in common: distances from the mean of their time, and recent totals.
+"""Per-prompt length statistics of finished samples, for the remaining-length predictor.
 
-Memory: at most `max_prompts` prompts, the least recently finished forgotten first, each `MAX_TURNS + 1` distances and
-`MAX_TOTALS` totals. Samples that the caller still holds count fully and may be moved; those that it has settled fade.
+At most `max_prompts` prompts are stored, and the least recently finished is evicted first. Samples still in
+the caller's fitting window have full weight and may be re-centered. Older ("settled") samples decay.
 """
 
 from collections import OrderedDict
@@ -13,25 +13,32 @@ from libra.core.ids import PromptId
 from libra.policies.causal.regression import Floats, Ints
 
 MAX_TURNS: Final = 64
-"""Turns told apart; above the 58 of the longest trajectory measured (preset terminal_agent)."""
+"""The number of turns modeled separately. The longest measured trajectory has 58 (preset `terminal_agent`)."""
 TURNS_COLUMN: Final = MAX_TURNS
-"""Column of the number of turns; the columns before are those of the rest at each turn."""
+"""The index of the column for the number of turns. Earlier columns are for the remaining length at each turn."""
 MAX_TOTALS: Final = 16
-"""Totals remembered of a prompt: one group of samples as published (arXiv 2606.03077)."""
+"""The number of recent total lengths stored per prompt: one group of the published size (arXiv 2606.03077)."""
 _FIRST_PROMPTS: Final = 64
-"""Prompts that there is room for at first; room doubles."""
+"""The initial capacity of the tables, in prompts. It doubles as needed."""
 
 
 class PromptEvidence:
-    """See the module. By the slot of a prompt: `sums`, `counts` [prompts, MAX_TURNS + 1] of distances; `totals`
-    [prompts, MAX_TOTALS], of the last samples in any order, as shares of a typical total; 0 where there is none."""
+    """Tables of the lengths of each prompt's finished samples, with one row (slot) per prompt.
+
+    Attributes:
+        sums: The summed deviations of the samples' log lengths from the mean of their time, [prompts,
+            MAX_TURNS + 1].
+        counts: The number of samples in each entry of `sums`.
+        totals: The latest samples' total lengths relative to the typical total, [prompts, MAX_TOTALS].
+            Entries are unordered, and 0 if empty.
+    """
 
     __slots__ = (
         "_keep", "_max_prompts", "_nums", "_settled_counts", "_settled_sums", "_slots", "counts", "sums", "totals"
     )  # fmt: skip
 
     def __init__(self, max_prompts: int, keep: float) -> None:
-        """keep: what is left of a prompt's settled evidence when another of its samples is settled."""
+        """Create empty tables. `keep` is the decay factor for a prompt's older samples, applied by `settle`."""
         self._max_prompts = max_prompts
         self._keep = keep
         self._slots: OrderedDict[PromptId, int] = OrderedDict()
@@ -46,12 +53,15 @@ class PromptEvidence:
         return len(self._slots)
 
     def slot(self, prompt_id: PromptId) -> int | None:
-        """Row of a prompt that is remembered."""
+        """Return the prompt's row in the tables, or None if it is not stored."""
         return self._slots.get(prompt_id)
 
     def add(self, prompt_id: PromptId, columns: Ints, distances: Floats, share: float) -> tuple[int, int]:
-        """Take in a finished sample. Returns the prompt's slot, and where in `totals` the sample's stands (until
-        `MAX_TOTALS` more have come). A slot is good until the prompt is forgotten."""
+        """Add a finished sample's length statistics, and return its row and column in `totals`.
+
+        The row is valid until the prompt is evicted, and the column until the prompt has `MAX_TOTALS` more
+        samples.
+        """
         slot = self._slots.get(prompt_id)
         if slot is None:
             slot = self._slots[prompt_id] = self._new_slot()
@@ -65,7 +75,7 @@ class PromptEvidence:
         return slot, place
 
     def settle(self, slot: int, columns: Ints, distances: Floats) -> None:
-        """The sample will not be moved any more: from now on it fades."""
+        """Freeze a sample that has left the fitting window, so that its weight decays from now on."""
         sums, counts = self._settled_sums[slot], self._settled_counts[slot]
         self.sums[slot] -= (1 - self._keep) * sums
         self.counts[slot] -= (1 - self._keep) * counts
@@ -75,7 +85,7 @@ class PromptEvidence:
         np.add.at(counts, columns, 1.0)
 
     def _new_slot(self) -> int:
-        """An empty row: a new one, or that of the prompt that is forgotten for it."""
+        """Return an empty row, evicting the least recently finished prompt if the tables are full."""
         if len(self._slots) >= self._max_prompts:
             _, slot = self._slots.popitem(last=False)
             self._nums[slot] = 0

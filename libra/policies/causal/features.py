@@ -1,7 +1,7 @@
-"""What a log rest is made of: the features of one turn of one trajectory, and the scales they are measured on.
+"""The features and scales of the regression that predicts a trajectory's log remaining length.
 
-`libra.policies.causal.window` computes them for all turns of a window at once, `libra.policies.causal.predictor` for
-one trajectory under way; both by what stands here.
+`libra.policies.causal.window` computes them for all turns of the fitting window at once, and
+`libra.policies.causal.predictor` for one trajectory in flight.
 """
 
 import math
@@ -13,77 +13,88 @@ from libra.policies.causal.evidence import MAX_TURNS
 from libra.policies.causal.regression import Floats
 
 BAND_STARTS: Final = (0, 1, 2, 3, 4, 6, 9, 14, 23)
-"""First turn of each band: every turn while few have passed, then about half as much again."""
+"""The first turn of each band of turns that share coefficients. Early turns each have a band, then the starts
+grow by about 1.5 times.
+"""
 BANDS: Final = [sum(turn >= start for start in BAND_STARTS) - 1 for turn in range(MAX_TURNS)]
-"""Band of each turn."""
+"""For each turn, the index of its band (a range of turns that share regression coefficients)."""
 LOG_TURNS: Final = [math.log1p(turn) for turn in range(MAX_TURNS)]
 SAMPLE_WEIGHT: Final = 1.0
-"""Samples of a prompt that the mean of all weighs as much as: (1 - r) / r at the intraclass correlation r of about
-one half that both measured data sets show (presets tau_dialogue and terminal_agent)."""
+"""The weight of the global mean, in samples of one prompt. It is (1 - r) / r, with the intraclass correlation
+r of about 0.5 in both measured datasets (presets `tau_dialogue` and `terminal_agent`).
+"""
 RATE_WEIGHT: Final = 1.0
-"""Likewise of a trajectory's own rate, in precision: between trajectories the log rate has a variance of about 1."""
+"""The prior precision of a trajectory's log tokens per turn, whose variance between trajectories is about 1."""
 FAILURES_WEIGHT: Final = 4.0
-"""Returns whose outcomes weigh as much as what else is known of the rest. With log odds of failing of slope s in a
-log rest of variance v, n outcomes move its mean by v s excess / (1 + n v s^2 p (1 - p)): 4 at v = 0.7, s = 2,
-p = 0.1."""
+"""The number of tool outcomes that weigh as much as all other information on the remaining length.
+
+If the log odds of failure have slope s in the log remaining length, which has variance v, then n outcomes
+shift its mean by v s excess / (1 + n v s^2 p (1 - p)). This gives 4 at v = 0.7, s = 2 and p = 0.1.
+"""
 FAR: Final = 4.0
-"""Own progress is told apart up to a factor exp(4) from the typical; beyond, nothing was ever learned."""
+"""The clipping bound for log features: a factor of exp(4) from typical. Nothing was ever learned beyond it."""
 TYPICAL_LOG_SO_FAR: Final = 6.0
 TYPICAL_LOG_PROMPT: Final = 7.0
-"""Where these features are 0: about the middle of the presets, so that the intercept is small."""
+"""The log token counts at which the length features are 0. They are typical of the workload presets, which
+keeps the intercept small.
+"""
 
 LEAST_REST: Final = 0.5
-"""Tokens: a sample that was longer by less was not; tokens are whole, their shares rounded."""
+"""The smallest remaining length, in tokens, that counts as nonzero. It absorbs rounding errors in relative
+lengths.
+"""
 
 ONE: Final = 0
 SO_FAR: Final = 1
-"""Log tokens so far."""
+"""The feature index for the log of the tokens generated so far."""
 TURN: Final = 2
-"""Log turn."""
+"""The feature index for the log of the turn number."""
 FIRST_PROMPT: Final = 3
-"""Log tokens of it."""
+"""The feature index for the log length of the first prompt."""
 STATE: Final = 4
-"""Effect of the last return's state."""
+"""The feature index for the effect of the last tool result's tool, size and status."""
 RATE: Final = 5
-"""Log tokens a turn, against what is usual for the tools called."""
+"""The feature index for log tokens per turn, relative to the norm for the tools called."""
 SO_FAR_SQUARED: Final = 6
 RATE_SQUARED: Final = 7
 SO_FAR_RATE: Final = 8
-# Of the prompt's other finished samples, shrunk towards 0:
+# Features of the prompt's other finished samples, shrunk towards 0:
 PROMPT: Final = 9
-"""Other samples' total."""
+"""The feature index for the total length of the prompt's other samples."""
 PROMPT_TURNS: Final = 10
-"""Their number of turns."""
+"""The feature index for the turn count of the prompt's other samples."""
 PROMPT_TURN: Final = 11
-"""Their rest at this turn."""
+"""The feature index for the remaining length of the prompt's other samples at this turn."""
 LONGER: Final = 12
-"""Their rest from this many tokens on, of those that were longer."""
+"""The feature index for how far the prompt's longer samples continued beyond the current length."""
 OVER: Final = 13
-"""Share of them that were not."""
+"""The feature index for the fraction of the prompt's other samples that had finished by the current length."""
 FAILURES: Final = 14
-"""Calls that failed, all of them so far, beyond what is usual for the tools called; see `failures_feature`."""
+"""The feature index for failed tool calls so far, in excess of the tools' usual rate (`failures_feature`)."""
 NUM_FEATURES: Final = 15
 PRIOR_COEFFICIENTS: Final = tuple(
     {STATE: 1.0, PROMPT_TURN: 0.5, LONGER: 0.5}.get(feature, 0.0) for feature in range(NUM_FEATURES)
 )
-"""Before any fit: tool states count as they are, other samples by their rest at this turn and from these tokens."""
+"""The regression coefficients before any fit. The tool result's effect counts fully, and the other samples'
+remaining lengths by turn and by tokens count half each.
+"""
 
 
 def deviation(log_tokens: Floats) -> Floats:
-    """Feature `SO_FAR` of 1 or more tokens."""
+    """Return the `SO_FAR` feature (centered, clipped log length) for an array of logs of at least 1 token."""
     return np.clip(log_tokens - TYPICAL_LOG_SO_FAR, -FAR, FAR)
 
 
 def so_far_feature(tokens: float) -> float:
-    """Feature `SO_FAR`; 0 at the start."""
+    """Return the centered, clipped log of the tokens generated so far, or 0 if there are none."""
     return min(max(math.log1p(tokens) - TYPICAL_LOG_SO_FAR, -FAR), FAR) if tokens else 0.0
 
 
 def failures_feature(excess: Floats, num: Floats) -> Floats:
-    """Feature `FAILURES` of an excess of failed calls among `num`."""
+    """Return the number of failed tool calls above expectation (`excess`), damped by the call count `num`."""
     return excess / (1.0 + num / FAILURES_WEIGHT)
 
 
 def prompt_feature(tokens: float) -> float:
-    """Feature `FIRST_PROMPT`."""
+    """Return the centered, clipped log of the first prompt's length."""
     return min(max(math.log1p(tokens) - TYPICAL_LOG_PROMPT, -FAR), FAR)

@@ -1,21 +1,4 @@
-"""What trajectories that are still under way tell of how long the others will be: that they have not ended yet.
-
-Those that finish first are the short ones, so finished samples alone make a prompt, and after a start or a drift all
-trajectories, look shorter than they are. One that has generated S tokens is a censored observation of its total T.
-With the distribution that was expected of T when it started, its logarithm is now expected to lie
-
-    excess = E[log T | T > S] - E[log T]   >= 0
-
-higher. The mean log moves by the sum of the excesses over the number of observations, finished ones included: a step
-of expectation maximisation for censored data (Dempster, Laird and Rubin 1977). It is taken over all trajectories, and
-over the samples of the prompt. What is expected counts the shift of all that was found so far, so that progress which
-all make is no surprise; the shift then settles somewhat below that of the whole maximisation.
-
-Guarantees: an answer leaves out the progress of the trajectory that it is for within its prompt; nobody's progress
-makes anything shorter. Unlike those of `RestPredictor` questions leave a trace, the progress that they tell of.
-Memory: one record a live trajectory; those that were dropped (no event says so) are swept out when a train step ends
-or a turn fails.
-"""
+"""Correction of length predictions for the bias that short trajectories finish first."""
 
 from collections.abc import Sequence
 
@@ -28,7 +11,10 @@ from libra.policies.causal.rest import Rest
 
 
 class _Group:
-    """Samples of a prompt under way. first: expected of a whole one, as long as no other finishes."""
+    """Totals over one prompt's samples in flight.
+
+    `first` caches the prompt's predicted total length until one of its samples ends.
+    """
 
     __slots__ = ("excess", "first", "num")
 
@@ -39,8 +25,6 @@ class _Group:
 
 
 class _Progress:
-    """Of one trajectory."""
-
     __slots__ = ("excess", "prompt_id", "sums")
 
     def __init__(self, prompt_id: PromptId) -> None:
@@ -50,7 +34,25 @@ class _Progress:
 
 
 class GroupProgress:
-    """See the module."""
+    """Adjusts remaining-length predictions using the progress of trajectories that have not finished.
+
+    Short trajectories finish first, so finished samples alone underestimate a prompt's length, and all
+    lengths after a start or a drift. A trajectory that has generated S tokens is a censored observation of
+    its total T. Under the distribution predicted for T at its start, the expected log length rises by
+
+        excess = E[log T | T > S] - E[log T]   >= 0
+
+    The mean log length shifts by the sum of the excesses divided by the number of observations, including
+    finished ones. This is one step of expectation maximization for censored data (Dempster, Laird and Rubin
+    1977), applied both globally and per prompt. Expectations include the global shift found so far, so that
+    progress common to all trajectories is not a surprise. The shift therefore settles somewhat below that of
+    a full maximization.
+
+    A trajectory's own progress is excluded from its per-prompt correction, and progress never shortens a
+    prediction. Unlike in `RestPredictor`, a query changes state, since it records the trajectory's progress.
+    There is one record per live trajectory. Those of dropped trajectories are purged when a train step ends
+    or a turn fails.
+    """
 
     __slots__ = ("_excess", "_groups", "_known", "_predictor")
 
@@ -58,7 +60,7 @@ class GroupProgress:
         self._predictor = predictor
         self._known: dict[TrajectoryId, _Progress] = {}
         self._groups: dict[PromptId, _Group] = {}
-        self._excess = 0.0  # of all
+        self._excess = 0.0  # The sum over all tracked trajectories.
 
     def __len__(self) -> int:
         return len(self._known)
@@ -72,9 +74,11 @@ class GroupProgress:
         returns: Sequence[ToolReturn],
         done_tokens: float = 0.0,
     ) -> Rest:
-        """`RestPredictor.rest` for a trajectory, others' progress included.
+        """Record a trajectory's progress and predict its remaining length, given all unfinished trajectories.
 
-        done_tokens: generated beyond `output_tokens`; that makes its own progress, and no condition of the answer.
+        Args:
+            done_tokens: Tokens generated beyond `output_tokens`. They count as progress, but the prediction
+                is not conditioned on them.
         """
         known = self._known.get(trajectory_id)
         if known is None:
@@ -104,7 +108,11 @@ class GroupProgress:
         )
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Forget who has finished, which says more, or was dropped. To be called once the view has taken this in."""
+        """Stop tracking trajectories that have finished or were dropped.
+
+        A finished trajectory's final length supersedes its progress. Call this after the view has applied the
+        event.
+        """
         match event:
             case ev.TrajectoryFinished():
                 self._forget(event.trajectory_id)
@@ -118,7 +126,8 @@ class GroupProgress:
         known = self._known.pop(trajectory_id, None)
         if known is None:
             return
-        self._excess = self._excess - known.excess if self._known else 0.0  # no rounding is left over
+        # Reset when empty, to discard accumulated rounding error.
+        self._excess = self._excess - known.excess if self._known else 0.0
         group = self._groups[known.prompt_id]
         group.num -= 1
         group.excess -= known.excess

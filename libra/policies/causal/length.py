@@ -1,15 +1,17 @@
-"""How long trajectories become: a simple online predictor by prompt and by the length of the first prompt.
+"""A simple online predictor of total output length, from the prompt's identity and length.
 
     total(prompt, prompt_tokens, so_far) = E[output tokens | more than so_far]
 
-is the mean of what is known of the prompt itself (its last `_RECENT` finished trajectories, siblings of the group
-included) and of all prompts of about that length, the latter counted as `_PRIOR` trajectories of the prompt: where a
-prompt is new the common mean decides, and after a few of its trajectories they do. That is Buehlmann's credibility
-mean with a fixed weight. Only lengths beyond `so_far` count, so a trajectory that has outlived its siblings is not
-taken for one of them, and the shorter ones, which finish first, do not pull down the rest.
+This is a weighted mean of the prompt's last `_RECENT` finished trajectories, including group siblings, and of
+the mean over prompts of similar length, which counts as `_PRIOR` trajectories. The shared mean decides for a
+new prompt, and the prompt's own trajectories soon take over. This is Buehlmann's credibility mean with a
+fixed weight.
 
-Memory: `max_prompts` prompts (the one not heard of for longest goes first) of `_RECENT` numbers each, a table per
-octave of prompt lengths, and what `Histories` keeps.
+Only lengths above `so_far` count. A trajectory that has outlasted its siblings is therefore not mistaken for
+one of them, and short trajectories, which finish first, do not bias the estimate down.
+
+Memory use is `_RECENT` numbers for each of `max_prompts` prompts (the least recently updated is evicted), one
+histogram per doubling of prompt length, and the contents of `Histories`.
 """
 
 from collections import OrderedDict, deque
@@ -23,24 +25,30 @@ from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.causal.history import CompletedTrajectory, Histories
 
 MAX_PROMPTS: Final = 16_384
-"""Prompts remembered: more than the steps of a day's run see between two epochs, and a few MiB."""
+"""The maximum number of prompts stored. It exceeds an epoch of a day-long run, and takes a few MiB."""
 _RECENT: Final = 16
-"""Trajectories of a prompt that count: one group of the usual size, so weights that have moved on are forgotten."""
+"""The number of recent trajectories kept per prompt. It is one typical group, so that lengths from older
+weights are forgotten.
+"""
 _PRIOR: Final = 1.0
-"""Weight of the common mean, in trajectories of the prompt: one sibling already says as much (data card D7)."""
+"""The weight of the mean over similar prompts, in trajectories. One sibling is already as informative (data
+card D7).
+"""
 _MIN_SUPPORT: Final = 8.0
-"""Trajectories below which prompts of about that length say less than all prompts do."""
+"""The number of trajectories from prompts of similar length below which the mean over all prompts is used instead."""
 _OUTLIVED: Final = 1.5
-"""What has outlived all that was ever seen is taken to be two thirds done: any factor keeps it among the longest."""
+"""The predicted total, as a multiple of the length so far, for a trajectory longer than any seen. Any factor
+keeps it among the longest.
+"""
 _CELLS_PER_OCTAVE: Final = 4
 _NUM_CELLS: Final = 24 * _CELLS_PER_OCTAVE + 1
-"""Up to 16 M tokens, beyond any context."""
+"""The number of histogram bins. They cover up to 16 M tokens, which exceeds any context."""
 _FULL: Final = 2048.0
-"""Lengths after which a table is halved, so that old ones fade while weights move on."""
+"""The total count at which a histogram is halved, so that lengths from older model weights decay."""
 
 
 class Lengths:
-    """A table of lengths in cells of a quarter octave; its oldest half fades as new ones come."""
+    """A histogram of output lengths with four bins per doubling, in which old observations decay."""
 
     __slots__ = ("_number", "_tokens", "weight")
 
@@ -48,10 +56,10 @@ class Lengths:
         self._number = [0.0] * _NUM_CELLS
         self._tokens = [0.0] * _NUM_CELLS
         self.weight = 0.0
-        """Lengths that count, those that fade in part."""
+        """The effective number of observations, after decay."""
 
     def add(self, tokens: int) -> None:
-        """Count a length."""
+        """Add an output length to the histogram."""
         if self.weight >= _FULL:
             self._number = [number / 2 for number in self._number]
             self._tokens = [total / 2 for total in self._tokens]
@@ -62,13 +70,13 @@ class Lengths:
         self.weight += 1.0
 
     def beyond(self, tokens: int) -> tuple[float, float]:
-        """Number and mean of the lengths from the cell of `tokens` on (of all at 0); (0, 0) if there are none."""
+        """Return the count and mean of the lengths in the bin of `tokens` and above, or (0, 0) if there are none."""
         cell = _cell(tokens)
         number = sum(self._number[cell:])
         return (number, sum(self._tokens[cell:]) / number) if number else (0.0, 0.0)
 
     def quantile(self, share: float) -> float:
-        """The mean of the cell in which that share of the lengths is reached; 0 where nothing is known."""
+        """Return the mean length of the bin that contains the quantile `share`, or 0 if the histogram is empty."""
         wanted, seen = share * self.weight, 0.0
         for cell, number in enumerate(self._number):
             seen += number
@@ -78,7 +86,7 @@ class Lengths:
 
 
 class PromptLengths:
-    """See the module: what finished trajectories say of the length of others."""
+    """Predicts total output length from finished trajectories of the same prompt and of similar-length prompts."""
 
     __slots__ = ("_by_octave", "_max_prompts", "_prompts", "all")
 
@@ -87,13 +95,13 @@ class PromptLengths:
         self._prompts: OrderedDict[PromptId, deque[int]] = OrderedDict()
         self._by_octave: dict[int, Lengths] = {}
         self.all = Lengths()
-        """Of all prompts."""
+        """The histogram of output lengths over all prompts."""
 
     def __len__(self) -> int:
         return len(self._prompts)
 
     def learn(self, done: CompletedTrajectory) -> None:
-        """Take in a finished trajectory."""
+        """Record the output length of a finished trajectory."""
         prompts = self._prompts
         recent = prompts.get(done.prompt_id)
         if recent is None:
@@ -110,14 +118,16 @@ class PromptLengths:
         self.all.add(done.output_tokens)
 
     def of_prompt(self, prompt_id: PromptId) -> float | None:
-        """Mean output tokens of the prompt's own recent trajectories; `None` where none has finished."""
+        """Return the mean output tokens of the prompt's recent trajectories, or None if none has finished."""
         recent = self._prompts.get(prompt_id)
         return None if recent is None else sum(recent) / len(recent)
 
     def total_tokens(self, prompt_id: PromptId, prompt_tokens: int, so_far: int) -> float | None:
-        """Expected output tokens of a whole trajectory, at least `so_far`; `None` where nothing is known at all.
+        """Return a trajectory's expected total output tokens (at least `so_far`), or None if there is no data.
 
-        prompt_tokens: of the first prompt. so_far: output tokens that it has generated.
+        Args:
+            prompt_tokens: The length of the first prompt.
+            so_far: The output tokens generated so far.
         """
         if not self.all.weight:
             return None
@@ -135,7 +145,7 @@ class PromptLengths:
 
 
 class OnlineLengths:
-    """`PromptLengths` that learns from the events of a run, and answers for trajectories under way."""
+    """An output length predictor for trajectories in flight, which learns from the events of a run."""
 
     __slots__ = ("_histories", "lengths")
 
@@ -146,20 +156,23 @@ class OnlineLengths:
             self.lengths.learn(done)
 
     def on_event(self, event: Event, view: ClusterView) -> CompletedTrajectory | None:
-        """Take in an event that the view has taken in; the trajectory that it finished, if any."""
+        """Process an event, and learn from and return the trajectory that it finishes, if any.
+
+        The view must already reflect the event.
+        """
         done = self._histories.on_event(event, view)
         if done is not None:
             self.lengths.learn(done)
         return done
 
     def total_tokens(self, trajectory: TrajectoryView) -> float | None:
-        """Expected output tokens of all its turns; `None` where nothing is known at all."""
+        """Return the trajectory's expected output tokens over all turns, or None if there is no data."""
         live = self._histories.of(trajectory.trajectory_id)
         prompt_tokens = trajectory.prompt_tokens if live is None else live.prompt_tokens
         return self.lengths.total_tokens(trajectory.prompt_id, prompt_tokens, trajectory.output_tokens)
 
     def remaining_tokens(self, trajectory: TrajectoryView) -> float | None:
-        """Expected output tokens from here to its end, at least 1; `None` where nothing is known at all."""
+        """Return the trajectory's expected remaining output tokens (at least 1), or None if there is no data."""
         total = self.total_tokens(trajectory)
         return None if total is None else max(1.0, total - trajectory.output_tokens)
 

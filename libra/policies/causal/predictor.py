@@ -1,24 +1,4 @@
-"""Predicts a trajectory's remaining output length, learning online from finished trajectories.
-
-The log of the remaining length is estimated in levels. Each corrects the one before and is shrunk when it has few
-samples:
-
-- all trajectories: the mean by turn, and a prior where there is nothing;
-- own progress: tokens so far, tokens a turn against what is usual for the tools called; state of the last return,
-  and how many calls failed beyond what is usual for the tools;
-- the prompt: how far its finished samples lay from the mean, in total length and in number of turns;
-- prompt and turn: what they still had to do at this very turn; prompt and tokens: likewise from this many tokens on.
-
-The weight of each correction is learned too (`libra.policies.causal.window`), separately for early and late turns.
-The residuals give the spread, which is mixed with the remaining lengths of the prompt's other samples
-(`libra.policies.causal.spread`). A trajectory is always fitted against the *other* samples of its prompt, as in
-prediction.
-
-The same trajectories in the same order give the same predictions, and a query changes nothing. Means, weights and
-spread come from the last `window` trajectories. Older samples of a prompt decay by `horizon_samples` and are stored
-relative to the mean of their time, so they follow a drift. `max_prompts`, `window`, `MAX_TURNS`, `MAX_TOTALS` and
-`MAX_TOOLS` bound the memory.
-"""
+"""Online prediction of a trajectory's remaining output length."""
 
 import math
 from collections import deque
@@ -50,12 +30,19 @@ from libra.policies.causal.window import Estimates, Fit, Prior, Sample, no_estim
 
 @dataclass(frozen=True, slots=True)
 class PredictorConfig:
-    """What is told apart, and how long it is remembered.
+    """The features and memory limits of the remaining-length predictor.
 
-    prompt_id, turn, progress, tool, outcome, payload: whether an estimate may depend on it (progress: tokens so far).
-    prior_median_tokens, prior_sigma: log-normal rest before any evidence (the middle of the presets' totals).
-    window: trajectories that means, weights and spread are taken from. horizon_samples: samples of a prompt after
-    which evidence from before the window has faded to 1/e. max_prompts: prompts remembered, at least `window`.
+    The flags `prompt_id`, `turn`, `progress` (tokens so far), `tool`, `outcome` and `payload` each enable an
+    input.
+
+    Attributes:
+        prior_median_tokens: The median of the log-normal prior, near the middle of the presets' total
+            lengths.
+        prior_sigma: The sigma of that prior.
+        window: The number of recent trajectories used to fit the means, weights and spread.
+        horizon_samples: The number of a prompt's samples after which data older than the window decays to
+            1/e.
+        max_prompts: The number of prompts stored, at least `window`.
     """
 
     prompt_id: bool = True
@@ -79,27 +66,33 @@ class PredictorConfig:
 
 
 MAX_TOOLS: Final = 128
-"""Tools told apart by name: above those of any harness known, and a bound where names are made up."""
+"""The maximum number of distinct tool names. It exceeds any known harness, and bounds memory if a model
+invents names.
+"""
 _SUCCESS: Final = ToolStatus.SUCCESS
 _SHIFT_WEIGHT: Final = 20.0
-"""Trajectories that the mean as it was weighs as much as, against the progress of those under way."""
+"""The weight of the existing mean length, in trajectories, against the progress of those in flight."""
 _FIT_EVERY: Final = 256
-"""Trajectories between two fits, once so many are known; before, a fit follows each doubling."""
+"""The maximum number of finished trajectories between refits. Early on, the model is refitted whenever the
+data doubles.
+"""
 
 
 class ReturnSums:
-    """What the returns of one trajectory come to so far: for who asks about it after each, so that none is looked at
-    twice. Always with the same, growing `returns`."""
+    """Cached running sums over one trajectory's tool results, so that predictions process each result once.
+
+    Always use an instance with the same, growing `returns` sequence.
+    """
 
     __slots__ = ("before", "estimates", "excess", "num", "precision", "weighted")
 
     def __init__(self) -> None:
-        self.estimates: Estimates | None = None  # that the sums are by
+        self.estimates: Estimates | None = None  # The fit that the sums were computed with.
         self.num = 0
 
 
 class _OfPrompt(NamedTuple):
-    """What the `num` finished samples of a prompt say about another one at some turn and length."""
+    """The adjustments to a length prediction that come from the `num` finished samples of the same prompt."""
 
     num: float
     corrections: tuple[float, ...]
@@ -109,7 +102,27 @@ class _OfPrompt(NamedTuple):
 
 
 class RestPredictor:
-    """See the module."""
+    """Predicts a trajectory's remaining output length, learning online from finished trajectories.
+
+    The log remaining length is estimated in levels. Each corrects the previous one, and is shrunk if it has
+    few samples:
+
+    - All trajectories: the mean by turn, or a prior if there is no data.
+    - The trajectory's progress: its tokens so far, its last tool result, and its tokens per turn and failed
+      calls relative to the norm for its tools.
+    - The prompt: how far its finished samples were from the mean, in total length and in number of turns.
+    - The prompt at this point: its samples' remaining lengths at the same turn, and at the same token count.
+
+    The weight of each correction is learned separately for early and late turns
+    (`libra.policies.causal.window`). The residuals give the spread, which is mixed with the remaining lengths
+    of the prompt's other samples (`libra.policies.causal.spread`). As in prediction, each trajectory is
+    fitted against only the *other* samples of its prompt.
+
+    The same trajectories in the same order give the same predictions, and queries have no side effects.
+    Means, weights and spread come from the last `window` trajectories. A prompt's older samples decay over
+    `horizon_samples`, and are stored relative to the mean of their time so that they follow drift.
+    `max_prompts`, `window`, `MAX_TURNS`, `MAX_TOTALS` and `MAX_TOOLS` bound the memory.
+    """
 
     __slots__ = (
         "_answer", "_config", "_estimates", "_evidence", "_num_until_fit", "_outcome", "_prior", "_question",
@@ -117,7 +130,12 @@ class RestPredictor:
     )  # fmt: skip
 
     def __init__(self, config: PredictorConfig | None = None, signals: SignalConfig | None = None) -> None:
-        """signals: payload limits; what it switches off stays off."""
+        """Create an untrained predictor.
+
+        Args:
+            signals: The size thresholds for tool results. A feature disabled here stays disabled, whatever
+                `config` says.
+        """
         config, signals = config or PredictorConfig(), signals or SignalConfig()
         self._config = config
         self._signals = Signals(
@@ -136,16 +154,21 @@ class RestPredictor:
         self._num_until_fit = 1
         self._prior = Prior(math.log(config.prior_median_tokens), config.prior_sigma)
         self._estimates = no_estimates(self._prior)
-        # The arguments of the last `_of_prompt`, while its answer holds. A poll asks about siblings in a row.
+        # The arguments of the cached `_of_prompt` result, or None if it is invalid. A metrics poll queries
+        # siblings consecutively.
         self._question: tuple[PromptId, int, int] | None = None
 
     @property
     def num_prompts(self) -> int:
-        """Prompts remembered."""
+        """The number of prompts with stored statistics."""
         return len(self._evidence)
 
     def shift(self, excess: float, num: int) -> float:
-        """Of all log rests, for `num` trajectories under way that exceed expectations by so much together."""
+        """Return the correction to all predicted log lengths that unfinished trajectories imply.
+
+        Args:
+            excess: The total by which the `num` trajectories in flight exceed their expected log lengths.
+        """
         return excess / (len(self._window) + num + _SHIFT_WEIGHT)
 
     def rest(
@@ -159,12 +182,16 @@ class RestPredictor:
         group_num: int = 0,
         own_sums: ReturnSums | None = None,
     ) -> Rest:
-        """Of a trajectory under way. output_tokens: generated so far; returns: so far, oldest first.
+        """Predict the distribution of the remaining output tokens of a trajectory in flight.
 
-        own_sums: of these returns, where the caller keeps them for its next question.
-
-        What trajectories that have not ended tell (`libra.policies.causal.group_progress`): `shift`, of all log
-        rests; group_excess, group_num: of the other samples of the prompt under way.
+        Args:
+            output_tokens: The tokens generated so far.
+            returns: The tool results so far, oldest first.
+            shift: The global log length correction from unfinished trajectories
+                (`libra.policies.causal.group_progress`).
+            group_excess: The total by which the prompt's `group_num` other unfinished samples exceed their
+                expected log lengths.
+            own_sums: A cache of sums over `returns`, which the caller keeps between queries.
         """
         estimates, config = self._estimates, self._config
         turn = min(len(returns), MAX_TURNS - 1) if config.turn else 0
@@ -186,7 +213,7 @@ class RestPredictor:
             self._question, self._answer = question, self._of_prompt(*question)
         num, corrections, shape, siblings, weight = self._answer
         if group_excess and config.prompt_id:
-            # So far would each of these features move if the samples under way ended as expected.
+            # Each of these features would move by this much if the samples in flight finished as expected.
             place += (c[9] + c[11] + c[12]) * group_excess / (group_num + SAMPLE_WEIGHT + num)
         for correction in corrections:
             place += correction
@@ -215,14 +242,17 @@ class RestPredictor:
         return _OfPrompt(num, corrections, shapes[BANDS[turn]][known], siblings, sibling_weights[known])
 
     def learn(self, done: CompletedTrajectory) -> None:
-        """Take in a finished trajectory."""
+        """Learn from a finished trajectory, and refit the model if a refit is due."""
         self._take_in(done)
         self._num_until_fit -= 1
         if not self._num_until_fit:
             self.fit()
 
     def learn_all(self, evidence: Iterable[CompletedTrajectory]) -> None:
-        """Take in what is already there, oldest first, for less work: a fit for every half window, and at the end."""
+        """Learn from past trajectories in bulk, oldest first.
+
+        To save work, this refits only once per half window and at the end.
+        """
         until_fit = half = max(1, self._config.window // 2)
         for done in evidence:
             self._take_in(done)
@@ -233,7 +263,7 @@ class RestPredictor:
         self.fit()
 
     def fit(self) -> None:
-        """Bring the estimates up to date with all that was learned; `learn` does so by itself now and then."""
+        """Refit the model to the trajectories learned so far. `learn` calls this periodically."""
         if not self._window:
             return
         self._question = None
@@ -292,7 +322,7 @@ class RestPredictor:
         return self._signals.state(tool, returned.status, returned.payload_tokens)
 
     def _of_returns(self, returns: Sequence[ToolReturn], sums: ReturnSums | None) -> tuple[float, float]:
-        """Features `RATE` and `FAILURES`."""
+        """Return the features for tokens per turn (`RATE`) and for excess failed tool calls (`FAILURES`)."""
         estimates = self._estimates
         tools, codes = estimates.tools, self._tools
         if not tools:
@@ -322,9 +352,13 @@ class RestPredictor:
     def _against_totals(
         self, slot: int, so_far: int, mean: float
     ) -> tuple[float, float, list[tuple[float, float]]]:
-        """Features `LONGER` and `OVER`, and the rests of the samples that were longer, each counting once."""
+        """Compare the tokens generated so far with the total lengths of the prompt's finished samples.
+
+        Returns:
+            The features `LONGER` and `OVER`, and the remaining length of each longer sample, with weight 1.
+        """
         typical = self._estimates.mean_list[0]
-        token = math.exp(-typical)  # as a share
+        token = math.exp(-typical)  # One token, as a fraction of the typical total.
         share_so_far = so_far * token
         shares = [share for share in self._evidence.totals[slot].tolist() if share]
         least = share_so_far + LEAST_REST * token

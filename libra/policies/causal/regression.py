@@ -1,6 +1,7 @@
-"""Ridge regression in bands, each leaning on all of them together, which lean on a prior.
+"""Hierarchical ridge regression, with separate coefficients for each band (subset) of rows.
 
-With few rows in a band its coefficients are those of the whole, with few rows at all they are the prior's.
+Each band is shrunk towards the pooled fit, which is shrunk towards a prior. A band with few rows therefore
+gets the pooled coefficients, or the prior's if there are few rows overall.
 """
 
 from collections.abc import Sequence
@@ -23,10 +24,13 @@ def banded_ridge(
     num_rows_whole: float,
     num_rows_band: float,
 ) -> Floats:
-    """Coefficients [num_bands, d] of y ~ x . coefficients[band].
+    """Fit y ~ x . coefficients[band] by ridge regression, and return the coefficients, [num_bands, d].
 
-    band [n], x [n, d], y [n]; prior [d]. num_rows_whole: rows that the prior weighs as much as, against all rows.
-    num_rows_band: rows that the whole weighs as much as, against those of one band.
+    Args:
+        band: The subset that each row belongs to, [n]. `x` is [n, d] and `y` is [n].
+        prior: The prior coefficients, [d].
+        num_rows_whole: The weight of the prior in the pooled fit, in rows.
+        num_rows_band: The weight of the pooled fit in each band's fit, in rows.
     """
     size = x.shape[1]
     moments, products = np.zeros((num_bands, size, size)), np.zeros((num_bands, size))

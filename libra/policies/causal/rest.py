@@ -1,9 +1,9 @@
-"""What is expected of the rest of a trajectory: a distribution over remaining output tokens.
+"""Probability distributions over a trajectory's remaining output tokens.
 
-It is a *shape*, a distribution of log residuals that many answers share, moved to this answer's place, and with some
-weight the rests of the prompt's other samples, each under the same narrow shape. So an answer costs a few
-assignments, and what is asked of it is computed when it is asked. Guarantees: probabilities sum to 1, quantiles do
-not fall as q rises, everything is finite and at least 0.
+A prediction mixes a shared distribution of log residuals (`Shape`), shifted to the predicted length, with
+narrow kernels around the remaining lengths of the prompt's other samples. Creating one costs a few
+assignments, and its statistics are computed on demand. Probabilities sum to 1, quantiles never decrease with
+q, and all values are finite and non-negative.
 """
 
 import math
@@ -18,17 +18,20 @@ from libra.policies.causal.regression import Floats, Ints
 
 LOWEST: Final = -7.0
 HIGHEST: Final = 5.0
-"""Log residuals a shape tells apart: a thousandth to 150 times the typical rest; beyond counts as the end."""
+"""The range of log residuals in a histogram: 0.001 to 150 times the typical remaining length. Values outside
+it are clipped.
+"""
 NUM_BINS: Final = 96
-"""Bins of a shape: each an eighth in the logarithm, finer than any bucket edge needs."""
+"""The number of bins in a log residual histogram. Each is 1/8 wide, finer than any length bucket needs."""
 BIN_WIDTH: Final = (HIGHEST - LOWEST) / NUM_BINS
 SIBLING_SIGMA: Final = 0.3
-"""Of the log rest of one sample around that of another that it is like: a third more or less. From 0.15 to 0.3 the
-hit rates of the measured tables differ by about a point."""
+"""The standard deviation of a sample's log remaining length around that of a similar sibling, about a third
+either way. Between 0.15 and 0.3, hit rates on the measured datasets differ by about one point.
+"""
 _HARDLY_ANY: Final = 1e-9
-"""Mass below which nothing was ever seen there."""
+"""The probability mass below which a range is treated as never observed."""
 _LARGEST_LOG: Final = 40.0
-"""Beyond it (2e17 tokens) a place is not moved, so that nothing overflows."""
+"""The cap on a predicted log length (2e17 tokens), which prevents overflow."""
 
 _BIN_MEANS: Final[Floats] = np.exp(LOWEST + BIN_WIDTH * np.arange(NUM_BINS)) * (
     math.expm1(BIN_WIDTH) / BIN_WIDTH
@@ -37,20 +40,24 @@ _BIN_MIDDLES: Final[Floats] = LOWEST + BIN_WIDTH * (np.arange(NUM_BINS, dtype=np
 
 
 def bins_of(residuals: Floats) -> Ints:
-    """Bin of each log residual, clipped to the ends."""
+    """Return the histogram bin of each log residual, clipped to the valid range."""
     return np.clip((residuals - LOWEST) / BIN_WIDTH, 0, NUM_BINS - 1).astype(np.int64)
 
 
 @cache
 def normal_mass(sigma: float) -> Floats:
-    """Mass of each bin under a normal distribution of log residuals with mean 0, sums to 1."""
+    """Return the probability of each log residual bin under a zero-mean normal distribution, summing to 1."""
     edges = LOWEST + BIN_WIDTH * np.arange(1, NUM_BINS)
     below = np.array([0.5 * (1 + math.erf(edge / (sigma * math.sqrt(2)))) for edge in edges])
     return np.diff(below, prepend=0.0, append=1.0)
 
 
 class Shape:
-    """Distribution of log residuals. `mass`: weight of each of the `NUM_BINS` bins, any positive sum."""
+    """A histogram distribution of the log residuals of length predictions.
+
+    Args:
+        mass: The weight of each of the `NUM_BINS` bins, with any positive sum.
+    """
 
     __slots__ = ("above", "below", "log_above", "mean_factor")
 
@@ -59,12 +66,12 @@ class Shape:
         self.below: list[float] = [0.0, *np.cumsum(share).tolist()]
         self.below[-1] = 1.0
         self.mean_factor = float(share @ _BIN_MEANS)
-        # Mass times mean of the bins from each on: what survivors can still expect.
+        # Suffix sums of mass times bin mean, for the expected length of trajectories that get this far.
         self.above: list[float] = [*np.cumsum((share * _BIN_MEANS)[::-1])[::-1].tolist(), 0.0]
         self.log_above: list[float] = [*np.cumsum((share * _BIN_MIDDLES)[::-1])[::-1].tolist(), 0.0]
 
     def probability_below(self, residual: float) -> float:
-        """P(log residual <= residual), straight lines within bins."""
+        """Return P(log residual <= `residual`), interpolating linearly within bins."""
         at = (residual - LOWEST) / BIN_WIDTH
         if at <= 0:
             return 0.0
@@ -75,7 +82,7 @@ class Shape:
         return low + (at - bin_index) * (self.below[bin_index + 1] - low)
 
     def beyond(self, residual: float) -> tuple[float, float]:
-        """Mass above a log residual, and that mass times the mean of exp(log residual) there."""
+        """Return P(X > `residual`) and P(X > `residual`) * E[exp(X) | X > `residual`], for the log residual X."""
         at = (residual - LOWEST) / BIN_WIDTH
         if at <= 0:
             return 1.0, self.mean_factor
@@ -90,7 +97,7 @@ class Shape:
         )
 
     def excess(self, residual: float) -> float:
-        """By how much the mean log residual of those above a log residual exceeds that of all, at least 0."""
+        """Return E[X | X > `residual`] - E[X] for the log residual X. The result is at least 0."""
         at = (residual - LOWEST) / BIN_WIDTH
         if at <= 0:
             return 0.0
@@ -103,7 +110,7 @@ class Shape:
         return max(0.0, mean - self.log_above[0])
 
     def quantile(self, q: float) -> float:
-        """Log residual that a share `q` lies below."""
+        """Return the `q`-quantile of the log residual."""
         index = min(max(bisect_right(self.below, q) - 1, 0), NUM_BINS - 1)
         low, high = self.below[index], self.below[index + 1]
         within = (q - low) / (high - low) if high > low else 1.0
@@ -112,11 +119,11 @@ class Shape:
 
 _SIBLING: Final = Shape(normal_mass(SIBLING_SIGMA))
 _ALMOST: Final = 1e-6
-"""Precision of a quantile in the logarithm."""
+"""The tolerance of the quantile search, in log tokens."""
 
 
 class Rest:
-    """Remaining output tokens of one trajectory, as a distribution."""
+    """The predicted distribution of one trajectory's remaining output tokens."""
 
     __slots__ = ("_place", "_shape", "_siblings", "_weight")
 
@@ -127,9 +134,12 @@ class Rest:
         siblings: Sequence[tuple[float, float]] = (),
         weight: float = 0.0,
     ) -> None:
-        """place: natural logarithm of the typical rest in tokens.
+        """Create a mixture of a residual distribution and the lengths of the prompt's other samples.
 
-        siblings: rests in tokens, above 0, and how much each counts, above 0. weight: of them together, in [0, 1].
+        Args:
+            place: The natural log of the typical remaining tokens.
+            siblings: The other samples, as positive (remaining tokens, weight) pairs.
+            weight: The siblings' total weight in the mixture, in [0, 1].
         """
         self._place = min(place, _LARGEST_LOG)
         self._shape = shape
@@ -138,7 +148,7 @@ class Rest:
 
     @property
     def mean_tokens(self) -> float:
-        """Expected remaining output tokens."""
+        """The expected number of remaining output tokens."""
         mean = math.exp(self._place) * self._shape.mean_factor
         if not self._weight:
             return mean
@@ -147,7 +157,7 @@ class Rest:
         return (1 - self._weight) * mean + self._weight * (total / num) * _SIBLING.mean_factor
 
     def mean_beyond(self, tokens: float) -> float:
-        """Expected further tokens of one that has generated `tokens` of its rest and is not over."""
+        """Return the expected further tokens, given that `tokens` more were generated without finishing."""
         if tokens <= 0:
             return self.mean_tokens
         log_tokens = math.log(tokens)
@@ -160,22 +170,25 @@ class Rest:
                 more, factor = _SIBLING.beyond(log_tokens - math.log(sibling))
                 mass += share * count * more
                 mean += share * count * factor * sibling
-        # Beyond all that was ever seen: as much again as a bin is wide.
+        # The floor of one bin width covers lengths beyond any observed.
         return max(mean / mass - tokens if mass > _HARDLY_ANY else 0.0, BIN_WIDTH * tokens)
 
     def excess(self, tokens: float, shift: float = 0.0) -> float:
-        """By how much higher the logarithm is expected once `tokens` are generated and it is not over, at least 0.
+        """Return the rise (at least 0) in expected log length once `tokens` are generated without finishing.
 
-        shift: of the logarithm, known beforehand. Of the part that is no sibling's.
+        The sibling components of the mixture are ignored.
+
+        Args:
+            shift: A known offset to add to the predicted log length.
         """
         return self._shape.excess(math.log(tokens) - self._place - shift) if tokens > 0 else 0.0
 
     def quantile(self, q: float) -> float:
-        """Tokens that the rest stays below with probability `q` in [0, 1]."""
+        """Return the `q`-quantile of the remaining tokens, for `q` in [0, 1]."""
         at = self._place + self._shape.quantile(q)
         if not self._weight:
             return math.exp(at)
-        # That of a mixture lies between those of its parts.
+        # A mixture's quantile lies between the quantiles of its components.
         parts = [at, *(math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings)]
         low, high = min(parts), max(parts)
         while high - low > _ALMOST:
@@ -187,7 +200,7 @@ class Rest:
         return math.exp(high)
 
     def probability_below(self, tokens: float) -> float:
-        """P(rest <= tokens)."""
+        """Return the probability that at most `tokens` tokens remain."""
         if tokens <= 0:
             return 0.0
         log_tokens = math.log(tokens)
@@ -201,7 +214,11 @@ class Rest:
         return (1 - self._weight) * below + self._weight * (total / num)
 
     def bucket_probabilities(self, limits: Sequence[float]) -> list[float]:
-        """Of each bucket (0, limits[0]], (limits[0], limits[1]], ..., (limits[-1], inf). limits: tokens, rising."""
+        """Return the probability that the remaining length falls in each bucket.
+
+        For increasing token `limits`, the buckets are (0, limits[0]], (limits[0], limits[1]], ...,
+        (limits[-1], inf).
+        """
         found: list[float] = []
         before = 0.0
         for limit in limits:

@@ -1,7 +1,7 @@
-"""The causal state of a tool return: which tool answered, how much came back, and how the call ended.
+"""Classification of a tool result by tool name, output size and status (its "causal state").
 
-Exit codes decide the outcome (`ToolStatus`): the word "error" in a successful answer is no failure. Switched-off
-parts read as `ANY` in every state, which is how their worth is measured.
+Exit codes decide the status (`ToolStatus`), so the word "error" in a successful result is not a failure. For
+ablations, a disabled component is `ANY` in every state.
 """
 
 from dataclasses import dataclass
@@ -10,14 +10,19 @@ from typing import Final, NamedTuple
 from libra.core.ids import ToolStatus
 
 ANY: Final = "*"
-"""What a switched-off part of a state reads as."""
+"""The wildcard value for a disabled component (tool, size or status) of a tool result's state."""
 
 CHARACTERS_PER_TOKEN: Final = 4.0
-"""Rule of thumb for English text and code, for limits that are given in characters (data card D1 counts the same)."""
+"""A rule of thumb for English text and code, used to convert limits given in characters (as in data card D1)."""
 
 
 class CausalState(NamedTuple):
-    """tool: any text. payload: small, medium or large. status: success, failure or timeout. Each may be `ANY`."""
+    """The category of a tool result, used to predict remaining length. Any field may be the wildcard `ANY`.
+
+    Attributes:
+        payload: The output size: small, medium or large.
+        status: The outcome: success, failure or timeout.
+    """
 
     tool: str
     payload: str
@@ -26,10 +31,10 @@ class CausalState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SignalConfig:
-    """What a causal state is made of.
+    """The settings for classifying tool results by tool, outcome and output size.
 
-    small_tokens, large_tokens: a payload of up to `small_tokens` is small, up to `large_tokens` medium, else large.
-    tool, outcome, payload: whether the state tells these apart.
+    An output of up to `small_tokens` is small, up to `large_tokens` medium, and otherwise large. The flags
+    `tool`, `outcome` and `payload` each enable one component.
     """
 
     small_tokens: float = 500
@@ -47,14 +52,14 @@ class SignalConfig:
 
 
 class Signals:
-    """Causal states under one configuration. Equal returns give the identical object."""
+    """Classifies tool results by tool, output size and status. Equal categories share one object."""
 
     def __init__(self, config: SignalConfig) -> None:
         self._config = config
         self._known: dict[tuple[str, str, str], CausalState] = {}
 
     def state(self, tool: str, status: ToolStatus | str, payload_tokens: int) -> CausalState:
-        """The state of one return. payload_tokens: >= 0."""
+        """Return the category (tool, size class, status) of a tool result with `payload_tokens` >= 0."""
         config = self._config
         if not config.payload:
             size = ANY

@@ -1,10 +1,13 @@
-"""How far a rest lies from its estimate, and how often a sample does just as another of its prompt did.
+"""Fitting of the error distribution of remaining-length predictions.
 
-Errors of the regression are no single bell. Some prompts' samples are near copies of each other (an agent that solves
-a task the same way each time), others have little in common, and two samples cannot tell which. So a rest is a
-mixture: with a weight, it is that of another sample of the prompt, give or take `SIBLING_SIGMA`; else it is spread
-around the estimate. Weight and shapes are found together (expectation maximisation), so where samples have little in
-common, or the estimate says it all, the weight falls towards 0.
+The regression errors are not a single bell curve. Some prompts' samples are near copies, because the agent
+solves the task the same way each time. Others have little in common, and two samples cannot show which case
+applies.
+
+The remaining length is therefore a mixture: with some weight it matches another sample of the prompt, within
+`SIBLING_SIGMA`, and otherwise it is spread around the estimate. Expectation maximization fits the weight and
+the error histograms jointly. The weight tends to 0 if samples have little in common, or if the estimate
+already explains them.
 """
 
 import math
@@ -18,39 +21,52 @@ from libra.policies.causal.regression import Floats, Ints
 from libra.policies.causal.rest import BIN_WIDTH, NUM_BINS, SIBLING_SIGMA, Shape, bins_of, normal_mass
 
 PRIOR_ROWS: Final = 20.0
-"""Rows that the prior weighs as much as: a trajectory or two."""
+"""The weight of the prior, in regression rows (turns). It equals one or two trajectories."""
 _SPREAD_WEIGHT: Final = 50.0
-"""Rows that the spread of all weighs as much as, against that of one class; likewise the first weight of siblings."""
+"""The weight, in regression rows, of the pooled error histogram against that of one class. It is also the
+weight of the prior `_FIRST_WEIGHT`.
+"""
 _FIRST_WEIGHT: Final = 0.3
-"""Where the weight of siblings starts: between what the two measured tables end at, 0.43 and 0.17
-(docs/studies/length_prediction.md)."""
+"""The initial mixture weight of sibling samples. It lies between the values fitted on the two measured
+datasets, 0.43 and 0.17 (docs/studies/length_prediction.md).
+"""
 _NUM_ROUNDS: Final = 8
-"""Of expectation maximisation: by then a round moves no weight of the measured tables and presets by more than 0.01.
-Stopped early, it stays nearer to where it starts; 30 rounds end up to 0.09 away."""
+"""The number of expectation maximization rounds. By then, a round changes no weight by more than 0.01 on the
+measured datasets and presets. Stopping early stays nearer to the initial weight: 30 rounds end up to 0.09
+away.
+"""
 _CLASS_LIMITS: Final = (0.5, 3.5)
-"""Samples known at which the class changes; fading makes the numbers broken."""
+"""The boundaries between no, few and many finished samples of a prompt. Decay makes the counts fractional."""
 NUM_CLASSES: Final = len(_CLASS_LIMITS) + 1
 
 
 def known_class(num_samples: float) -> int:
-    """Class of spread: no, few, many samples of the prompt known."""
+    """Classify a prompt's number of finished samples as none (0), few (1) or many (2)."""
     return bisect_right(_CLASS_LIMITS, num_samples)
 
 
 class Spread(NamedTuple):
-    """shapes: by band and class of known samples. sibling_weights: by class, of siblings in the mixture."""
+    """The fitted error distributions of the remaining-length predictor.
+
+    Attributes:
+        shapes: The log residual histograms, by band of turns and then by `known_class`.
+        sibling_weights: The mixture weight of the prompt's other samples, by `known_class`.
+    """
 
     shapes: list[list[Shape]]
     sibling_weights: list[float]
 
 
 def no_spread(sigma: float) -> Spread:
-    """Before any evidence. sigma: of the log-normal rest."""
+    """Return the prior error distributions, which are log-normal with the given `sigma`."""
     return Spread([[Shape(normal_mass(sigma))] * NUM_CLASSES for _ in BAND_STARTS], [0.0] * NUM_CLASSES)
 
 
 def sibling_density(log_rest: Floats, siblings: Floats, counts: Floats) -> Floats:
-    """Density of each log rest [n] by the siblings' [n, m], each counting `counts` [n, m] times; nan if none does."""
+    """Return the kernel density of each log remaining length [n] under those of its siblings [n, m].
+
+    `counts` [n, m] weights the siblings. Rows with no weight give NaN.
+    """
     far = np.square(log_rest[:, np.newaxis] - siblings) / (2 * SIBLING_SIGMA**2)
     total = counts.sum(axis=1)
     density = (counts * np.exp(-far)).sum(axis=1) / (SIBLING_SIGMA * math.sqrt(2 * math.pi))
@@ -58,9 +74,14 @@ def sibling_density(log_rest: Floats, siblings: Floats, counts: Floats) -> Float
 
 
 def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Floats, sigma: float) -> Spread:
-    """All arrays [rows]. num_known: other samples of the prompt. errors: log residuals of the regression.
+    """Fit the prediction error histograms and the sibling mixture weights by expectation maximization.
 
-    by_siblings: `sibling_density`. sigma: of the log-normal rest before any evidence.
+    Args:
+        num_known: The number of the prompt's other finished samples. Like all the arrays, it has one entry
+            per row.
+        errors: The log residuals of the regression.
+        by_siblings: The result of `sibling_density`.
+        sigma: The sigma of the log-normal prior.
     """
     known = np.searchsorted(np.array(_CLASS_LIMITS), num_known, side="right")
     size = (len(BAND_STARTS), NUM_CLASSES, NUM_BINS)
@@ -83,7 +104,10 @@ def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Float
 
 
 def _mass(cell: Ints, weight: Floats, size: tuple[int, int, int], sigma: float) -> Floats:
-    """Of each bin, by band and class, leaning on all together; positive everywhere near 0."""
+    """Return the residual histograms by band and class, each shrunk towards the pooled histogram.
+
+    All bins near 0 have positive mass.
+    """
     mass = np.bincount(cell, weight, math.prod(size)).reshape(size)
     whole = mass.sum(axis=(0, 1)) + PRIOR_ROWS * normal_mass(sigma)
     return mass + whole * (_SPREAD_WEIGHT / whole.sum())

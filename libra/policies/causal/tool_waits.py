@@ -1,8 +1,4 @@
-"""How long tools take, by their name: what can be hidden behind a call that has just begun.
-
-Of each tool the last `_WINDOW` calls count, of all tools together as many for those that have been called too seldom,
-and before any call nothing can be hidden. Memory is bounded: `MAX_TOOLS` names, the others share one entry.
-"""
+"""Per-tool latency statistics, for estimating how much work can overlap with a tool call."""
 
 from collections import deque
 from typing import Final
@@ -15,13 +11,15 @@ from libra.policies.causal.predictor import MAX_TOOLS
 Floats = npt.NDArray[np.float64]
 
 _WINDOW: Final = 64
-"""Calls remembered of a tool: enough that the rare quick ones among slow ones show, few enough to forget a phase."""
+"""The number of recent calls kept per tool: enough to include rare fast calls, but few enough to adapt to change."""
 _MIN_CALLS: Final = 8
-"""Calls from which on a tool speaks for itself: one quick call in eight is seen with some certainty."""
+"""The number of calls from which a tool's own latencies are used. It is enough to likely see one fast call in
+eight.
+"""
 
 
 class _Calls:
-    """The last waits of one tool, s."""
+    """The latencies of one tool's recent calls, in seconds."""
 
     __slots__ = ("_known", "_shortest_s", "_sorted")
 
@@ -47,17 +45,22 @@ class _Calls:
 
 
 class ToolWaits:
-    """See the module."""
+    """Tracks recent tool call latencies by tool name, to estimate how much work a call can hide.
+
+    Each tool keeps its last `_WINDOW` calls. A rarely called tool uses the last `_WINDOW` calls of all tools
+    instead. Before the first call, no work is assumed to be hidden. To bound memory, names beyond the first
+    `MAX_TOOLS` share one entry.
+    """
 
     __slots__ = ("_all", "_by_tool", "_others")
 
     def __init__(self) -> None:
         self._all = _Calls()
         self._by_tool: dict[str, _Calls] = {}
-        self._others = _Calls()  # of tools whose name came after `MAX_TOOLS` others
+        self._others = _Calls()  # Shared by all tools after the first `MAX_TOOLS`.
 
     def learn(self, tool: str, wait_s: float) -> None:
-        """A call of `tool` took `wait_s` seconds; below 0 counts as 0."""
+        """Record that a call of `tool` took `wait_s` seconds. Negative values count as 0."""
         wait_s = max(0.0, wait_s)
         self._all.learn(wait_s)
         calls = self._by_tool.get(tool)
@@ -68,7 +71,11 @@ class ToolWaits:
         calls.learn(wait_s)
 
     def beyond(self, tool: str, work_s: Floats) -> Floats:
-        """Expected seconds by which work of `work_s` s, [k] and not empty, outlasts a call that begins with it."""
+        """Return the expected seconds by which work would outlast a call of `tool` that starts with it.
+
+        Args:
+            work_s: A non-empty vector of work durations, in seconds.
+        """
         calls = self._by_tool.get(tool, self._others)
         if len(calls) < _MIN_CALLS:
             calls = self._all

@@ -1,19 +1,4 @@
-"""Bounded prefix trees of causal states: how many output tokens remained where others stood at the same place.
-
-One tree per prompt and one over all prompts. A node is a sequence of causal states, the tool returns of a trajectory
-in order (or, unordered, the last state alone); the empty sequence is the root. A node keeps how often it was visited,
-and of its last `window` visits the remaining output tokens, in order of arrival and sorted, so that mean and 90th
-percentile (nearest rank: the smallest value that at least 90 % do not exceed) are exact and of the same trajectories.
-A root holds total lengths, for nothing has been generated there.
-
-Lookup takes the deepest node of the prompt's own tree that has `min_support` visits, else the deepest such node of
-all prompts: one sibling does not outweigh everybody else. After a tool return a root is no answer, since its total is
-not what remains.
-
-Bounds. A path ends at `max_depth`; a tree that has `max_nodes` first drops the leaves that no lookup would use, then
-stops growing; of more than `max_prompts` prompts the one that learnt least recently goes. So the memory of all trees
-stays below `max_bytes`, with the defaults 180 MB in the worst case; an insertion costs time linear in the trajectory.
-"""
+"""Bounded prefix trees that predict remaining output tokens from the sequence of tool results so far."""
 
 from array import array
 from bisect import bisect_left, insort
@@ -26,26 +11,33 @@ from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.causal.signals import CausalState, Signals
 
 MAX_TOKENS: Final = 2**31 - 1
-"""Largest length that a node can hold; no engine has contexts of a thousandth of it."""
+"""The largest length that a node can store, over a thousand times any engine's context length."""
 
 _NODE_BYTES: Final = 700
-"""Of a node without its window (CPython 3.11, 64 bit): object 104, two arrays 160, mapping up to 360, numbers 64."""
+"""The size of a node without its values (64-bit CPython 3.11): object 104, two arrays 160, dict up to 360,
+numbers 64.
+"""
 
 _VALUE_BYTES: Final = 9
-"""Of a value: two arrays of four bytes, an eighth of which may be spare room."""
+"""The size of one stored length: four bytes in each of two arrays, plus up to an eighth of spare capacity."""
 
 _TREE_BYTES: Final = 700
-"""Of a prompt's tree beside its nodes."""
+"""The size of a prompt's tree, excluding its nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeConfig:
-    """Bounds and support.
+    """The size limits and options of the prefix trees that predict remaining length.
 
-    min_support: visits below which a node says nothing. window, global_window: recent visits kept per node.
-    max_depth: states of a path. max_nodes, global_max_nodes: of a prompt's tree, of that of all prompts. by_prompt:
-    whether prompts have trees of their own. ordered: whether the path is all states in order, else the last alone.
-    count_payloads: whether a length includes the tools' outputs, from the one that has just returned.
+    Attributes:
+        min_support: The visits that a node needs before lookups use it.
+        window: The recent visits kept per node of a prompt's tree. `global_window` applies to the global
+            tree.
+        max_depth: The maximum number of tool results in a path.
+        max_nodes: The node limit of a prompt's tree. `global_max_nodes` applies to the global tree.
+        by_prompt: Whether each prompt has its own tree.
+        ordered: Whether a path is the whole sequence of tool results, or only the last.
+        count_payloads: Whether lengths include tool outputs, from the latest result onward.
     """
 
     min_support: int = 3
@@ -66,14 +58,20 @@ class TreeConfig:
 
     @property
     def max_bytes(self) -> int:
-        """What all trees together stay below."""
+        """An upper bound on the memory used by all prefix trees together."""
         own = self.max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.window) + _TREE_BYTES
         everybody = self.global_max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.global_window) + _TREE_BYTES
         return everybody + (self.max_prompts * own if self.by_prompt else 0)
 
 
 class Estimate(NamedTuple):
-    """Output tokens that remain. visits: of the node. depth: its states, 0 for a root. own: of the prompt's tree."""
+    """The mean and 90th percentile of remaining output tokens, from one prefix tree node.
+
+    Attributes:
+        visits: The node's visit count.
+        depth: The number of tool results on the node's path, or 0 for a root.
+        own: Whether the node is in the prompt's own tree rather than the global tree.
+    """
 
     mean: float
     p90: int
@@ -87,9 +85,9 @@ class _Node:
 
     def __init__(self) -> None:
         self.visits = 0
-        self.sum = 0  # of the values
-        self.recent = array("i")  # a ring whose oldest value is at `first`
-        self.values = array("i")  # the same, sorted
+        self.sum = 0  # The sum of `values`.
+        self.recent = array("i")  # A ring buffer whose oldest value is at `first`.
+        self.values = array("i")  # The same values, sorted.
         self.first = 0
         self.children: dict[CausalState, _Node] | None = None
 
@@ -109,22 +107,22 @@ class _Node:
         insort(self.values, value)
 
     def in_order(self) -> list[int]:
-        """The values, oldest first."""
+        """Return the node's stored lengths, oldest first."""
         return [*self.recent[self.first :], *self.recent[: self.first]]
 
 
 class _Tree:
-    """One root with its nodes."""
+    """A single prefix tree with a bounded number of nodes."""
 
     __slots__ = ("num_nodes", "num_refused", "root")
 
     def __init__(self) -> None:
         self.root = _Node()
         self.num_nodes = 1
-        self.num_refused = 0  # nodes not made since leaves were last dropped
+        self.num_refused = 0  # Nodes not created for lack of space since the last pruning.
 
     def child(self, node: _Node, state: CausalState, max_nodes: int, min_support: int) -> _Node | None:
-        """The child, made where there is none and room."""
+        """Return the child of `node` for `state`, creating it if needed, or None if the tree is full."""
         children = node.children
         if children is None:
             children = node.children = {}
@@ -132,7 +130,7 @@ class _Tree:
         if found is None:
             if self.num_nodes >= max_nodes:
                 self.num_refused += 1
-                # Looking through all nodes is paid for by those refused since it was last done.
+                # Amortize the cost of a full scan over the nodes rejected since the last one.
                 if self.num_refused * 4 < max_nodes or not self.prune(min_support, node):
                     return None
             found = children[state] = _Node()
@@ -140,7 +138,7 @@ class _Tree:
         return found
 
     def prune(self, min_support: int, keep: _Node) -> bool:
-        """Drop the leaves below the support, `keep` aside; whether there were any."""
+        """Remove leaves with fewer than `min_support` visits, except `keep`, and return whether there were any."""
         self.num_refused = 0
         dropped = 0
         stack = [self.root]
@@ -160,7 +158,10 @@ class _Tree:
         return dropped > 0
 
     def deepest(self, states: Sequence[CausalState], min_support: int) -> tuple[_Node, int] | None:
-        """The deepest node on the path with that support, and its depth; a root only for an empty path."""
+        """Return the deepest node along `states` with at least `min_support` visits and its depth, or None.
+
+        The root qualifies only if `states` is empty.
+        """
         node = self.root
         depth = 0
         for state in states:
@@ -176,33 +177,48 @@ class _Tree:
 
 
 class PrefixTrees:
-    """See the module."""
+    """Predicts remaining output tokens from past trajectories that had the same sequence of tool results.
+
+    There is one tree per prompt and one global tree. A node represents a sequence of tool result categories
+    (`CausalState`), or only the last one if `ordered` is false. The root is the empty sequence, and stores
+    total lengths. Each node counts its visits and keeps the remaining tokens of the last `window` visits,
+    both in arrival order and sorted. The mean and the 90th percentile (nearest rank) are therefore exact and
+    cover the same trajectories.
+
+    A lookup uses the deepest node with `min_support` visits in the prompt's tree, or else in the global tree,
+    so one sibling cannot outweigh all other data. The root is not used after a tool result, since it stores
+    total rather than remaining lengths.
+
+    Paths end at `max_depth`. A tree with `max_nodes` nodes first prunes the leaves that no lookup would use,
+    then stops growing. Beyond `max_prompts`, the least recently updated prompt is evicted. Memory thus stays
+    below `max_bytes`, which is 180 MB by default. Insertion takes time linear in the trajectory's length.
+    """
 
     def __init__(self, config: TreeConfig, signals: Signals) -> None:
         self._config = config
         self._signals = signals
         self._everybody = _Tree()
-        self._of_prompt: dict[PromptId, _Tree] = {}  # the least recently taught first
+        self._of_prompt: dict[PromptId, _Tree] = {}  # Least recently updated first.
         self._own_bounds = config.max_nodes, config.window
         self._global_bounds = config.global_max_nodes, config.global_window
 
     @property
     def num_trajectories(self) -> int:
-        """Inserted, over all time."""
+        """The total number of trajectories ever inserted."""
         return self._everybody.root.visits
 
     @property
     def num_nodes(self) -> int:
-        """Of all trees."""
+        """The number of nodes in all trees."""
         return self._everybody.num_nodes + sum(tree.num_nodes for tree in self._of_prompt.values())
 
     @property
     def num_prompts(self) -> int:
-        """Prompts with a tree."""
+        """The number of prompts that have their own tree."""
         return len(self._of_prompt)
 
     def insert(self, trajectory: CompletedTrajectory) -> None:
-        """Learn from a trajectory that has ended."""
+        """Add a finished trajectory's remaining length at each tool result to the trees."""
         counts = self._config.count_payloads
         to_come = sum(each.payload_tokens for each in trajectory.returns) if counts else 0
         total = min(trajectory.output_tokens + to_come, MAX_TOKENS)
@@ -216,7 +232,10 @@ class PrefixTrees:
             self._walk(self._taught(trajectory.prompt_id), total, path, self._own_bounds)
 
     def lookup(self, prompt_id: PromptId, states: Sequence[CausalState]) -> Estimate | None:
-        """What remains after these tool returns, in order; before the first, the whole. None where nobody knows."""
+        """Estimate the output tokens that remain after the tool results `states`, or return None for lack of data.
+
+        If `states` is empty, the estimate is the total length.
+        """
         config = self._config
         if not config.ordered:
             states = states[-1:]
@@ -233,10 +252,10 @@ class PrefixTrees:
         return Estimate(node.sum / n, values[(9 * n + 9) // 10 - 1], node.visits, depth, is_own)
 
     def merge(self, other: "PrefixTrees") -> None:
-        """As though what `other` has learnt came after what this one has.
+        """Add the data in `other`, as if its trajectories had been inserted after this object's.
 
-        Visits add up and windows keep the most recent values: exactly what inserting one after the other gives, as
-        long as no bound on nodes or prompts was met on the way. Both must have the same configuration.
+        Visit counts add up, and each node keeps its most recent values. The result is exact unless a node or
+        prompt limit was reached. Both objects must have the same configuration.
         """
         if other._config != self._config:
             raise ValueError("trees of different configurations cannot be merged")
@@ -246,14 +265,14 @@ class PrefixTrees:
             self._join(mine, mine.root, tree.root, self._own_bounds)
 
     def content(self) -> dict[str, Any]:
-        """Everything, as plain data, for tests and for looking at."""
+        """Return all trees as plain data, for tests and debugging."""
         return {
             "all": _content(self._everybody.root),
             "prompts": {prompt_id: _content(tree.root) for prompt_id, tree in self._of_prompt.items()},
         }
 
     def _taught(self, prompt_id: PromptId) -> _Tree:
-        """The prompt's tree, now the last to be forgotten."""
+        """Get or create the prompt's tree, and mark it as the most recently used."""
         prompts = self._of_prompt
         tree = prompts.pop(prompt_id, None)
         if tree is None:

@@ -1,6 +1,6 @@
-"""The trajectories that a predictor is fitted to, and the fit: means, tools, tool states, weights, spread.
+"""Fitting of the remaining-length predictor to a sliding window of finished trajectories.
 
-Each trajectory of the window is fitted as a left-out one: what its prompt's samples say is taken without its own.
+The fit is leave-one-out: each trajectory's prompt features exclude that trajectory.
 """
 
 import math
@@ -16,20 +16,25 @@ from libra.policies.causal.regression import Floats, Ints, banded_ridge
 from libra.policies.causal.spread import PRIOR_ROWS, Spread, fit_spread, no_spread, sibling_density
 
 _STATE_WEIGHT: Final = 20.0
-"""Returns that the mean of all weighs as much as, against one tool state; rows of one trajectory are alike."""
+"""The weight of the overall mean, in tool results, against one result category's mean. Rows of one trajectory
+are correlated.
+"""
 _TURN_WEIGHT: Final = 5.0
-"""Rows that the mean of the turn before weighs as much as, against a turn's own; calls likewise for tools."""
+"""The weight, in rows, of the previous turn's mean against a turn's own. It also shrinks per-tool statistics,
+in calls.
+"""
 _BAND_WEIGHT: Final = 100.0
-"""Rows that the weights of all turns weigh as much as, against those of one band."""
+"""The weight, in rows, of the coefficients pooled over all turns against those of one range of turns."""
 _LEAST_VARIANCE: Final = 0.05
-"""Of log tokens of a tool's turns: no turn says more of the rate than this."""
+"""The floor on the variance of a tool's log tokens per turn, which limits the influence of any one turn."""
 
 
 class Sample:
-    """A trajectory of the window.
+    """The regression data of one finished trajectory in the predictor's fitting window.
 
-    Arrays: one entry a turn, the start first (`failed`, `log_tokens`, `tool`: one a return); `columns` and
-    `distances` have one more, of the number of turns. share: `total` as a share of the typical total, exp(means[0]).
+    Arrays have one entry per turn, beginning at the start of the trajectory. `failed`, `log_tokens` and
+    `tool` have one per tool result. `columns` and `distances` have an extra entry for the number of turns.
+    `share` is `total` divided by the typical total, exp(means[0]).
     """
 
     __slots__ = (
@@ -66,17 +71,20 @@ class Sample:
 
 
 class Prior(NamedTuple):
-    """Log-normal rest before any evidence."""
+    """The log-normal prior on a trajectory's remaining length."""
 
     log_median: float
     sigma: float
 
 
 class Estimates(NamedTuple):
-    """What a fit found.
+    """The fitted parameters of the remaining-length predictor.
 
-    means: log rest by turn, last the log of turns. effects: by tool state. tools: mean log tokens, precision
-    and rate of failing, by tool. coefficients: by band.
+    Attributes:
+        means: The mean log remaining length at each turn, followed by the mean log number of turns.
+        effects: The effect of each tool result category.
+        tools: The mean log tokens per turn, its precision and the failure rate, by tool.
+        coefficients: The regression coefficients, by band of turns.
     """
 
     means: Floats
@@ -88,7 +96,7 @@ class Estimates(NamedTuple):
 
 
 def no_estimates(prior: Prior) -> Estimates:
-    """What is said before any evidence."""
+    """Return the predictor's initial parameters, based only on the prior."""
     means = np.full(MAX_TURNS + 1, prior.log_median)
     means[TURNS_COLUMN] = 1.0
     return Estimates(
@@ -102,13 +110,22 @@ def no_estimates(prior: Prior) -> Estimates:
 
 
 class Fit:
-    """One fit to a window, not empty. Moves the distances of the samples (and of `evidence`) to the new means."""
+    """One fit of the remaining-length predictor to a non-empty window of finished trajectories.
+
+    Fitting re-centers the deviations stored in the samples and in `evidence` on the new means.
+    """
 
     def __init__(
         self, window: Collection[Sample], evidence: PromptEvidence, prior: Prior, *, progress: bool, num_states: int,
         num_tools: int,
     ) -> None:  # fmt: skip
-        """progress: whether features of own progress count. num_states, num_tools: codes in use."""
+        """Flatten the window into one regression row per turn.
+
+        Args:
+            progress: Whether to use the features of a trajectory's own progress.
+            num_states: The number of tool result categories in use.
+            num_tools: The number of tool codes in use.
+        """
         self._window = window
         self._evidence = evidence
         self._prior = prior
@@ -124,7 +141,7 @@ class Fit:
         self._slots = np.array([sample.slot for sample in window])
 
     def estimates(self) -> Estimates:
-        """Fit everything."""
+        """Fit and return all of the predictor's parameters."""
         values = np.concatenate(
             [part for each in self._window for part in (each.log_rest, (each.log_turns,))]
         )
@@ -168,7 +185,10 @@ class Fit:
         )
 
     def _means(self, values: Floats) -> Floats:
-        """By column, each turn leaning on the one before."""
+        """Return the mean log remaining length by turn, followed by the mean log number of turns.
+
+        Each turn's mean is shrunk towards the previous turn's.
+        """
         sums = np.bincount(self._columns, values, MAX_TURNS + 1).tolist()
         counts = np.bincount(self._columns, minlength=MAX_TURNS + 1).tolist()
         means: list[float] = []
@@ -195,14 +215,16 @@ class Fit:
         return distances
 
     def _effects(self, state: Ints, y: Floats) -> Floats:
-        """Mean distance by tool state, shrunk."""
+        """Return the mean of `y` for each tool result category, shrunk towards 0."""
         known = state >= 0
         counts = np.bincount(state[known], minlength=self._num_states)
         return np.bincount(state[known], y[known], self._num_states) / (counts + _STATE_WEIGHT)
 
     def _tools(self) -> Floats:
-        """Mean log tokens of the turns that call each tool, the precision of one of them within a trajectory, and how
-        often the call fails."""
+        """Return three statistics per tool: mean log tokens of the calling turn, precision and failure rate.
+
+        The precision is that of one turn's log tokens within a trajectory.
+        """
         tool = np.array([code for sample in self._window for code in sample.tool], dtype=np.int64)
         log_tokens = np.concatenate([sample.log_tokens for sample in self._window])
         if not len(tool):
@@ -226,7 +248,11 @@ class Fit:
         return np.column_stack([means, 1 / np.maximum(variance, _LEAST_VARIANCE), rates])
 
     def _add_failures(self, x: Floats, after_return: npt.NDArray[np.bool_], own: Floats) -> None:
-        """own: of the tool that has returned, by row."""
+        """Fill in the feature column of `x` for excess failed tool calls.
+
+        Args:
+            own: For each row, the statistics of the tool that just returned.
+        """
         excess = -own[:, 2]
         excess[after_return] += [each for sample in self._window for each in sample.failed]
         num = self._running(after_return.astype(np.float64))
@@ -247,14 +273,18 @@ class Fit:
         x[:, ft.SO_FAR_RATE] = x[:, ft.SO_FAR] * x[:, ft.RATE]
 
     def _running(self, values: Floats) -> Floats:
-        """Sums along each trajectory; the entry of its start is 0 in `values`."""
+        """Return cumulative sums that restart with each trajectory, whose first entry in `values` must be 0."""
         sums = np.cumsum(values)
         return sums - sums[self._starts - np.arange(len(self._starts))][self._who]
 
     def _add_prompts(
         self, x: Floats, so_far: Floats, distances: Floats, means: Floats
     ) -> tuple[Floats, Floats]:
-        """Fill in what the other samples say; returns how many there are and `sibling_density`, by row."""
+        """Fill in the features of `x` that come from the other samples of each row's prompt.
+
+        Returns:
+            The number of those samples and the `sibling_density`, for each row.
+        """
         evidence, who, turn = self._evidence, self._who, self._turn
         own_sums, own_counts = np.zeros((2, len(self._slots), MAX_TURNS + 1))
         owner = np.repeat(np.arange(len(self._slots)), self._lengths)
@@ -270,7 +300,7 @@ class Fit:
         mine = np.array([sample.share for sample in self._window])
         totals[own] = np.where(
             totals[own] == mine, 0.0, totals[own]
-        )  # overwritten by a later sample: leave that
+        )  # Exclude each sample's own total, unless a later sample has overwritten it.
         rest = totals[who] * math.exp(means[0]) - so_far[:, np.newaxis]
         longer = rest > ft.LEAST_REST
         num_longer = longer.sum(axis=1)

@@ -1,4 +1,4 @@
-"""All that a run has measured about its own steps, as corrections of the planning problem."""
+"""Calibration of the planner's cost model from measurements of the current run."""
 
 from dataclasses import replace
 from math import sqrt
@@ -17,11 +17,15 @@ from libra.policies.planning._step_times import StepTimes
 from libra.policies.planning._trials import Trials
 
 _CLEAR: Final = 1.5
-"""Standard errors of the mean length that a predicted gain must exceed."""
+"""The number of standard errors of the mean trajectory length that a predicted gain must exceed."""
 
 
 class Corrections:
-    """trials: of the plans that have run, which stay empty unless losing changes are undone."""
+    """Calibrates the planning problem with measured step times and the dynamic sampling keep rate.
+
+    Attributes:
+        trials: The measured results of the plans that have run. Empty unless `undo_losing_changes` is set.
+    """
 
     def __init__(self, config: PlannerConfig, problem: Problem, layout: TrainLayout) -> None:
         corrects = config.correct_by_measured_steps
@@ -34,7 +38,7 @@ class Corrections:
         self.trials = Trials(config.min_gain_ratio)
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """To be called with every event."""
+        """Update the measurements. Call this with every event."""
         if self._step_times is not None:
             self._step_times.on_event(event, view)
         if self._filtering is not None:
@@ -42,25 +46,26 @@ class Corrections:
 
     @property
     def kept_share(self) -> float:
-        """The share of groups that dynamic sampling has kept lately, or 0 if none was judged."""
+        """The fraction of recent groups that dynamic sampling kept, or 0 if none has been checked."""
         return 0.0 if self._filtering is None else self._filtering.kept_share
 
     @property
     def known(self) -> Problem:
-        """The problem as it was last corrected."""
+        """The planning problem with the most recent calibration applied."""
         return self._problem if self._step_times is None else self._step_times.problem
 
     def corrected(self, sizes: TrajectorySizes) -> Problem:
-        """Return the problem for trajectories of these sizes. Raises UserError."""
+        """Return the planning problem calibrated for trajectories of these sizes. May raise UserError."""
         kept_share = self.kept_share or 1.0
         if self._step_times is None:
             return replace(self._problem, kept_share=kept_share)
         return self._step_times.corrected(sizes, kept_share)
 
     def chance_gain(self, sizes: TrajectorySizes) -> float:
-        """Return the share of a step that a plan may seem to save only because these are few trajectories.
+        """Return the fraction of step time that a plan could appear to save from sampling noise in `sizes`.
 
-        Training follows their mean length, and rollout often their longest, so the mean's error shifts the balance.
+        Training time follows the mean length, while rollout time often follows the longest, so an error in
+        the mean shifts their balance.
         """
         size = self._problem.group_size
         num_groups = len(sizes) // size
@@ -70,7 +75,10 @@ class Corrections:
         return _CLEAR * float(tokens.std() / tokens.mean()) / sqrt(num_groups)
 
     def faster_earlier_plan(self, plan: Plan, sizes: TrajectorySizes) -> Plan | None:
-        """Note the steps of the plan in force, and return an earlier one that beat it. Raises UserError."""
+        """Record the current plan's step time, and return an earlier plan that was faster, or None.
+
+        May raise UserError.
+        """
         if self._step_times is None or not self._undoes:
             return None
         model = StepModel(replace(self._problem, kept_share=self.kept_share or 1.0), sizes)

@@ -1,4 +1,4 @@
-"""Measures the share of groups that dynamic sampling keeps."""
+"""Measurement of the fraction of groups that dynamic sampling keeps."""
 
 from collections import deque
 from math import sqrt
@@ -11,20 +11,26 @@ from libra.core.views import ClusterView
 from libra.planner.history import LEAST_KEPT_SHARE
 
 _WINDOWS: Final = (64, 128, 256, 512, 1024)
-"""Numbers of groups over which the share may be taken."""
+"""The candidate window sizes, in groups, for measuring the kept fraction."""
 _CLEAR: Final = 2.0
-"""Standard errors by which a longer window must differ before a shorter one is preferred."""
+"""The number of standard errors by which a longer window must differ for a shorter one to be preferred."""
 
 
 class Filtering:
-    """Follows the verdicts on complete groups. A group is judged before the planner hears of its end."""
+    """Tracks which complete groups dynamic sampling keeps or drops.
+
+    The training policy filters a group before the planner receives the event that completed it.
+    """
 
     def __init__(self) -> None:
         self._are_kept: deque[bool] = deque(maxlen=_WINDOWS[-1])
         self._num_discarded = 0
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """To be called with every event. Groups that are dropped at other events were too old."""
+        """Record whether a group completed by this event was kept. Call this with every event.
+
+        Groups dropped on other events were stale, and are not counted.
+        """
         is_discarded = view.num_groups_discarded > self._num_discarded
         self._num_discarded = view.num_groups_discarded
         if not isinstance(event, ev.TrajectoryFinished | ev.TrajectoryScored):
@@ -37,7 +43,10 @@ class Filtering:
 
     @property
     def kept_share(self) -> float:
-        """The share in the longest recent window that agrees with all shorter ones; 0 before the first group."""
+        """The fraction of recent groups that dynamic sampling kept, or 0 before the first group.
+
+        It is measured over the longest window that agrees with all shorter ones.
+        """
         if not self._are_kept:
             return 0.0
         verdicts = np.array(self._are_kept)

@@ -1,4 +1,4 @@
-"""Measures how the router shares the work among replicas of several sizes, which the step model only assumes."""
+"""Measurement of how the router divides work among TP sizes, which the step time model only assumes."""
 
 from collections import Counter
 from dataclasses import replace
@@ -15,20 +15,23 @@ from libra.planner.step_model import StepModel
 
 
 class RoutedShares:
-    """The tokens that each replica has generated since the replicas last changed."""
+    """Counts the tokens that each replica has generated since the set of replicas last changed."""
 
     def __init__(self) -> None:
         self._tokens: Counter[ReplicaId] = Counter()
 
     def on_event(self, event: ev.Event) -> None:
-        """To be called with finished turns, and when a replica starts, stops or is lost."""
+        """Count a finished turn's tokens, or reset the counts when a replica starts, stops or is lost."""
         if isinstance(event, ev.TurnFinished):
             self._tokens[event.replica_id] += event.output_tokens
         elif isinstance(event, ev.ReplicaReady | ev.ReplicaStopped | ev.ReplicaLost):
             self._tokens.clear()
 
     def slowdown(self, problem: Problem, plan: Plan, sizes: TrajectorySizes, view: ClusterView) -> float:
-        """Return how many times longer the plan's steps are with the measured shares. Raises UserError."""
+        """Return the factor (at least 1) by which the measured routing lengthens the plan's predicted step time.
+
+        May raise UserError.
+        """
         if len(set(plan.rollout_tp)) < 2 or not self._tokens.total():
             return 1.0
         by_tp: Counter[int] = Counter()

@@ -1,4 +1,4 @@
-"""Keeps the train steps that show the pace of the plan in force."""
+"""Steady-state train step timings under the current GPU plan."""
 
 from collections import deque
 from math import sqrt
@@ -11,38 +11,42 @@ from libra.planner.problem import Problem
 
 _MOST_STEPS: Final = 32
 _ALIKE: Final = 1.1
-"""Ratio of rollout's work for a trained token within which steps count as having the same workload."""
+"""The largest ratio of rollout time per trained token at which two steps count as having the same workload."""
 _USUAL_SCATTER: Final = 0.25
-"""Share of their length by which steps are taken to differ, until enough of them say otherwise."""
+"""The assumed relative variation of step times, until enough steps have been measured."""
 
 
 class Mean(NamedTuple):
-    """Seconds of a step, and their standard error."""
+    """A mean duration per train step and its standard error, in seconds."""
 
     value_s: float
     error_s: float
 
 
 class SettledSteps:
-    """The last steps under one plan. Its first ones are left out, since their batches began under another plan."""
+    """The timings of recent train steps under one GPU plan.
+
+    The plan's first steps are skipped, because their batches started under the previous plan.
+    """
 
     def __init__(self, problem: Problem) -> None:
         self._batch_size = problem.batch_size
         self._unsettled = self._to_skip = min(problem.cycle.num_steps - 1, _MOST_STEPS // 4)
         self._rows: deque[tuple[float, float, int]] = deque(maxlen=_MOST_STEPS)
-        self._works: deque[float] = deque(maxlen=_MOST_STEPS)  # of the same steps; 0 until it is known
+        # Rollout time per trained token for each step in `_rows`, or 0 until known.
+        self._works: deque[float] = deque(maxlen=_MOST_STEPS)
 
     def __len__(self) -> int:
         return len(self._rows)
 
     def begin_plan(self) -> None:
-        """Forget the steps of the last plan."""
+        """Discard the previous plan's timings, and start measuring a new plan."""
         self._rows.clear()
         self._works.clear()
         self._to_skip = self._unsettled
 
     def add(self, step_s: float, wait_s: float, num_tokens: int) -> None:
-        """Take in a step, of which the trainer waited so long for its batch."""
+        """Record a train step's duration, and the part of it (`wait_s`) spent waiting for the batch."""
         if self._to_skip:
             self._to_skip -= 1
         else:
@@ -50,22 +54,30 @@ class SettledSteps:
             self._works.append(0.0)
 
     def forget_unlike(self, work: float) -> None:
-        """Note rollout's predicted time for a trained token, and forget the steps at which that was another."""
+        """Discard the recorded steps whose workload differs from the current one.
+
+        Args:
+            work: The current predicted rollout time per trained token. It is also assigned to the new steps.
+        """
         self._works = deque((each or work for each in self._works), maxlen=_MOST_STEPS)
         while any(not 1 / _ALIKE <= each / work <= _ALIKE for each in self._works):
             self._works.popleft()
             self._rows.popleft()
 
     def step(self, sizes: TrajectorySizes) -> Mean:
-        """Return the mean step, for batches of these lengths."""
+        """Return the mean step time, scaled to batches with these trajectory lengths."""
         return self._mean(0, sizes)
 
     def wait(self, sizes: TrajectorySizes) -> Mean:
-        """Return the trainer's mean wait, for batches of these lengths."""
+        """Return the trainer's mean wait for a batch, scaled to batches with these trajectory lengths."""
         return self._mean(1, sizes)
 
     def _mean(self, column: int, sizes: TrajectorySizes) -> Mean:
-        """Times are taken per trained token, so that neither a drift nor dropping long groups looks like a gain."""
+        """Return the mean and standard error of a timing column, scaled to the given trajectory lengths.
+
+        Times are averaged per trained token, so that neither length drift nor dropping long groups looks like
+        a speedup.
+        """
         rows = np.array(self._rows, dtype=np.float64)
         times_s, tokens = rows[:, column], rows[:, 2]
         token_s = float(times_s.sum() / tokens.sum())
