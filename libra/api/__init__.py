@@ -1,7 +1,8 @@
-"""Declares the public Python API. docs/reference/api.md is generated from `PUBLIC` by `python -m tools.api`.
+"""The declaration of Libra's public Python API.
 
-The names that `libra` defines can also be imported from here, and each is loaded on first use. Type checkers read
-the stub beside this file, which the same command writes.
+Public names from the `libra` package can also be imported from here, and each is loaded on first use. `python
+-m tools.api` generates docs/reference/api.md from `PUBLIC`, and also the stub beside this file, which type
+checkers read.
 """
 
 from importlib import import_module
@@ -90,7 +91,7 @@ PUBLIC: Final = {
         ),
     },
 }
-"""For each topic and module, the public names, separated by spaces."""
+"""The public names as space-separated strings, grouped by topic and then by module."""
 
 _MODULE_OF: Final = {
     name: module
@@ -105,7 +106,8 @@ __all__ = sorted(_MODULE_OF)  # pyright: ignore[reportUnsupportedDunderAll]
 def __getattr__(name: str) -> Any:
     if name not in _MODULE_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = getattr(import_module(_MODULE_OF[name]), name)  # Policies look names up at every event.
+    # Cache the object, because policies look up these names on every event.
+    globals()[name] = getattr(import_module(_MODULE_OF[name]), name)
     return globals()[name]
 
 

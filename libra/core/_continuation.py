@@ -1,8 +1,8 @@
-"""The rules by which a turn that was cut into several requests equals one that was generated whole.
+"""Rules for splitting one turn's generation across several requests without changing the result.
 
-A driver continues a turn by sending its tokens so far as part of the prompt. The engine then cannot tell where the
-turn began. So the driver asks `inexact_settings` whether the turn may be cut at all, and `Continuation.ending` what
-each request's answer means for the turn. Settings and finish reasons are vLLM's.
+A driver resumes a turn by appending the tokens generated so far to the prompt, so the engine cannot tell
+where the turn began. `inexact_settings` decides whether a turn may be split, and `Continuation.ending`
+decides whether a response ends the turn. Sampling settings and finish reasons are vLLM's.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 ENDED: Final = ("stop", "length")
 PAUSED: Final = "paused"
-"""The finish reason of a request that has ended normally, while its turn has not."""
+"""The finish reason for a request that ended normally but left its turn unfinished."""
 
 _EXACT: Final = frozenset(
     (
@@ -20,19 +20,21 @@ _EXACT: Final = frozenset(
         *("logprobs", "detokenize", "skip_special_tokens", "output_kind"),
     )
 )
-"""Settings that treat prompt and output alike, or that `Continuation` carries across a cut."""
+"""Sampling settings that allow a turn to be split into several requests, because they treat prompt and output
+alike or `Continuation` handles them.
+"""
 _NEUTRAL: Final = {"n": 1, "presence_penalty": 0, "frequency_penalty": 0, "min_tokens": 0}
 _PART_OF_A_CHARACTER: Final = "\ufffd"
 _SPARE_TOKENS: Final = 64
-"""Allows for tokens that have no text, or whose text the engine holds back."""
+"""A margin in the search for stop strings, for tokens that have no text or whose text the engine withholds."""
 
 
 def inexact_settings(sampling: Mapping[str, Any]) -> list[str]:
-    """Return the names of the sampling settings under which a turn must stay whole.
+    """Return the sampling settings in use that prevent splitting a turn into several requests.
 
-    These are all that are in use and not known to be exact. Presence and frequency penalties, `min_tokens`,
-    `bad_words`, structured outputs and thinking budgets, for example, look only at the request's own output.
-    A seed starts its random stream again with each request, which matters unless sampling is greedy.
+    Any setting not known to be safe is included. For example, presence and frequency penalties, `min_tokens`,
+    `bad_words`, structured outputs and thinking budgets see only the current request's output. A seed
+    restarts its random stream with each request, which matters unless sampling is greedy.
     """
     exact = _EXACT | {"seed"} if sampling.get("temperature") == 0 else _EXACT
     return [
@@ -44,10 +46,13 @@ def inexact_settings(sampling: Mapping[str, Any]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """One request of a turn. context: its prompt, whose last `num_generated` tokens are the turn so far.
+    """Stop detection for one request of a turn whose generation may span several requests.
 
-    decode: returns the text in which the engine looks for the `stop` strings. is_quoted: given the whole turn up to
-    a stop string, says whether the turn only quotes that string and goes on.
+    Attributes:
+        context: The request's prompt. Its last `num_generated` tokens are the turn's output so far.
+        decode: Converts tokens to the text that the engine searches for `stop` strings.
+        is_quoted: Given the turn's tokens up to a stop string, returns whether the model only quoted that
+            string, so that the turn continues.
     """
 
     context: Sequence[int] = ()
@@ -59,15 +64,21 @@ class Continuation:
 
     @property
     def reach_tokens(self) -> int:
-        """How far from the cut a stop string that spans it can begin or end; 0 if there can be none."""
+        """The number of tokens to search on each side of the request boundary for a split stop string.
+
+        It is 0 if no stop string can span the boundary.
+        """
         if not (self.num_generated and self.stop):
             return 0
         return 4 * max(map(len, self.stop)) + _SPARE_TOKENS  # A character has up to four bytes.
 
     def ending(self, token_ids: Sequence[int], finish_reason: str, max_tokens: float) -> tuple[int, str]:
-        """Return how many of the request's tokens belong to the turn, and the turn's finish reason after them.
+        """Return how many of the request's output tokens to keep, and the turn's finish reason.
 
-        max_tokens: what the turn had left before this request. Unless the reason is in `ENDED`, the turn goes on.
+        The turn continues unless that reason is in `ENDED`.
+
+        Args:
+            max_tokens: The turn's remaining token budget before this request.
         """
         if (count := self.split_stop(token_ids)) and not self._quotes_stop(token_ids[:count]):
             return count, "stop"
@@ -82,16 +93,16 @@ class Continuation:
         return count, PAUSED if finish_reason in ENDED else finish_reason
 
     def split_stop(self, token_ids: Sequence[int]) -> int | None:
-        """Return how many of the request's first tokens complete a stop string that the cut has split.
+        """Return how many leading output tokens complete a stop string begun in an earlier request.
 
-        That is 0 if there is no such string, and None if further tokens may still complete one.
+        Returns 0 if there is no such string, and None if further tokens may still complete one.
         """
         if not self.reach_tokens:
             return 0
         cut = len(self._text(()).rstrip(_PART_OF_A_CHARACTER))
         for count in range(1, min(len(token_ids), self.reach_tokens) + 1):
             text = self._text(token_ids[:count])
-            if text.endswith(_PART_OF_A_CHARACTER):  # The engine too waits for the rest of it.
+            if text.endswith(_PART_OF_A_CHARACTER):  # The engine also waits for the rest of the character.
                 continue
             if self._has_stop_after(cut, text):
                 return count
@@ -100,13 +111,19 @@ class Continuation:
         return None if len(token_ids) < self.reach_tokens else 0
 
     def _is_stop(self, token_ids: Sequence[int]) -> bool:
-        """Check the engine's stop. After a cut inside a character, vLLM finds stop strings in the whole prompt."""
+        """Return whether the stop that the engine reported is genuine.
+
+        If a request resumes in the middle of a character, vLLM matches stop strings in the whole prompt.
+        """
         if not (self.reach_tokens and self._text(()).endswith(_PART_OF_A_CHARACTER)):
             return True
         return self._has_stop_after(len(self._text(()).rstrip(_PART_OF_A_CHARACTER)), self._text(token_ids))
 
     def _has_stop_after(self, cut: int, text: str) -> bool:
-        """Return whether a stop string ends after the cut. One before it was quoted, or the turn would be over."""
+        """Return whether a stop string ends after index `cut` of `text`.
+
+        Any earlier one was only quoted, or it would have ended the turn.
+        """
         return any(stop in text[max(0, cut - len(stop) + 1) :] for stop in self.stop)
 
     def _quotes_stop(self, token_ids: Sequence[int]) -> bool:
@@ -114,7 +131,7 @@ class Continuation:
         return self.is_quoted is not None and self.is_quoted([*before, *token_ids])
 
     def _text(self, token_ids: Sequence[int]) -> str:
-        """Return the text of the turn's last tokens before the cut, and of these after it."""
+        """Decode the turn's last tokens from earlier requests, followed by `token_ids`."""
         start = len(self.context) - min(self.num_generated, self.reach_tokens)
-        before = self.context[start - 1 : start]  # Some tokenizers drop a space that begins a text.
+        before = self.context[start - 1 : start]  # Some tokenizers drop a leading space.
         return self.decode([*before, *self.context[start:], *token_ids])[len(self.decode(before)) :]

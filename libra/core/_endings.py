@@ -1,4 +1,4 @@
-"""The reasons for which an episode of a real run ends."""
+"""The reasons why an episode of a training job can end."""
 
 from enum import StrEnum
 from typing import Final

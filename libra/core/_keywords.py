@@ -1,4 +1,4 @@
-"""Explains a misspelt or misplaced argument of one of Libra's calls in one line."""
+"""One-line error messages for misspelled or misplaced arguments to Libra's public functions."""
 
 from collections.abc import Callable
 from difflib import get_close_matches
@@ -13,11 +13,14 @@ R = TypeVar("R")
 
 
 class UnknownArgument(UserError, TypeError):
-    """A call got an argument that it does not take. It is also the TypeError that Python would raise."""
+    """An error for an argument that a function does not accept. It is also a `TypeError`."""
 
 
 def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
-    """Make a function name the keyword that was probably meant, and word its errors as `worded_for_python` does."""
+    """Decorate a function to reject unexpected arguments with a "did you mean" hint.
+
+    The function's own errors are reworded to mention Python arguments instead of CLI flags.
+    """
     known = signature(function).parameters
     placed = [name for name, each in known.items() if each.kind is not each.KEYWORD_ONLY]
 

@@ -1,7 +1,8 @@
-"""Names the layouts of engines, and writes them as `heterogeneous_rollout.instances`.
+"""Helpers that format rollout engines' parallel layouts and `heterogeneous_rollout.instances`.
 
-Outside that key, an engine is known by its number of GPUs, which is called `tp` whatever its layout. A job has one
-layout for each such size, and `attention_dp` holds the pairs of size and data-parallel ranks that are not plain TP.
+Outside that config key, an engine is identified by its GPU count, which is called `tp` whatever the layout. A
+job has one layout per GPU count. `attention_dp` lists (GPU count, data-parallel size) pairs for the layouts
+that are not pure TP.
 """
 
 from collections import Counter
@@ -13,18 +14,18 @@ AttentionDp: TypeAlias = tuple[tuple[int, int], ...]
 
 
 def layout_name(num_gpus: int, dp: int = 1) -> str:
-    """Return `TP 8`, or `TP 2 x DP 4`."""
+    """Format an engine's parallel layout, such as `TP 8` or `TP 2 x DP 4`."""
     return f"TP {num_gpus}" if dp == 1 else f"TP {num_gpus // dp} x DP {dp}"
 
 
 def counted_layouts(sizes: Iterable[int], attention_dp: AttentionDp) -> list[str]:
-    """Return `2 x TP 4` and the like, for each size of these replicas."""
+    """Return a label such as `2 x TP 4` for each distinct replica size (in GPUs)."""
     ranks = dict(attention_dp)
     return [f"{count} x {layout_name(size, ranks.get(size, 1))}" for size, count in Counter(sizes).items()]
 
 
 def instances_of(sizes: Iterable[int], attention_dp: AttentionDp = ()) -> list[dict[str, int]]:
-    """Return the entries of `instances` for replicas of these sizes, in their order."""
+    """Convert replica sizes (in GPUs) to `heterogeneous_rollout.instances` entries, in order."""
     entries: list[dict[str, int]] = []
     for size, same in groupby(sizes):
         dp = dict(attention_dp).get(size, 1)
@@ -34,10 +35,10 @@ def instances_of(sizes: Iterable[int], attention_dp: AttentionDp = ()) -> list[d
 
 
 def gpus_of(instance: Mapping[str, Any]) -> int:
-    """Return the GPUs of one replica of an entry of `instances`."""
+    """Return the number of GPUs per replica in a `heterogeneous_rollout.instances` entry."""
     return int(instance["tp"]) * int(instance.get("dp", 1))
 
 
 def name_of(instance: Mapping[str, Any]) -> str:
-    """Return the layout of an entry of `instances`."""
+    """Format the layout of a `heterogeneous_rollout.instances` entry, such as `TP 8`."""
     return layout_name(gpus_of(instance), instance.get("dp", 1))

@@ -1,4 +1,4 @@
-"""Names in messages and tables: the nearest to an unknown one, and short forms that stay distinct."""
+"""Helpers for names in messages and tables: suggestions for typos, and unambiguous abbreviations."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable
@@ -10,14 +10,14 @@ _NUM_NEAREST: Final = 3
 
 
 def alternatives(given: str, known: Collection[str], title: str = "known") -> str:
-    """Return `title:` with all known names if they are few, and else the three that are nearest to the given one."""
+    """Return a hint for an unknown name: all known names if there are few, else the three closest."""
     if len(known) <= _MOST_LISTED:
         return f"{title}: {', '.join(known) or 'none'}"
     return nearest_names(given, known)
 
 
 def nearest_names(given: str, known: Collection[str]) -> str:
-    """Return the three known names that are nearest to the given one, as the end of a message."""
+    """Return a phrase for an error message that lists the three known names closest to `given`."""
     if len(known) <= _NUM_NEAREST:
         return f"there {'is' if len(known) == 1 else 'are'} {listed(known) or 'none'}"
     word, by_folded = given.lower(), {name.lower(): name for name in known}
@@ -28,15 +28,16 @@ def nearest_names(given: str, known: Collection[str]) -> str:
 
 
 def listed(words: Iterable[str]) -> str:
-    """Return `a, b and c`."""
+    """Join words in the form `a, b and c`."""
     *others, last = list(words) or [""]
     return f"{', '.join(others)} and {last}" if others else last
 
 
 def shortened(texts: Iterable[str], most: int) -> dict[str, str]:
-    """Return each text in at most so many characters, without its middle or else its end.
+    """Map each text to an abbreviation of at most `most` characters.
 
-    Texts that would look alike either way stay whole.
+    The middle is elided, or the end if that would be ambiguous. Texts that would be ambiguous either way stay
+    whole.
     """
     forms = {text: text for text in texts}
     left = [text for text in forms if len(text) > most]

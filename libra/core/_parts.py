@@ -1,15 +1,18 @@
-"""The parts of an error's line that a front end words. `str` of a part is the command line's wording."""
+"""Structured pieces of an error message, which the CLI and the Python API render differently.
+
+`str(part)` gives the CLI's wording.
+"""
 
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 ALSO: Final = " | also "
-"""Separates the errors of one message, which is always one line."""
+"""The separator between several errors in one message, which is always a single line."""
 
 
 @dataclass(frozen=True)
 class Option:
-    """Something that a caller gives, as a command and as a Python call spell it."""
+    """A user-facing option, with its spellings as a CLI flag and as a Python argument."""
 
     flag: str
     argument: str
@@ -20,7 +23,7 @@ class Option:
 
 @dataclass(frozen=True)
 class Place:
-    """Where the wrong value comes from: a file, `file:line` or an option."""
+    """The source of an invalid value in an error message: a file, `file:line` or an option."""
 
     name: str | Option
 
@@ -30,7 +33,7 @@ class Place:
 
 @dataclass(frozen=True)
 class Key:
-    """The dotted path of a setting that a message names."""
+    """The dotted path of a config key that an error message mentions."""
 
     path: str
 
@@ -39,12 +42,12 @@ class Key:
 
 
 class Subject(Key):
-    """The key whose value is wrong."""
+    """The config key whose invalid value an error message is about."""
 
 
 @dataclass(frozen=True)
 class Function:
-    """A user's function, as `file.py:function` or `package.module:function`."""
+    """A user's function in an error message, as `file.py:function` or `package.module:function`."""
 
     name: str
 
@@ -56,7 +59,11 @@ Part: TypeAlias = str | Option | Place | Key | Function
 
 
 def option(name: str, value: object = None) -> Option:
-    """Return the option whose flag and argument have one name. value: True for a switch, None to name it alone."""
+    """Build an `Option` whose CLI flag and Python argument are both derived from `name`.
+
+    Args:
+        value: The value to show. Use True for a boolean flag, or None to show only the name.
+    """
     flag = f"--{name.replace('_', '-')}"
     if value is None:
         return Option(flag, f"{name}=")
@@ -64,7 +71,7 @@ def option(name: str, value: object = None) -> Option:
 
 
 def in_python(part: Part) -> str:
-    """Word a part for the caller of a Python function."""
+    """Render part of an error message for Python callers, with arguments instead of CLI flags."""
     if isinstance(part, Place):
         return f"{in_python(part.name)}: "
     return part.argument if isinstance(part, Option) else str(part)

@@ -1,4 +1,7 @@
-"""Finds a run that its policies keep busy without progress. It only watches, so a replay does not need it."""
+"""Detection of livelocks, in which policies keep a run busy without making progress.
+
+The detector only observes, so replays do not need it.
+"""
 
 from typing import Final, Protocol
 
@@ -9,9 +12,13 @@ from libra.core.step import Step
 from libra.core.views import ClusterView
 
 _MAX_EPOCHS: Final = 3
-"""Without a start. In shuffled data, a policy's only eligible prompt can be two epochs away."""
+"""The number of dataset epochs without a started group after which a run counts as stuck. In shuffled data, a
+policy's only eligible prompt can be two epochs away.
+"""
 _MIN_UNSTARTED_GROUPS: Final = 2_000
-"""A policy that starts 1 % of a few prompts at random meets this many in a row with a probability of 2e-9."""
+"""The fewest consecutive unstarted groups before a run can count as stuck. A policy that randomly starts 1 %
+of a small dataset's prompts reaches this with probability 2e-9.
+"""
 _MIN_DISCARDED_GROUPS: Final = 1_000
 _MIN_FUTILE_EVENTS: Final = 2_000
 _MAX_IDLE_S: Final = 1_800.0
@@ -29,11 +36,11 @@ _FUTILE: Final = frozenset(
         ev.TurnFailed,
     }
 )
-"""The ends of actions that can be repeated for ever without a token or a train step."""
+"""The completion events of actions that can repeat forever without producing a token or a train step."""
 
 
 class Watched(Protocol):
-    """What the watch needs of `libra.controller.Controller`."""
+    """The subset of `libra.controller.Controller` that the livelock detector uses."""
 
     follow_up: ev.Event | None
 
@@ -43,7 +50,12 @@ class Watched(Protocol):
 
 
 class ProgressWatch:
-    """is_endless: neither prompts nor time run out. max_filtered: groups in a row that dynamic sampling may drop."""
+    """A livelock detector that reports when policies keep acting but the run makes no progress.
+
+    Args:
+        is_endless: Whether the run has unlimited prompts and no time limit.
+        max_filtered: The number of consecutive groups that dynamic sampling may drop.
+    """
 
     def __init__(self, controller: Watched, *, is_endless: bool = False, max_filtered: int = 0) -> None:
         self._controller, self._view, self._is_endless = controller, controller.view, is_endless
@@ -58,7 +70,10 @@ class ProgressWatch:
         self._dropper = ""
 
     def on_step(self, step: Step) -> str:
-        """Return why the run should end, with the policy and the fix; empty while it need not."""
+        """Check a controller step and return an error message if the run is livelocked, else "".
+
+        The message includes the responsible policy and a fix.
+        """
         event = step.event
         if type(event) in _PROGRESS or (type(event) is ev.TurnFailed and event.output_tokens):
             self._num_futile = self._num_unstarted = 0
@@ -80,7 +95,10 @@ class ProgressWatch:
         self._prompts.add(event.prompt_id)
 
     def _starts_nothing(self, step: Step) -> str:
-        """Judge a request for more prompts. Work in flight may change the policy's mind, if time passes."""
+        """Return an error message if a policy keeps fetching prompts without starting any, else "".
+
+        Work in flight excuses this as long as time advances, since it may change the policy's decision.
+        """
         if not (name := _author(step, FetchPrompts) or _author(step, RequeueGroup)):
             return ""
         is_stuck = self._controller.is_idle(or_fetching=True) or step.now_s == self._fetched_s
@@ -95,7 +113,7 @@ class ProgressWatch:
         )
 
     def _keeps_nothing(self, step: Step) -> str:
-        """Judge a drop, by the started groups that came to nothing since one was kept for the trainer."""
+        """Return an error message if too many started groups in a row were discarded, else ""."""
         view, name = self._view, _author(step, DropTrajectory)
         drop = next(each for each in reversed(step.actions) if isinstance(each, DropTrajectory))
         self._dropper = f"policy {name} leaves them out as {drop.drop_reason.value} ({drop.reason})"
@@ -109,9 +127,10 @@ class ProgressWatch:
         return f"{count:,} groups in a row were started and none was kept: {self._dropper}; let it keep some"
 
     def _repeats_itself(self, step: Step) -> str:
-        """Count the actions that ended without result, and the timers that fired with nothing in flight."""
+        """Return an error message after too many fruitless actions or idle timer firings, else ""."""
         for name, action in zip(step.policies, step.actions, strict=True):
-            if self._suspect is None or type(action) is not SubmitTurn:  # A router only answers an abort.
+            # Do not blame a router, which only resubmits after an abort.
+            if self._suspect is None or type(action) is not SubmitTurn:
                 self._suspect = name, action
         event, is_idle = step.event, self._controller.is_idle()
         if not is_idle:
@@ -141,6 +160,6 @@ class ProgressWatch:
 
 
 def _author(step: Step, kind: type[Action]) -> str:
-    """Return the name of the last policy that took this kind of action in a step, if any did."""
+    """Return the name of the last policy that issued an action of this type in `step`, or ""."""
     names = [name for name, action in zip(step.policies, step.actions, strict=True) if type(action) is kind]
     return names[-1] if names else ""

@@ -1,4 +1,4 @@
-"""What to do about a policy's action that breaks an invariant. The controller appends this to the error."""
+"""Hints that the controller appends to the error when a policy's action breaks an invariant."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ _BY_NUMBER: Final = {
     11: "check view.free_gpus first; a colocated trainer computes only while its replicas sleep",
     12: "start only the first view.num_prepared of the backlog, and within max_concurrent_rollouts",
 }
-"""For invariants that one remedy fits whatever the action."""
+"""Hints by invariant number, for invariants whose fix does not depend on the action."""
 
 _WHOLE_GROUP: Final = "wait for PromptsFetched, and name a group in view.groups"
 BY_ACTION: Final[dict[type, str]] = {
@@ -59,7 +59,7 @@ BY_ACTION: Final[dict[type, str]] = {
 
 
 def remedy(number: int, action: object) -> str:
-    """Return what the author of a policy should do about invariant `number`, which `action` has broken."""
+    """Return a hint on how to fix a policy whose `action` broke invariant `number`."""
     return _BY_NUMBER.get(number) or BY_ACTION.get(
         type(action), "see the invariants in docs/reference/interface.md"
     )

@@ -1,4 +1,4 @@
-"""What notebooks and scripts show of an error that Libra has explained: the user's own frames, and its one line."""
+"""Short tracebacks for Libra's errors, showing only the user's frames and a one-line message."""
 
 import sys
 import traceback
@@ -12,7 +12,10 @@ _MEANWHILE: Final = "During handling of the above exception, another exception o
 
 
 class ShownBriefly(Exception):
-    """IPython asks an exception for its traceback by this method. `%debug` and `traceback` still have all frames."""
+    """A base class for exceptions whose displayed traceback hides Libra's internal frames.
+
+    IPython calls `_render_traceback_` to display them. `%debug` and `traceback` still see all frames.
+    """
 
     _is_caused_by_users_code = False
 
@@ -29,13 +32,13 @@ def _users_frames(trace: TracebackType | None) -> list[str]:
 
 
 def _package_of(frame: FrameType) -> str:
-    # Under `python -m`, only the spec has the name of the main module.
+    # Under `python -m`, only `__spec__` has the main module's real name.
     name = getattr(frame.f_globals.get("__spec__"), "name", frame.f_globals.get("__name__"))
     return str(name).partition(".")[0]
 
 
 def _earlier_errors(last: ShownBriefly) -> list[str]:
-    """Return the errors that are chained to this one, oldest first, each with the user's own frames."""
+    """Format the exceptions chained to `last`, oldest first, with only the user's frames."""
     lines: list[str] = []
     seen: list[BaseException] = [last]
     while (earlier := _chained_to(error := seen[-1])) is not None and earlier not in seen:
@@ -55,7 +58,10 @@ def _chained_to(error: BaseException) -> BaseException | None:
 
 
 def _show_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Print the error that ends a script. One that escapes Libra's own programs is a defect, and is shown whole."""
+    """Print an uncaught exception, shortening the traceback if user code triggered a Libra error.
+
+    An error that escapes Libra's own programs is a bug, so it is printed in full.
+    """
     if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
         explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]
         lines = [*_earlier_errors(error), _HEAD, *calls, *explanation]
@@ -64,6 +70,6 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, trace: Trace
         sys.__excepthook__(kind, error, trace)
 
 
-# A hook that the user has chosen stays, and `python -X dev` shows all frames.
+# Keep any hook that the user has installed, and show all frames under `python -X dev`.
 if sys.excepthook is sys.__excepthook__ and not sys.flags.dev_mode:
     sys.excepthook = _show_uncaught

@@ -1,14 +1,13 @@
-"""Actions: what the controller asks a driver to do.
+"""Actions, which are the controller's commands to the simulator or the real executor (the driver).
 
-Rules.
-
-1. An action is an intention. Issuing it has no effect on the world; its completion comes back as an event.
-2. The controller numbers actions (`ActionId`); the number travels beside the action and comes back in the
-   `closes` field of the event that ends it.
-3. Every action that starts work has closing events for success and for failure: the table
-   `CLOSING_EVENTS` lists them, and invariant I6 holds the drivers to it. `ReplicaLost` closes nothing by
-   itself: the driver ends each action pending on the replica with its own failure event.
-4. `reason` is a few words for the person who reads the record; no decision depends on it.
+1. An action is only a request. Issuing it changes nothing in the backend, and its outcome arrives as an
+   event.
+2. The controller gives each action an `ActionId`. The id is passed alongside the action and returns in the
+   `closes` field of the event that completes it.
+3. Every action that starts work has closing events for success and for failure. `CLOSING_EVENTS` lists them,
+   and invariant I6 enforces them. `ReplicaLost` closes no action: the driver emits a separate failure event
+   for each action pending on the replica.
+4. `reason` is a short note for readers of the run record. No decision depends on it.
 """
 
 from typing import Final, TypeAlias
@@ -38,7 +37,7 @@ from libra.core.value import value
 
 @value
 class FetchPrompts:
-    """Ask the prompt source for whole groups, at least `num_trajectories` trajectories if it has them."""
+    """Fetch whole prompt groups that total at least `num_trajectories` trajectories, if available."""
 
     num_trajectories: int
     reason: str
@@ -46,7 +45,7 @@ class FetchPrompts:
 
 @value
 class StartTrajectory:
-    """Bring up the trajectory's environment."""
+    """Start a trajectory by launching its environment."""
 
     trajectory_id: TrajectoryId
     reason: str
@@ -54,9 +53,10 @@ class StartTrajectory:
 
 @value
 class PrepareEnvironment:
-    """Bring up the environment of a trajectory that stays in the backlog. Needs `start_ahead`.
+    """Prewarm the environment of a trajectory that has not started yet. Requires `start_ahead`.
 
-    Its `StartTrajectory` then waits only for the rest of this, and fails if this has failed.
+    The trajectory stays in the backlog. A later `StartTrajectory` waits only for the remaining startup time,
+    and fails if the prewarming failed.
     """
 
     trajectory_id: TrajectoryId
@@ -65,8 +65,12 @@ class PrepareEnvironment:
 
 @value
 class SubmitTurn:
-    """Generate one turn on a replica. Lower `priority` is served first where the engine orders by it.
-    After `max_tokens` tokens, if not 0, it ends as `TurnFailed(aborted)`, and can be continued on any replica.
+    """Generate one turn of a trajectory on a rollout replica.
+
+    Attributes:
+        priority: Lower values are served first, if the engine schedules by priority.
+        max_tokens: If not 0, the request ends as `TurnFailed(aborted)` after this many tokens, and the turn
+            can be resumed on any replica.
     """
 
     trajectory_id: TrajectoryId
@@ -80,7 +84,13 @@ class SubmitTurn:
 
 @value
 class AbortTurn:
-    """Stop the turn of `submit_id` and keep its tokens. It ends as `TurnFailed(aborted)`, unless it ends first."""
+    """Abort an in-flight turn, keeping the tokens generated so far.
+
+    The turn ends as `TurnFailed(aborted)`, unless it finishes first.
+
+    Attributes:
+        submit_id: The id of the turn's `SubmitTurn`.
+    """
 
     trajectory_id: TrajectoryId
     submit_id: ActionId
@@ -89,12 +99,15 @@ class AbortTurn:
 
 @value
 class MigrateTrajectory:
-    """Copy the KV of the trajectory's context from the source's prefix cache to the target's.
+    """Move a trajectory to another replica by copying its KV cache there.
 
-    For a trajectory that is in a tool or ready; until the copy has ended no turn of it may be submitted (I7). Then it
-    lives on the target. The source may be draining or drained, and need not be where the trajectory lives: what is
-    cached there is copied, and stays. A tool's return does not wait for the copy, the next turn does. Dropping or
-    finishing the trajectory does not stop it.
+    The trajectory must be ready or in a tool call. Its next turn cannot be submitted until the copy ends
+    (invariant I7), but a tool call can return meanwhile. Dropping or finishing the trajectory does not cancel
+    the copy.
+
+    Attributes:
+        source: The replica whose prefix cache is copied, and left intact. It may be draining or drained, and
+            need not be the trajectory's current replica.
     """
 
     trajectory_id: TrajectoryId
@@ -105,9 +118,9 @@ class MigrateTrajectory:
 
 @value
 class DropTrajectory:
-    """Drop the trajectory at once. A turn in flight is aborted, and its environment is torn down.
+    """Drop a trajectory immediately, aborting any turn in flight and tearing down its environment.
 
-    A turn, start, preparation or migration of it that is in flight still ends with its own event.
+    A pending turn, start, prewarming or migration still ends with its own event.
     """
 
     trajectory_id: TrajectoryId
@@ -117,7 +130,7 @@ class DropTrajectory:
 
 @value
 class SkipGroup:
-    """Leave out a group of which nothing has started. It counts as neither dropped nor failed."""
+    """Skip a prompt group that has not started. It counts as neither dropped nor failed."""
 
     group_id: GroupId
     reason: str
@@ -125,8 +138,9 @@ class SkipGroup:
 
 @value
 class RequeueGroup:
-    """Drop a group's trajectories and put its prompt back, to be sampled afresh.
-    The group arrives again at the end of the backlog, with the same `group_id` and new trajectory ids.
+    """Drop a group's trajectories and requeue its prompt to be sampled again from scratch.
+
+    The group returns at the end of the backlog, with the same `group_id` and new trajectory ids.
     """
 
     group_id: GroupId
@@ -135,7 +149,10 @@ class RequeueGroup:
 
 @value
 class EvictTrajectory:
-    """Forget which replica a ready trajectory, or one in a tool, lives on; the router places it like a new one."""
+    """Clear a trajectory's replica assignment, so that the router places it like a new trajectory.
+
+    The trajectory must be ready or in a tool call.
+    """
 
     trajectory_id: TrajectoryId
     reason: str
@@ -143,10 +160,14 @@ class EvictTrajectory:
 
 @value
 class StartTrainStep:
-    """Train on complete groups. Sizes are those of the finished trajectories in them.
+    """Run one train step on complete prompt groups.
 
-    All accumulated groups must be among them. If there are any, trajectory_tokens has the length of each trajectory
-    of the other groups.
+    Attributes:
+        group_ids: The groups, which must include all whose gradients are already accumulated.
+        num_trajectories: The number of finished trajectories in the groups.
+        num_tokens: The total length of those trajectories.
+        trajectory_tokens: If some groups are already accumulated, the length of each trajectory in the
+            others.
     """
 
     group_ids: tuple[GroupId, ...]
@@ -158,12 +179,15 @@ class StartTrainStep:
 
 @value
 class AccumulateGradients:
-    """Compute the gradients of complete groups ahead of the next train step, whose update stays the same.
+    """Compute gradients for complete groups ahead of the next train step, without changing its update.
 
-    The groups belong to that step from now on and cannot be dropped. Without groups, this discards what was
-    accumulated and frees those groups; so does a failure, of this action or of the step. trajectory_tokens: the
-    length of each trajectory. dp_ranks: the data-parallel ranks that compute; empty for all. In a colocated run
-    replicas may serve on the GPUs of the others.
+    The groups are committed to that step and cannot be dropped. An empty `group_ids` discards the accumulated
+    gradients and releases their groups, as does a failure of this action or of the step.
+
+    Attributes:
+        trajectory_tokens: The length of each trajectory.
+        dp_ranks: The data-parallel ranks to use, or empty for all. In a colocated run, replicas may serve on
+            the other ranks' GPUs.
     """
 
     group_ids: tuple[GroupId, ...]
@@ -174,7 +198,7 @@ class AccumulateGradients:
 
 @value
 class PublishWeights:
-    """Make the weights of `version` available to replicas."""
+    """Make the trainer's weights of `version` available for rollout replicas to load."""
 
     version: WeightVersion
     reason: str
@@ -182,7 +206,7 @@ class PublishWeights:
 
 @value
 class LoadWeights:
-    """Load the weights of `version` into a replica. Its turns in flight continue under the new weights."""
+    """Load published weights into a replica. Its turns in flight continue with the new weights."""
 
     replica_id: ReplicaId
     version: WeightVersion
@@ -191,7 +215,10 @@ class LoadWeights:
 
 @value
 class StartReplica:
-    """Start a replica of `tp` GPUs on a node. A known id restarts that replica, and a new id adds one."""
+    """Start a rollout replica with `tp` GPUs on a node.
+
+    A known id restarts that replica, and a new id adds one.
+    """
 
     replica_id: ReplicaId
     tp: int
@@ -201,7 +228,7 @@ class StartReplica:
 
 @value
 class DrainReplica:
-    """Let the replica finish its turns and give it no more."""
+    """Stop sending new turns to a replica, and let it finish those in flight."""
 
     replica_id: ReplicaId
     reason: str
@@ -209,10 +236,10 @@ class DrainReplica:
 
 @value
 class StopReplica:
-    """Stop a replica; turns still on it fail with `aborted`.
+    """Shut down a replica. Its turns in flight fail with `aborted`.
 
-    One that was lost, or did not come up, is down already: this ends with `replica_lost`, and it is no longer wanted
-    (`ReplicaView.wanted`), so that nobody starts it again.
+    If the replica is already down (lost, or failed to start), the action fails with `replica_lost`. It still
+    clears `ReplicaView.wanted`, so that the replica is not restarted.
     """
 
     replica_id: ReplicaId
@@ -221,7 +248,7 @@ class StopReplica:
 
 @value
 class SleepReplica:
-    """Make a ready replica of a colocated run free its GPU memory, weights and KV cache included.
+    """Put a ready, colocated replica to sleep, freeing the GPU memory of its weights and KV cache.
 
     Its turns fail with `aborted` and keep their tokens. `ReplicaStopped` reports that it is asleep.
     """
@@ -232,7 +259,7 @@ class SleepReplica:
 
 @value
 class WakeReplica:
-    """Make a sleeping replica of a colocated run serve again, with the published weights and an empty cache."""
+    """Wake a sleeping colocated replica, with the published weights and an empty KV cache."""
 
     replica_id: ReplicaId
     reason: str
@@ -240,12 +267,17 @@ class WakeReplica:
 
 @value
 class ResizeTrainer:
-    """Give the trainer another layout, on `node_gpus[n]` GPUs of node n (`libra.core.events.LAYOUT`).
+    """Change the trainer's parallel layout and GPU allocation.
 
-    It may be asked for at any time and takes effect between two steps: the step under way is finished, and so is a
-    publication; the next step begins when the change is over. From the request on the trainer has the GPUs of both
-    layouts, the larger number on each node; when the change has ended, well or not, those of the one that stands.
-    lent: stopped replicas whose GPUs are among these for a while (`libra.planner.elastic`), all of them each time.
+    This may be requested at any time. It takes effect after any running train step or weight publication, and
+    the next step waits for it. From the request until the change succeeds or fails, the trainer reserves the
+    larger of its old and new GPU counts on each node. Afterwards it keeps only the GPUs of the resulting
+    layout.
+
+    Attributes:
+        train_layout: The new layout, as in `libra.core.events.LAYOUT`.
+        node_gpus: The trainer's new GPU count on each node.
+        lent: The full list of stopped replicas whose GPUs the new layout borrows (`libra.planner.elastic`).
     """
 
     train_layout: tuple[int, ...]
@@ -256,14 +288,21 @@ class ResizeTrainer:
 
 @value
 class SolvePlan:
-    """Find the best plan for trajectories like these. The run continues meanwhile, and the plan is not applied.
+    """Search for the best split of GPUs between training and rollout, given recent trajectories.
 
-    Position i of each `recent_*` is of the same finished trajectory: tokens of its first prompt, of its whole context
-    at the end, and generated; turns; seconds in all its tools. train_layout, rollout_tp: the plan in force.
-    wanted_train_gpus, wanted_rollout_tp: the split that the plan must have; 0 and empty leave it to the search.
-    train_scale, rollout_scale: factors on the predicted times, from the run's measured steps.
-    kept_share: the share of groups that dynamic sampling has kept lately; 0 takes it from the workload.
-    start_share, reward_share: the parts of the waits that are starts and rewards, in a job with slots.
+    The run continues during the search, and the plan is not applied. Each `recent_*` tuple has one entry per
+    finished trajectory, in the same order.
+
+    Attributes:
+        recent_prompt_tokens: The first prompt's length.
+        recent_context_tokens: The final context length.
+        recent_waits_s: The total time spent in tools.
+        train_layout, rollout_tp: The current plan.
+        wanted_train_gpus, wanted_rollout_tp: A required split. 0 and empty leave it to the search.
+        train_scale, rollout_scale: Correction factors for the predicted times, from the run's measured steps.
+        kept_share: The fraction of groups that dynamic sampling recently kept, or 0 to use the workload's.
+        start_share, reward_share: The fractions of `recent_waits_s` spent on environment startup and on
+            rewards, in a job that limits concurrent calls.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -285,21 +324,21 @@ class SolvePlan:
 
 @value
 class DeclinePlan:
-    """Leave the plan that was just found unapplied. This only puts the reason into the record."""
+    """Record why the plan from `PlanReady` is not being applied. This has no other effect."""
 
     reason: str
 
 
 @value
 class StopRun:
-    """End the run as failed, because continuing would only waste the cluster. `reason` is shown to the user."""
+    """End the run as failed, because continuing would waste the cluster. The user sees `reason`."""
 
     reason: str
 
 
 @value
 class SetTimer:
-    """Wake the policies at `at_s` seconds since the start of the run."""
+    """Schedule a `TimerFired` event for `at_s` seconds after the start of the run."""
 
     key: str
     at_s: float
@@ -338,12 +377,12 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     StartTrajectory: (TrajectoryStarted, ActionFailed),
     PrepareEnvironment: (EnvironmentPrepared, ActionFailed),
     SubmitTurn: (TurnFinished, TurnFailed),
-    AbortTurn: (),  # closed with the SubmitTurn that it names
+    AbortTurn: (),  # Closed together with the `SubmitTurn` that it aborts.
     MigrateTrajectory: (TrajectoryMigrated, ActionFailed),
-    DropTrajectory: (),  # at once
-    SkipGroup: (),  # at once
+    DropTrajectory: (),  # Takes effect immediately.
+    SkipGroup: (),  # Takes effect immediately.
     RequeueGroup: (PromptsFetched, ActionFailed),
-    EvictTrajectory: (),  # at once
+    EvictTrajectory: (),  # Takes effect immediately.
     StartTrainStep: (TrainStepFinished, ActionFailed),
     AccumulateGradients: (GradientsAccumulated, ActionFailed),
     PublishWeights: (WeightsPublished, ActionFailed),
@@ -355,8 +394,8 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     WakeReplica: (ReplicaReady, ActionFailed),
     ResizeTrainer: (TrainerResized, ActionFailed),
     SolvePlan: (PlanReady, ActionFailed),
-    DeclinePlan: (),  # at once
-    StopRun: (),  # at once
+    DeclinePlan: (),  # Takes effect immediately.
+    StopRun: (),  # Takes effect immediately.
     SetTimer: (TimerFired, ActionFailed),
 }
-"""Closing events of each action: success first, then failure; timeouts are failures of kind `timeout`."""
+"""The event types that complete each action type, as (success, failure). A timeout is a failure of kind `timeout`."""

@@ -1,17 +1,20 @@
-"""What the controller itself has to know of a run."""
+"""The settings that the controller itself needs, as opposed to its policies."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class ControllerConfig:
-    """What the controller itself has to know.
+    """The settings that the controller itself needs, as opposed to its policies.
 
-    training: trajectories are consumed by a trainer. total_steps: the run ends after this train step.
-    max_head_offpolicyness: the bound of invariant I5. debug: recount all totals after every step, and watch that no
-    policy writes to its view (I10). max_environments: the limit of I12; 0 without `start_ahead`.
-    tool_slots, reward_slots: how many tool calls and rewards run at once; None for no limit. rewards_are_calls:
-    rewards take the tool calls' slots.
+    Attributes:
+        training: Whether a trainer consumes the trajectories.
+        total_steps: The train step after which the run ends.
+        max_head_offpolicyness: The staleness bound (invariant I5).
+        debug: Verify all counters after every event, and check that no policy modifies its view (I10).
+        max_environments: The limit on active and prewarmed environments (I12), or 0 without `start_ahead`.
+        tool_slots, reward_slots: The limits on concurrent tool calls and reward computations, or None.
+        rewards_are_calls: Whether rewards count against `tool_slots`.
     """
 
     training: bool

@@ -1,11 +1,11 @@
-"""What went wrong, in one line: by what a user gave, or by what a policy did.
+"""Exceptions with one-line messages, for invalid user input and for bugs in policies.
 
-`UserError` is for input that a person can mend: a key, a file, a number; programs print its message on stderr and
-exit with status 2. `PolicyError` is a defect of a policy, with status 1. Everything else is a defect of the program
-and shows its traceback.
+`UserError` is for input that the user can fix, such as a key, a file or a number. Commands print it to stderr
+and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
+bug in Libra and shows its traceback.
 
-A `UserError` keeps its place, its key and the options that it names as data (`libra.core._parts`). The commands and
-the Python calls each word those parts, and leave all other text as it is.
+A `UserError` stores its location, config key and the options it mentions as data (`libra.core._parts`). The
+CLI and the Python API each render those parts their own way, and leave other text unchanged.
 """
 
 import sys
@@ -18,14 +18,19 @@ from libra.core._parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, i
 from libra.core._tracebacks import ShownBriefly
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
-"""A piece of a message, or several in a row. An error among them keeps its parts."""
+"""Content for an error message: one part, an error (which keeps its parts), or a tuple of these."""
 
 
 class UserError(ShownBriefly):
-    """One line, `place: key: problem; fix`, of which only the problem is required.
+    """An error in the user's input, shown as one line of the form `place: key: problem; fix`.
 
-    place: a file, `file:line` or an option. key: the path of the setting that is wrong. also: further errors.
-    `UserError(error, place=...)` puts an error in a wider place, and keeps its data.
+    Only `problem` is required. `UserError(error, place=...)` prefixes an existing error with an outer
+    location and keeps its data.
+
+    Args:
+        place: The source of the input: a file, `file:line` or an option.
+        key: The dotted path of the invalid config key.
+        also: Further errors to report on the same line.
     """
 
     fix: tuple[Part, ...] = ()
@@ -53,32 +58,32 @@ class UserError(ShownBriefly):
 
     @property
     def statement(self) -> tuple[Part, ...]:
-        """The parts that say what is wrong and where."""
+        """The message parts that say what is wrong and where, without the suggested fix."""
         return self._statement or (str(self),)
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """The parts of the whole line."""
+        """All parts of the message, including the fix and any further errors."""
         others = tuple((ALSO, each) for each in self.also)
         return parts_of((self.statement, ("; ", self.fix) if self.fix else "", others))
 
     @property
     def place(self) -> str | Option:
-        """The narrowest place that it names, or ""."""
+        """The most specific location (file, `file:line` or option) in the message, or ""."""
         return next((each.name for each in reversed(self.statement) if isinstance(each, Place)), "")
 
     @property
     def key(self) -> str:
-        """The path of the setting that is wrong, or ""."""
+        """The dotted path of the invalid config key, or ""."""
         return next((each.path for each in reversed(self.statement) if isinstance(each, Subject)), "")
 
     def worded(self, word: Callable[[Part], str] = str) -> str:
-        """Return the line with each part as a front end words it, by default the command line."""
+        """Return the message, rendering each part with `word`. The default is the CLI's wording."""
         return "".join(map(word, self.parts))
 
 
 def parts_of(text: object) -> tuple[Part, ...]:
-    """Return the parts of a text in one row. Any other value, such as another exception, is one as text."""
+    """Flatten nested message content into a tuple of parts, converting other objects with `str`."""
     if isinstance(text, tuple):
         return tuple(part for each in cast(tuple[object, ...], text) for part in parts_of(each))
     if isinstance(text, UserError):
@@ -87,71 +92,86 @@ def parts_of(text: object) -> tuple[Part, ...]:
 
 
 def all_of(errors: Sequence[UserError]) -> UserError:
-    """Return one error that holds these, of which there is at least one."""
+    """Combine one or more errors into a single `UserError`."""
     return UserError(errors[0], also=errors[1:])
 
 
 def changed(error: UserError, change: Callable[[Part], Text]) -> UserError:
-    """Return an error with each part replaced by what `change` makes of it."""
+    """Return a copy of the error with `change` applied to each part of its message."""
     statement, fix = (parts_of(tuple(map(change, parts))) for parts in (error.statement, error.fix))
     return UserError(statement, fix=fix, also=[changed(each, change) for each in error.also])
 
 
 def without_place(error: UserError, place: str) -> UserError:
-    """Return an error that does not name this place."""
+    """Return a copy of the error with the location `place` removed from its message."""
     return changed(error, lambda part: "" if part == Place(place) else part)
 
 
 def python_line(error: UserError) -> str:
-    """Return the line with arguments in place of flags."""
+    """Return the error's message with Python argument names instead of CLI flags."""
     return error.worded(in_python)
 
 
 @contextmanager
 def worded_for_python(word: Callable[[UserError], str] = python_line) -> Generator[None]:
-    """Make `str` of a UserError from this block or function name arguments. Its data stay as they are."""
+    """Reword any `UserError` from this block or function to use Python arguments instead of CLI flags.
+
+    Only the message changes, not the structured data.
+    """
     try:
         yield
     except UserError as error:
-        is_unworded = str(error) == error.worded()  # An inner call knows more of its own arguments.
+        # Keep an inner call's wording, since it knows its own arguments best.
+        is_unworded = str(error) == error.worded()
         if is_unworded and (line := word(error)) != str(error):
             error.args = (line, *error.args[1:])
         raise
 
 
 class MissingFile(UserError):
-    """The file that is its place does not exist."""
+    """An error for a file that does not exist. `place` is the file's path."""
 
 
 class RunFinished(UserError):
-    """The run in a folder has no steps left. difference: what it had in place of the job's, if that is known."""
+    """An error raised when the run in an output directory has already finished.
+
+    Attributes:
+        difference: How the finished run differed from the requested job, if known.
+    """
 
     difference = ""
 
 
 class PolicyError(ShownBriefly):
-    """One line: which policy failed, when, on which event, and what it raised where. Its cause is what was raised."""
+    """An error for a bug in a policy, with the original exception as its cause.
+
+    The one-line message says which policy failed, when, on which event, and what it raised where.
+    """
 
     _is_caused_by_users_code = True
 
 
 class ResultWarning(UserWarning):
-    """A result can mislead: work was refused or dropped, prompts ran out, or arms have costs from unlike sources."""
+    """A warning that the result of a run or a comparison may be misleading.
+
+    For example, work was rejected or dropped, prompts ran out, or the compared variants use cost models from
+    different sources.
+    """
 
 
 def refused_by_file_system(error: OSError) -> str:
-    """One line for a command line: what could not be read or written (full, read-only, a name too long)."""
+    """Format an `OSError` (full disk, read-only path, name too long) as a one-line CLI message."""
     return str(file_system_error(error))
 
 
 def file_system_error(error: OSError) -> UserError:
-    """Return the error for what could not be read or written."""
+    """Convert an `OSError` from reading or writing a file into a `UserError`."""
     place = "" if error.filename is None else str(error.filename)[:200]
     return UserError(f"{error.strerror or error}", place=place, fix=("free space or ", ANOTHER_OUT))
 
 
 def escape_unencodable_output() -> None:
-    """Print a user's text with escapes where the locale has no such character, as stderr does, and do not fail."""
+    """Make stdout escape characters that the locale cannot encode, as stderr does, instead of raising."""
     reconfigure = getattr(sys.stdout, "reconfigure", None)
     if reconfigure is not None and sys.stdout.encoding.lower() != "utf-8":
         reconfigure(errors="backslashreplace")

@@ -1,17 +1,16 @@
-"""Events: facts that a driver reports to the controller.
+"""Events, which the simulator or the real executor (the driver) reports to the controller.
 
-1. An event says what happened, in the past tense; it never asks for anything.
-2. `closes` names the action that this event ends. Every action that starts work lists its closing events in
-   `libra.core.actions.CLOSING_EVENTS`. `NO_ACTION` where none asked for it: `libra.core._bookkeeping.reduce` has the
-   rules.
-3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event is one row of a table and
-   can be rebuilt from it exactly; `tests/unit/libra/record` checks the round trip for every type.
-4. Times are seconds since the start of the run on the clock of the *source* (`*_s`); the time at which the
-   controller handles the event is passed beside it, so that delay in between is measured and not hidden.
-5. Nothing in an event tells the future: no remaining length, no latency of a tool that still runs.
+1. An event states what happened, in the past tense. It never requests anything.
+2. `closes` is the id of the action that the event completes (`libra.core.actions.CLOSING_EVENTS`). It is
+   `NO_ACTION` if no action caused the event, under the rules in `libra.core._bookkeeping.reduce`.
+3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event can be stored as one
+   table row and rebuilt exactly. `tests/unit/libra/record` checks the round trip for every type.
+4. Timestamps (`*_s`) are seconds since the start of the run, on the clock of the event's source. The time at
+   which the controller handles the event is passed separately, so that the delay can be measured.
+5. No event reveals the future, such as a remaining length or the latency of a running tool.
 
-A trainer's layout is a tuple (`LAYOUT`), and its placement is its GPU count on each node. Both are empty when there
-is no trainer.
+A trainer's layout is a tuple (`LAYOUT`), and its placement is its GPU count on each node. Both are empty if
+there is no trainer.
 """
 
 from math import nan
@@ -34,17 +33,22 @@ from libra.core.ids import (
 from libra.core.value import value
 
 LAYOUT: Final = ("tp", "pp", "cp", "dp", "ep", "etp", "micro_batch_tokens")
-"""What the entries of a `train_layout` are: fields of `libra.cost.training.layout.TrainLayout`."""
+"""The names of the entries of a `train_layout` tuple, which are fields of
+`libra.cost.training.layout.TrainLayout`.
+"""
 
 
 @value
 class RunStarted:
-    """The first event of a run. `supply` says whether prompts are pulled or pushed.
+    """The first event of a run, which describes the cluster and the trainer.
 
-    version: of the weights that trainer and replicas begin with; not 0 where a run resumes from a checkpoint.
-    num_nodes, gpus_per_node: the cluster; 0 if the driver does not report it, and GPUs are not counted (I11).
-    train_layout, node_gpus: the trainer's. colocated: those GPUs are the replicas' too, and they take turns.
-    dedicated_replicas: those of a colocated run that are not on the trainer's GPUs.
+    Attributes:
+        supply: Whether prompts are fetched on demand or arrive on their own schedule.
+        version: The initial weight version. It is nonzero when resuming from a checkpoint.
+        num_nodes, gpus_per_node: The cluster size, or 0 if unreported, which disables GPU accounting (I11).
+        train_layout, node_gpus: The trainer's parallel layout and its GPU count on each node.
+        colocated: Whether the trainer and the replicas take turns on the same GPUs.
+        dedicated_replicas: The replicas of a colocated run that do not share the trainer's GPUs.
     """
 
     supply: Supply
@@ -59,14 +63,21 @@ class RunStarted:
 
 @value
 class PlanReady:
-    """The plan that a solver found best: the trainer's layout, and the TP size of each replica, largest first.
+    """The planner has found the best trainer layout and rollout replica sizes, in reply to `SolvePlan`.
 
-    Times of a step as it predicts them: step_s under this plan, train_s and rollout_s what trainer and rollout would
-    each take; current_step_s under the plan in force; lower_bound_s, which no plan undercuts. solve_s: of the solver.
+    The solver may simulate its analytical model's best candidates. In that case `step_s` and `current_step_s`
+    are simulated, while `train_s`, `rollout_s` and `lower_bound_s` still come from the model. Otherwise the
+    `modelled_*` fields are empty or nan.
 
-    A solver may simulate the plans that its model finds best. Then step_s and current_step_s are as simulated, while
-    the others stay the model's; modelled_layout and modelled_rollout_tp are the plan that the model alone would have
-    chosen, and modelled_plan_s is its step as simulated. Empty, and nan, where nothing was simulated.
+    Attributes:
+        rollout_tp: The TP size of each replica, largest first.
+        step_s: The predicted step time under this plan.
+        train_s, rollout_s: The predicted time per step of training alone and of rollout alone.
+        current_step_s: The predicted step time under the current plan.
+        lower_bound_s: A lower bound on the step time of any plan.
+        solve_s: The solver's running time.
+        modelled_layout, modelled_rollout_tp: The plan that the model alone would have chosen.
+        modelled_plan_s: That plan's simulated step time.
     """
 
     closes: ActionId
@@ -85,7 +96,11 @@ class PlanReady:
 
 @value
 class TrainerResized:
-    """The trainer has its new layout, and the GPUs that it left are free. It stopped training at `started_s`."""
+    """The trainer has switched to its new layout and released the GPUs that it no longer uses.
+
+    Attributes:
+        started_s: When training paused for the change.
+    """
 
     closes: ActionId
     train_layout: tuple[int, ...]
@@ -96,11 +111,13 @@ class TrainerResized:
 
 @value
 class TrajectoryArrived:
-    """A trajectory may be started from now on. `prompt_tokens` is the length of its first prompt.
+    """A new trajectory has entered the backlog and can be started.
 
-    It is 0 where that is known only at `TrajectoryStarted`: for an outside agent, and for an asynchronous `reset`
-    under `start_ahead`. columns: `GroupView.columns` as JSON; empty where no policy asks for any.
-    data_source: the data set or environment that its prompt is from; empty where the workload does not say.
+    Attributes:
+        prompt_tokens: The first prompt's length, or 0 if it is unknown until `TrajectoryStarted`. That
+            happens with an external agent, or an asynchronous `reset` under `start_ahead`.
+        columns: The dataset columns that policies requested (`GroupView.columns`) as JSON, or empty if none.
+        data_source: The dataset or environment that the prompt comes from, or empty if unknown.
     """
 
     trajectory_id: TrajectoryId
@@ -115,7 +132,11 @@ class TrajectoryArrived:
 
 @value
 class PromptsFetched:
-    """All arrivals of a `FetchPrompts` or `RequeueGroup` are in. `exhausted` says that the source has no more."""
+    """All trajectories requested by a `FetchPrompts` or `RequeueGroup` have arrived.
+
+    Attributes:
+        exhausted: Whether the source has run out of prompts.
+    """
 
     closes: ActionId
     num_trajectories: int
@@ -124,14 +145,17 @@ class PromptsFetched:
 
 @value
 class SourceExhausted:
-    """A pushed source has delivered its last arrival."""
+    """A push-based source, such as a request trace, has delivered its last trajectory."""
 
 
 @value
 class EnvironmentPrepared:
-    """The environment that `PrepareEnvironment` asked for is up. Its trajectory may have been started or dropped.
+    """An environment prewarmed by `PrepareEnvironment` is ready.
 
-    waited_s: how long its start waited for a slot.
+    Its trajectory may already have been started or dropped.
+
+    Attributes:
+        waited_s: The time that the startup was queued for a concurrency slot.
     """
 
     closes: ActionId
@@ -141,11 +165,13 @@ class EnvironmentPrepared:
 
 @value
 class TrajectoryStarted:
-    """The trajectory's environment is up and its first prompt can be served.
+    """A trajectory's environment is ready, so its first turn can be submitted.
 
-    It may come after the trajectory was dropped, and then says only that the start has ended.
-    prompt_tokens: the length of the first prompt, if it was unknown at the arrival; otherwise 0.
-    waited_s: how long its start waited for a slot, unless it was prepared.
+    If the trajectory was dropped meanwhile, this only completes the `StartTrajectory`.
+
+    Attributes:
+        prompt_tokens: The first prompt's length if it was unknown on arrival, otherwise 0.
+        waited_s: The time that the startup was queued for a concurrency slot, unless it was prewarmed.
     """
 
     closes: ActionId
@@ -156,13 +182,17 @@ class TrajectoryStarted:
 
 @value
 class TurnFinished:
-    """A replica has generated a whole turn.
+    """A replica has finished generating one turn of a trajectory.
 
-    `cached_tokens`: prompt tokens found in the prefix cache when the turn was first scheduled.
-    `recomputed_tokens`: tokens prefilled again because the turn was preempted. `version_first`, `version_last`:
-    weight versions that generated the first and the last token, the oldest and the newest of all (I4); -1 without a
-    token. `version_token_sum`: sum over the generated tokens (mean version = sum / output_tokens).
-    `output_tokens` counts the tokens of this request only (a resumed turn has earlier ones in its prompt).
+    Attributes:
+        output_tokens: The tokens generated by this request only. A resumed turn's earlier tokens are in its
+            prompt.
+        cached_tokens: The prompt tokens found in the prefix cache when the turn was first scheduled.
+        recomputed_tokens: The tokens prefilled again after preemptions.
+        version_first, version_last: The weight versions of the first and last tokens, and hence the oldest
+            and newest (I4). They are -1 if there are no tokens.
+        version_token_sum: The sum of the generated tokens' weight versions. Divide by `output_tokens` for the
+            mean.
     """
 
     closes: ActionId
@@ -187,10 +217,13 @@ class TurnFinished:
 
 @value
 class TurnFailed:
-    """A turn ended early. The `output_tokens` that it had generated are kept, and the router submits the rest.
-    Kind `aborted` is no failure. A dropped trajectory's turn ends too, when it is no longer in the view.
+    """A turn ended early. Its generated tokens are kept, and the router resubmits it to continue.
 
-    `started_s` and `first_token_s` are as in `TurnFinished`, or -1 if it has no token or they are unknown.
+    The kind `aborted` does not count as a failure. This event also ends a dropped trajectory's turn, in which
+    case the trajectory is no longer in the view.
+
+    Attributes:
+        started_s, first_token_s: As in `TurnFinished`, or -1 if unknown or no token was generated.
     """
 
     closes: ActionId
@@ -214,11 +247,14 @@ class TurnFailed:
 
 @value
 class TrajectoryMigrated:
-    """The KV of a trajectory's context has been copied from one replica's prefix cache to another's.
+    """A trajectory's KV cache has been copied from one replica's prefix cache to another's.
 
-    `num_tokens` were moved: those that the source had and the target had not, in whole blocks, or 0.
-    What the target could keep shows in the next turn's `cached_tokens`. `started_s`: when the copy began, after its
-    wait for others. It may come after the trajectory was dropped or has finished; then it moves nobody.
+    If the trajectory has finished or been dropped meanwhile, it is not reassigned.
+
+    Attributes:
+        num_tokens: The tokens copied (possibly 0): the whole blocks that the source had and the target
+            lacked. The next turn's `cached_tokens` shows how many the target kept.
+        started_s: When the copy began, after queueing behind other copies.
     """
 
     closes: ActionId
@@ -233,10 +269,13 @@ class TrajectoryMigrated:
 
 @value
 class ToolReturned:
-    """The environment has answered the turn; `prompt_tokens` is the length of the next turn's prompt.
+    """A tool call has returned, so the trajectory is ready for its next turn.
 
-    For an outside agent, `payload_tokens` counts all of that prompt after the prefix it shares with the last turn.
-    waited_s: the part of `latency_s` in which the call waited for a slot.
+    Attributes:
+        payload_tokens: The tool result's length. For an external agent, this is all of the next prompt after
+            the prefix that it shares with the previous turn.
+        prompt_tokens: The length of the next turn's prompt.
+        waited_s: The part of `latency_s` spent queued for a concurrency slot.
     """
 
     trajectory_id: TrajectoryId
@@ -251,15 +290,22 @@ class ToolReturned:
 
 @value
 class TrajectoryFinished:
-    """The episode is over and its reward is known (`nan` where the workload has none).
+    """A trajectory's episode has ended, and its reward is known unless `awaits_reward` is set.
 
-    error: why the environment could not give a reward. The recovery policy then drops the trajectory.
-    forked_tokens: tokens to train on besides the last turn's context, in the sequences that an agent left behind.
-    awaits_reward: its group is scored as a whole, so its reward comes with `TrajectoryScored`.
-    ending: why a real episode ended, such as `answer` or `context`; empty where that is unknown.
-    waited_s: how long it has waited for slots since its last turn.
-    after_action_tokens: the part of its turns' `output_tokens` that followed an action, and is not trained on.
-    is_placeholder: it is masked and its grader failed, so `reward` must not be compared with those of its group.
+    Attributes:
+        reward: The reward, or `nan` if the workload has none.
+        error: Why the environment could not compute a reward. If set, the recovery policy drops the
+            trajectory.
+        forked_tokens: Training tokens besides the final context, from earlier sequences that an agent
+            branched away from.
+        awaits_reward: Whether the group is scored as a whole, so that the reward arrives in
+            `TrajectoryScored`.
+        ending: Why a real episode ended, such as `answer` or `context`, or empty if unknown.
+        waited_s: The time spent queued for concurrency slots since the last turn.
+        after_action_tokens: The output tokens generated after a turn's tool call or answer, which are not
+            trained on.
+        is_placeholder: Whether the trajectory is masked and its grader failed, so that `reward` must not be
+            compared with the group's other rewards.
     """
 
     trajectory_id: TrajectoryId
@@ -276,9 +322,13 @@ class TrajectoryFinished:
 
 @value
 class TrajectoryScored:
-    """The reward that a finished trajectory awaited is known. Its group is complete only when none awaits one.
+    """A finished trajectory has received its reward from group-level scoring.
 
-    error, is_placeholder: as in `TrajectoryFinished`. waited_s: how long its group's reward waited for a slot.
+    A group is complete only once none of its trajectories awaits a reward.
+
+    Attributes:
+        error, is_placeholder: As in `TrajectoryFinished`.
+        waited_s: The time that the group's scoring was queued for a concurrency slot.
     """
 
     trajectory_id: TrajectoryId
@@ -290,14 +340,17 @@ class TrajectoryScored:
 
 @value
 class TrajectoriesDropped:
-    """A policy has just dropped, skipped or requeued these. That may complete a batch or make room."""
+    """A policy has just dropped, skipped or requeued these trajectories.
+
+    This may complete a batch or free capacity.
+    """
 
     trajectory_ids: tuple[TrajectoryId, ...]
 
 
 @value
 class TrainStepFinished:
-    """The trainer has made optimizer step `version` out of the step's groups."""
+    """The trainer has finished an optimizer step, which produced the weights of `version`."""
 
     closes: ActionId
     version: WeightVersion
@@ -309,7 +362,7 @@ class TrainStepFinished:
 
 @value
 class GradientsAccumulated:
-    """The trainer has added the gradients of some groups to those of its next step, or has discarded them."""
+    """The trainer has accumulated some groups' gradients for its next step, or has discarded them."""
 
     closes: ActionId
     started_s: float
@@ -318,7 +371,10 @@ class GradientsAccumulated:
 
 @value
 class WeightsPublished:
-    """The weights of `version` can be loaded by replicas. Without an action: the pipeline's own loop trains."""
+    """The weights of `version` are available for rollout replicas to load.
+
+    `closes` is `NO_ACTION` if an external training loop published them.
+    """
 
     closes: ActionId
     version: WeightVersion
@@ -328,9 +384,11 @@ class WeightsPublished:
 
 @value
 class WeightsLoaded:
-    """A replica serves `version` from now on. It paused for the load at `started_s`.
+    """A replica has loaded the weights of `version` and now generates with them.
 
-    Without an action: the pipeline's own loop gave it the weights.
+    Attributes:
+        closes: `NO_ACTION` if an external training loop loaded the weights.
+        started_s: When the replica paused for the load.
     """
 
     closes: ActionId
@@ -342,9 +400,9 @@ class WeightsLoaded:
 
 @value
 class ReplicaReady:
-    """A replica accepts turns. This ends a `StartReplica` or a `WakeReplica`.
+    """A replica is ready to accept turns, usually after `StartReplica` or `WakeReplica`.
 
-    Without an action: it was there at the start, or the pool that it belongs to has woken it.
+    `closes` is `NO_ACTION` if the replica was up at the start of the run, or a shared GPU pool woke it.
     """
 
     closes: ActionId
@@ -359,7 +417,7 @@ class ReplicaReady:
 
 @value
 class ReplicaDrained:
-    """A draining replica has no turn left."""
+    """A draining replica has finished all of its turns."""
 
     closes: ActionId
     replica_id: ReplicaId
@@ -367,10 +425,10 @@ class ReplicaDrained:
 
 @value
 class ReplicaStopped:
-    """A replica is gone by request, or asleep after `SleepReplica`, and its GPUs are free.
+    """A replica has been stopped or put to sleep, and has released its GPUs.
 
-    Without an action: it was put to sleep, by the pool that has its GPUs, which may wake it. A `TurnFailed` of kind
-    `aborted` follows for each turn that it had.
+    `closes` is `NO_ACTION` if a shared GPU pool put the replica to sleep. The pool then has the GPUs and may
+    wake the replica later, and a `TurnFailed` of kind `aborted` follows for each of its turns.
     """
 
     closes: ActionId
@@ -379,14 +437,17 @@ class ReplicaStopped:
 
 @value
 class ReplicaLost:
-    """A replica was found dead. A `TurnFailed` follows for each turn that it had, also those sent since it died."""
+    """A replica was found dead.
+
+    A `TurnFailed` follows for each of its turns, including those submitted after it died.
+    """
 
     replica_id: ReplicaId
 
 
 @value
 class MetricsSampled:
-    """A poll of the replicas' own counters; position i of each tuple belongs to `replica_ids[i]`."""
+    """The engine metrics from one poll of the replicas, in tuples parallel to `replica_ids`."""
 
     replica_ids: tuple[ReplicaId, ...]
     num_running: tuple[int, ...]
@@ -396,7 +457,10 @@ class MetricsSampled:
 
 @value
 class TurnPlaced:
-    """A job that Libra only records has sent this trajectory's next request to a replica by itself."""
+    """An external framework has routed a trajectory's next request to a replica itself.
+
+    This occurs in jobs that Libra only records.
+    """
 
     trajectory_id: TrajectoryId
     replica_id: ReplicaId
@@ -404,10 +468,10 @@ class TurnPlaced:
 
 @value
 class PeerLoadsSampled:
-    """The loads that other routers have on the shared replicas, summed over those routers.
+    """The total load that other routers have placed on each shared replica, as last reported.
 
-    Position i of each tuple belongs to `replica_ids[i]`; a replica that is not named has nothing of theirs. Counts
-    are those of `ReplicaView.num_resident` and `num_turns` as the others last told them.
+    The tuples are parallel to `replica_ids`, and unlisted replicas have no such load. The counts correspond
+    to `ReplicaView.num_resident` and `ReplicaView.num_turns`.
     """
 
     replica_ids: tuple[ReplicaId, ...]
@@ -417,7 +481,7 @@ class PeerLoadsSampled:
 
 @value
 class TimerFired:
-    """A timer set by `SetTimer` has come due."""
+    """A timer set by `SetTimer` has expired."""
 
     closes: ActionId
     key: str
@@ -425,7 +489,7 @@ class TimerFired:
 
 @value
 class ActionFailed:
-    """An action could not be carried out; nothing of it took effect."""
+    """An action has failed without taking any effect."""
 
     closes: ActionId
     kind: FailureKind

@@ -1,7 +1,7 @@
-"""Identifiers and the small closed vocabularies that events and actions share.
+"""Identifier types and enums shared by events and actions.
 
-Identifiers are plain integers under distinct static types. Names that a data set or a cluster uses (a task
-id, a host) live in the record's tables, beside the integer they belong to.
+Identifiers are plain integers with distinct static types. External names, such as task ids and hostnames, are
+stored beside their integers in the run record's tables.
 """
 
 from enum import StrEnum
@@ -17,28 +17,30 @@ ActionId = NewType("ActionId", int)
 WeightVersion = NewType("WeightVersion", int)
 
 NO_REPLICA: Final = ReplicaId(-1)
-"""`replica_id` of a trajectory that lives on no replica: none has served it yet, the one that did is not ready
-any more, or it is finished."""
+"""The `replica_id` of a trajectory that is not assigned to a replica, because it has not been served yet, its
+replica is no longer ready, or it has finished.
+"""
 NO_ACTION: Final = ActionId(-1)
-"""`closes` of an event that no action asked for: a replica that was there when the run began, or what others do who
-share its GPUs (`libra.core._bookkeeping.reduce`)."""
+"""The `closes` value of an event that no action caused, such as a replica that was up at the start or a
+change made by others that share its GPUs (`libra.core._bookkeeping.reduce`).
+"""
 REQUEUE_ID_STEP: Final = 10**9
-"""What each `RequeueGroup` adds to the ids of the group's trajectories, in both drivers."""
+"""The offset that each `RequeueGroup` adds to the group's trajectory ids, in both simulated and real runs."""
 
 
 class Word(StrEnum):
-    """A closed vocabulary of texts.
+    """A string enum whose members use the fast built-in `str` hash.
 
-    Members hash as the texts that they equal. `Enum.__hash__` is written in Python, and looking up places and
-    states is among the most frequent things that the controller does. (Python 3.11 also makes reading a member off
-    its enumeration as dear as two calls; what runs several times a turn keeps those that it needs in constants.)
+    `Enum.__hash__` is written in Python, and lookups by state are among the controller's most frequent
+    operations. In Python 3.11, accessing a member on its enum also costs as much as two calls, so hot paths
+    keep members in constants.
     """
 
     __hash__ = str.__hash__
 
 
 class Place(Word):
-    """Where a trajectory is. It is in exactly one place at any time (invariant I2)."""
+    """The lifecycle state of a trajectory, which is in exactly one at any time (invariant I2)."""
 
     BACKLOG = "backlog"
     STARTING = "starting"
@@ -53,11 +55,14 @@ class Place(Word):
 
 
 LIVE_PLACES: Final = tuple(p for p in Place if p not in (Place.TRAINED, Place.DROPPED, Place.SKIPPED))
-"""Places of trajectories that the controller still keeps."""
+"""The non-terminal trajectory states, in which the controller still tracks a trajectory."""
 
 
 class ReplicaStatus(Word):
-    """Life of a replica as the controller sees it. ASLEEP: others may have its GPUs, and wake it (`unasked`)."""
+    """The lifecycle state of a rollout replica, as the controller sees it.
+
+    Others may use an `ASLEEP` replica's GPUs, and may wake it (`libra.core._bookkeeping.reduce`).
+    """
 
     STARTING = "starting"
     READY = "ready"
@@ -70,7 +75,10 @@ class ReplicaStatus(Word):
 
 
 class NextStep(Word):
-    """What the environment does after a turn. UNKNOWN: an outside agent decides, and may call again or end."""
+    """What follows a generated turn: a tool call or the end of the episode.
+
+    `UNKNOWN` means that an external agent decides whether to call the model again.
+    """
 
     TOOL = "tool"
     END = "end"
@@ -78,7 +86,7 @@ class NextStep(Word):
 
 
 class ToolStatus(Word):
-    """Outcome of a tool call. A timeout is a result, not an error of the run."""
+    """The outcome of a tool call. A timeout is an ordinary outcome and does not fail the run."""
 
     SUCCESS = "success"
     FAILURE = "failure"
@@ -86,7 +94,7 @@ class ToolStatus(Word):
 
 
 class FailureKind(Word):
-    """Why an action, a turn or a replica ended without success."""
+    """The reason why an action, a turn or a replica failed."""
 
     ABORTED = "aborted"
     PROMPT_TOO_LONG = "prompt_too_long"
@@ -97,7 +105,10 @@ class FailureKind(Word):
 
 
 class DropReason(Word):
-    """Why the controller gave a trajectory up. The last two come from `RequeueGroup` and `SkipGroup`."""
+    """The reason why a trajectory was dropped.
+
+    `REQUEUED` and `SKIPPED` come from `RequeueGroup` and `SkipGroup`.
+    """
 
     PROMPT_TOO_LONG = "prompt_too_long"
     TOO_MANY_FAILURES = "too_many_failures"
@@ -113,7 +124,7 @@ class DropReason(Word):
 
 
 class EndReason(Word):
-    """Why a run ended. `running` is only in the record that a reader makes of a run that goes on."""
+    """The reason why a run ended. `RUNNING` appears only when reading an unfinished run's record."""
 
     COMPLETED = "completed"
     STEPS_DONE = "steps_done"
@@ -125,9 +136,9 @@ class EndReason(Word):
 
 
 class Supply(Word):
-    """Who decides when a trajectory enters the run."""
+    """Whether trajectories are fetched on demand or arrive on their own schedule."""
 
     PULL = "pull"
-    """The controller asks for prompts (`FetchPrompts`): agents, RL."""
+    """The controller requests prompts with `FetchPrompts`, as in agent and RL workloads."""
     PUSH = "push"
-    """Trajectories arrive at their own times: request traces, serving load."""
+    """Trajectories arrive on their own schedule, as in request traces and serving workloads."""

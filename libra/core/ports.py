@@ -1,11 +1,11 @@
-"""Ports: what a world must offer so that the controller's actions can be carried out in it.
+"""Ports, which are the interfaces that a backend implements to execute the controller's actions.
 
-Each port is implemented twice, by the simulator and by the executor. All methods return at once; what they
-started ends as an event handed to the driver's `emit`, so a simulated process and a network request fit the
-same signature. `dispatch` is the only place that knows which action goes to which port, in both worlds.
+The simulator and the real executor each implement every port. Methods return immediately and report the
+outcome as an event through the driver's `emit`, so a simulated process and a network request share one
+signature. Only `dispatch` maps actions to ports.
 
-A port may emit before the method returns (a source that has its prompts at hand): the driver queues events
-and handles them one after another, so no handler runs inside another.
+A port may emit before its method returns, for example if prompts are already loaded. The driver queues events
+and handles them one at a time, so handlers never nest.
 """
 
 from collections.abc import Callable, Sequence
@@ -44,136 +44,155 @@ from libra.core.events import Event, PlanReady, TurnFailed
 from libra.core.ids import ActionId, FailureKind, TrajectoryId, WeightVersion
 
 Emit: TypeAlias = Callable[[Event], None]
-"""How a port reports what happened. Never blocks."""
+"""The callback through which a backend reports events. It never blocks."""
 
 
 class PromptSource(Protocol):
-    """Where trajectories come from."""
+    """The backend interface that supplies prompts, as groups of new trajectories."""
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """Ends as `TrajectoryArrived` events and one `PromptsFetched`, or `ActionFailed`."""
+        """Fetch prompts, then emit `TrajectoryArrived` events and one `PromptsFetched`, or `ActionFailed`."""
         ...
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """Deliver a group again, whose trajectories were just dropped. Ends like `fetch`."""
+        """Deliver a just-dropped prompt group again, emitting the same events as `fetch`."""
         ...
 
 
 class EnvironmentPort(Protocol):
-    """Runs the episodes: start, tool calls after each turn, reward at the end.
+    """The backend interface that runs episodes: startup, tool calls and the final reward.
 
-    After a `TurnFinished` the driver lets the environment go on by itself; it ends as `ToolReturned` or
-    `TrajectoryFinished`. Each tool call has a timeout, which is a result (`ToolStatus.TIMEOUT`). Where groups are
-    scored as a whole, `TrajectoryScored` follows for each live member once all have finished or were dropped.
+    After each `TurnFinished`, the driver advances the environment without an action, which results in
+    `ToolReturned` or `TrajectoryFinished`. Each tool call has a timeout, reported as `ToolStatus.TIMEOUT`. If
+    groups are scored as a whole, `TrajectoryScored` follows for each remaining member once all have finished
+    or been dropped.
     """
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """Ends as `TrajectoryStarted` or `ActionFailed`, also where the trajectory is dropped meanwhile."""
+        """Start a trajectory's environment, then emit `TrajectoryStarted` or `ActionFailed`.
+
+        The event is emitted even if the trajectory is dropped meanwhile.
+        """
         ...
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
-        """Ends as `EnvironmentPrepared` or `ActionFailed`, also where the trajectory is dropped meanwhile."""
+        """Prewarm a trajectory's environment, then emit `EnvironmentPrepared` or `ActionFailed`.
+
+        The event is emitted even if the trajectory is dropped meanwhile.
+        """
         ...
 
     def drop(self, action: DropTrajectory) -> None:
-        """Tear the episode down. No event follows, also not from a tool call under way.
+        """Tear down a trajectory's episode. No event follows, even from a running tool call.
 
-        Only a start under way still ends, in the way that comes first: bringing up cannot always be called off.
-        A turn in flight has been aborted, and its tokens are discarded when it ends.
+        Only a pending start still emits its success or failure, since startup cannot always be cancelled. Any
+        turn in flight has already been aborted, and its tokens are discarded when it ends.
         """
         ...
 
 
 class RolloutEngines(Protocol):
-    """All serving engines, addressed by the replica id in the action."""
+    """The backend interface to all rollout engines, addressed by the replica id in each action."""
 
     def submit(self, action_id: ActionId, action: SubmitTurn) -> None:
-        """Ends as `TurnFinished` or `TurnFailed`."""
+        """Submit a turn for generation, then emit `TurnFinished` or `TurnFailed`."""
         ...
 
     def abort(self, action: AbortTurn) -> None:
-        """Hastens the end of a turn: its own closing event, `TurnFailed(aborted)` unless it finished."""
+        """Abort a turn, which then ends as `TurnFailed(aborted)` unless it has already finished."""
         ...
 
     def migrate(self, action_id: ActionId, action: MigrateTrajectory) -> None:
-        """Ends as `TrajectoryMigrated` or `ActionFailed`, also where the trajectory is dropped meanwhile.
+        """Copy a trajectory's KV cache between replicas, then emit `TrajectoryMigrated` or `ActionFailed`.
 
-        Refused (REFUSED) where KV is not transferred at all (`heterogeneous_rollout.engine.kv_transfer: none`), where
-        the two replicas serve different weights, at the beginning or at the end, or where this world cannot copy
-        between them. Running turns of neither replica are disturbed.
+        The event is emitted even if the trajectory is dropped meanwhile. Running turns on both replicas are
+        unaffected. The copy fails with `REFUSED` if KV transfer is off
+        (`heterogeneous_rollout.engine.kv_transfer: none`), if the replicas have different weights at its
+        start or end, or if the backend cannot copy between them.
         """
         ...
 
     def load_weights(self, action_id: ActionId, action: LoadWeights) -> None:
-        """Ends as `WeightsLoaded` or `ActionFailed`. Turns in flight pause and go on."""
+        """Load weights into a replica, then emit `WeightsLoaded` or `ActionFailed`.
+
+        Turns in flight pause during the load and then resume.
+        """
         ...
 
     def start(self, action_id: ActionId, action: StartReplica) -> None:
-        """Ends as `ReplicaReady` or `ActionFailed`.
+        """Start a replica, then emit `ReplicaReady` or `ActionFailed`.
 
-        Refused (REFUSED) where it is up or starting, where it would come back with another TP degree or on another
-        node, and, of a new one, where this world cannot make it.
+        This fails with `REFUSED` if the replica is already up or starting, if a restart would change its TP
+        size or node, or if the backend cannot create a new replica.
         """
         ...
 
     def drain(self, action_id: ActionId, action: DrainReplica) -> None:
-        """Ends as `ReplicaDrained` once no turn is left, or `ActionFailed`."""
+        """Drain a replica, then emit `ReplicaDrained` once it has no turns left, or `ActionFailed`."""
         ...
 
     def stop(self, action_id: ActionId, action: StopReplica) -> None:
-        """Ends as `ReplicaStopped` or `ActionFailed`; turns on it end as `TurnFailed(aborted)` before.
+        """Stop a replica, then emit `ReplicaStopped` or `ActionFailed`.
 
-        One that is down, also because its start was refused, ends as `ActionFailed` (REPLICA_LOST).
+        Its turns first end as `TurnFailed(aborted)`. This fails with `REPLICA_LOST` if the replica is already
+        down, including after a rejected start.
         """
         ...
 
     def put_to_sleep(self, action_id: ActionId, action: SleepReplica) -> None:
-        """Ends as `ReplicaStopped` once its GPU memory is free. Its turns end before, aborted unless they finish.
+        """Put a replica to sleep, then emit `ReplicaStopped` once its GPU memory is free.
 
-        A replica that cannot sleep or wake is taken down: `ReplicaLost`, then `ActionFailed`.
+        Its turns finish or are aborted first. A replica that cannot sleep or wake is shut down, with
+        `ReplicaLost` followed by `ActionFailed`.
         """
         ...
 
     def wake(self, action_id: ActionId, action: WakeReplica) -> None:
-        """Ends as `ReplicaReady` with the published weights, or fails like `put_to_sleep`."""
+        """Wake a replica with the published weights, then emit `ReplicaReady`, or fail like `put_to_sleep`."""
         ...
 
 
 class TrainerPort(Protocol):
-    """The trainer."""
+    """The backend interface to the trainer."""
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """Ends as `TrainStepFinished` or `ActionFailed`."""
+        """Start a train step, then emit `TrainStepFinished` or `ActionFailed`."""
         ...
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """Ends as `GradientsAccumulated` or `ActionFailed`. A step computes again what a resize has lost."""
+        """Accumulate gradients for the next step, then emit `GradientsAccumulated` or `ActionFailed`.
+
+        If a resize loses the gradients, the step recomputes them.
+        """
         ...
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
-        """Ends as `WeightsPublished` or `ActionFailed`."""
+        """Publish the trainer's weights, then emit `WeightsPublished` or `ActionFailed`."""
         ...
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
-        """Ends as `TrainerResized`, or `ActionFailed` (REFUSED where this world cannot), and the old layout stands.
+        """Change the trainer's layout between two steps, then emit `TrainerResized` or `ActionFailed`.
 
-        It happens between two steps: what is under way is finished, and a step that is asked for meanwhile begins
-        when it is over.
+        Work in flight finishes first, and a step requested meanwhile starts afterwards. On failure the old
+        layout remains. The failure kind is `REFUSED` if the backend cannot make the change.
         """
         ...
 
 
 class PlannerPort(Protocol):
-    """Finds plans, while everything else goes on."""
+    """The backend interface that searches for GPU allocation plans while the run continues."""
 
     def solve(self, action_id: ActionId, action: SolvePlan) -> None:
-        """Ends as `PlanReady`, or `ActionFailed` (REFUSED where there is no solver, or no plan that could be)."""
+        """Search for a plan, then emit `PlanReady` or `ActionFailed`.
+
+        This fails with `REFUSED` if there is no solver or no feasible plan.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Solution:
-    """What a solver finds: fields of `PlanReady`."""
+    """A solver's GPU allocation plan and predicted times, with the same fields as in `PlanReady`."""
 
     train_layout: tuple[int, ...]
     rollout_tp: tuple[int, ...]
@@ -187,7 +206,7 @@ class Solution:
     modelled_plan_s: float = nan
 
     def event(self, action_id: ActionId, solve_s: float) -> PlanReady:
-        """As the answer to a `SolvePlan`, found in `solve_s` seconds."""
+        """Build the `PlanReady` event that reports this solution, found in `solve_s` seconds."""
         return PlanReady(
             action_id,
             self.train_layout,
@@ -205,38 +224,43 @@ class Solution:
 
 
 Solve: TypeAlias = Callable[[SolvePlan], Solution]
-"""A pure function, the same in both worlds. Raises UserError, in one line, where there is no plan. The executor runs
-it in a process of its own, so pickle must find it by name (or be given a `functools.partial` of such a one)."""
+"""A pure function that finds the best GPU allocation plan, in both simulated and real runs. It raises a
+one-line `UserError` if there is no plan. The executor runs it in a separate process, so it must be picklable
+by name, or a `functools.partial` of such a function.
+"""
 
 
 class ClockPort(Protocol):
-    """The driver's clock, for timers."""
+    """The backend interface that schedules timers."""
 
     def set_timer(self, action_id: ActionId, action: SetTimer) -> None:
-        """Ends as `TimerFired`, or `ActionFailed` where the time lies in the past."""
+        """Schedule a `TimerFired` event, or emit `ActionFailed` if the time is in the past."""
         ...
 
 
 class Foresight(Protocol):
-    """What trajectories will still do. Only a simulated world knows: the executor has no such port.
+    """An oracle for trajectories' future output lengths and tool latencies, only in simulation.
 
-    For clairvoyant policies, which show how much is left to win. Not among `Ports`: no action goes there. Answers
-    for every trajectory that has arrived; one that has finished or was dropped does nothing more, so its sequences
-    are empty. An id that has not arrived must not be asked for.
+    Clairvoyant policies use it to show how much room for improvement is left. It is not in `Ports`, because
+    it receives no actions. Query only trajectories that have arrived. Finished or dropped ones give empty
+    sequences.
     """
 
     def output_tokens(self, trajectory_id: TrajectoryId) -> Sequence[int]:
-        """Tokens that each turn of the trajectory generates, turn 0 first."""
+        """Return the number of tokens that each turn of the trajectory generates, starting at turn 0."""
         ...
 
     def tool_latency_s(self, trajectory_id: TrajectoryId) -> Sequence[float]:
-        """Seconds of the tool call after each turn, time-outs applied; the last is the end of the episode."""
+        """Return the duration of the tool call after each turn, capped at the timeout.
+
+        The last entry is the time needed to end the episode.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """One world."""
+    """The set of interfaces through which one backend, simulated or real, executes actions."""
 
     source: PromptSource
     environment: EnvironmentPort
@@ -247,7 +271,10 @@ class Ports:
 
 
 def dispatch(ports: Ports, action_id: ActionId, action: Action) -> None:  # noqa: C901 - one case a type
-    """Hand an action to its port. The order of cases follows how often they occur."""
+    """Send an action to the backend interface that executes it.
+
+    The cases are ordered by frequency.
+    """
     match action:
         case SubmitTurn():
             ports.engines.submit(action_id, action)
@@ -298,7 +325,7 @@ def dispatch(ports: Ports, action_id: ActionId, action: Action) -> None:  # noqa
 def turn_unserved(
     action_id: ActionId, action: SubmitTurn, kind: FailureKind, submitted_s: float, failed_s: float
 ) -> TurnFailed:
-    """How a turn ends that no engine has seen: without a token."""
+    """Build the `TurnFailed` event, with no tokens, for a turn that never reached an engine."""
     nothing = WeightVersion(-1)
     return TurnFailed(
         action_id,

@@ -1,8 +1,8 @@
-"""The controller's state, including the free GPUs of each node (invariant I11).
+"""The controller's mutable state, including the free GPUs on each node (invariant I11).
 
-Only `libra.core._bookkeeping.reduce` (events) and `libra.core._bookkeeping.apply` (actions) write it; policies read
-it as `ClusterView`. Trained and dropped trajectories leave only a count, so memory is proportional to what is in
-flight.
+Only `libra.core._bookkeeping.reduce` (for events) and `libra.core._bookkeeping.apply` (for actions) modify
+it. Policies read it as a `ClusterView`. Trained and dropped trajectories leave only a count, so memory is
+proportional to the work in flight.
 """
 
 from collections import Counter
@@ -32,13 +32,16 @@ from libra.core.invariants import MOVES, InvariantViolation
 from libra.core.views import SlotUsage
 
 GONE = (ReplicaStatus.STOPPED, ReplicaStatus.LOST)
-"""Replicas without GPUs."""
+"""The statuses in which a replica owns no GPUs."""
 VACANT = (*GONE, ReplicaStatus.ASLEEP)
-"""Replicas on whose GPUs a colocated trainer may compute."""
+"""The replica statuses in which a colocated trainer may use the replica's GPUs."""
 
 
 class GpuLedger:
-    """`free` is empty, and nothing is counted, where the world does not tell its cluster."""
+    """A counter of the free GPUs on each node, which detects oversubscription.
+
+    If the backend does not report its cluster, `free` is empty and nothing is counted.
+    """
 
     __slots__ = ("free", "per_node")
 
@@ -47,12 +50,12 @@ class GpuLedger:
         self.free: list[int] = []
 
     def begin(self, num_nodes: int, gpus_per_node: int) -> None:
-        """The cluster is known, and nobody has anything yet."""
+        """Set the cluster size and mark all GPUs as free."""
         self.per_node = gpus_per_node
         self.free = [gpus_per_node] * num_nodes
 
     def take(self, node_id: int, count: int, by: object) -> None:
-        """`by` has so many more GPUs of a node; fewer where `count` is negative."""
+        """Reserve `count` GPUs on a node for the owner `by`, or release them if `count` is negative."""
         free = self.free
         if not free:
             return
@@ -67,7 +70,11 @@ class GpuLedger:
         free[node_id] = left
 
     def recount(self, replicas: Iterable[Replica], trainer_gpus: Iterable[int]) -> None:
-        """Check `free` against a count from scratch. trainer_gpus: by node, of a changing trainer of both layouts."""
+        """Verify the free GPU counts by recomputing them from the replicas and the trainer.
+
+        Args:
+            trainer_gpus: The trainer's GPU count on each node, covering both layouts during a resize.
+        """
         if not self.free:
             return
         free = [self.per_node] * len(self.free)
@@ -85,7 +92,7 @@ _ACTIVE = (Place.STARTING, Place.READY, Place.GENERATING, Place.IN_TOOL)
 
 
 class ClusterState:
-    """All that the controller knows. See `ClusterView` for the public part."""
+    """The controller's complete state of a run. Policies see the subset in `ClusterView`."""
 
     def __init__(self, *, training: bool, max_head_offpolicyness: int, max_environments: int = 0) -> None:
         self.training = training
@@ -98,14 +105,15 @@ class ClusterState:
         self.fetching = False
         self.is_fetch_pending = False
         self.num_requeuing = 0
-        self.abandoned: dict[ActionId, ReplicaId] = {}  # turns in flight whose trajectories were dropped
+        self.abandoned: dict[ActionId, ReplicaId] = {}  # In-flight turns of dropped trajectories.
         self.trajectories: dict[TrajectoryId, Trajectory] = {}
         self.backlog: dict[TrajectoryId, Trajectory] = {}
-        self.prepared: set[TrajectoryId] = set()  # those of the backlog that have an environment
+        self.prepared: set[TrajectoryId] = set()  # Backlog trajectories with a prewarmed environment.
         self.groups: dict[GroupId, Group] = {}
         self.complete_groups: dict[GroupId, Group] = {}
         self.replicas: dict[ReplicaId, Replica] = {}
-        self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}  # resident, turns; of unknown replicas, too
+        # Other routers' (resident trajectories, turns), including on replicas that are not known yet.
+        self.peer_loads: dict[ReplicaId, tuple[int, int]] = {}
         self.trainer = Trainer()
         self.gpus = GpuLedger()
         self.slots = SlotCounts()
@@ -116,46 +124,46 @@ class ClusterState:
         self.num_groups_discarded = 0
         self.counts: dict[Place, int] = dict.fromkeys(Place, 0)
         self.num_timers = 0
-        self.num_started_work = 0  # pending actions that the world is busy with (timers apart)
+        self.num_started_work = 0  # Work pending in the backend, excluding timers.
         self.end_reason: EndReason | None = None
         self.failure = ""
         self._resident: dict[int, LoadIndex[ReplicaId]] = {}
         self._turns: dict[int, LoadIndex[ReplicaId]] | None = None
-        # Both hold until a replica changes its status or its weights.
+        # Both caches are valid until a replica's status or weights change.
         self._by_status: dict[ReplicaStatus, tuple[Replica, ...]] = {}
         self._oldest_ready: WeightVersion | None = None
 
-    # -- what policies ask --------------------------------------------------------------------------------
+    # Queries for policies
 
     @property
     def num_active(self) -> int:
-        """Trajectories started and not finished."""
+        """The number of trajectories that have started but not finished."""
         counts = self.counts
         return counts[Place.STARTING] + counts[Place.READY] + counts[Place.GENERATING] + counts[Place.IN_TOOL]
 
     @property
     def num_prepared(self) -> int:
-        """Trajectories of the backlog whose environment was started ahead."""
+        """The number of backlog trajectories whose environment is prewarming or ready."""
         return len(self.prepared)
 
     @property
     def tool_slots(self) -> SlotUsage:
-        """The slots for tool calls, and their queue."""
+        """The concurrency limit for tool calls, and how many are running and queued."""
         return self.slots.of_tools(self.counts[Place.IN_TOOL])
 
     @property
     def reward_slots(self) -> SlotUsage:
-        """The slots for rewards, and their queue."""
+        """The concurrency limit for reward computations, and how many are running and queued."""
         return self.slots.of_rewards(self.counts[Place.IN_TOOL])
 
     @property
     def num_pending(self) -> int:
-        """Actions not yet closed."""
+        """The number of actions that have not completed yet."""
         return len(self.pending)
 
     @property
     def serving_version(self) -> WeightVersion:
-        """Oldest version among serving replicas; the published one where none serves."""
+        """The oldest weight version among ready replicas, or the published version if none is ready."""
         if self._oldest_ready is None:
             ready = self.replicas_in(ReplicaStatus.READY)
             if not ready:
@@ -165,20 +173,20 @@ class ClusterState:
 
     @property
     def gpus_per_node(self) -> int:
-        """0 where the world does not tell."""
+        """The number of GPUs per node, or 0 if the backend does not report it."""
         return self.gpus.per_node
 
     @property
     def free_gpus(self) -> Sequence[int]:
-        """GPUs of each node that nobody has."""
+        """The number of unallocated GPUs on each node."""
         return self.gpus.free
 
     def count(self, place: Place) -> int:
-        """Trajectories in a place (for TRAINED and DROPPED: over the whole run)."""
+        """Return the number of trajectories in a lifecycle state, over the whole run for terminal states."""
         return self.counts[place]
 
     def replicas_in(self, status: ReplicaStatus) -> Sequence[Replica]:
-        """Replicas with a status, in the order of `replicas`."""
+        """Return the replicas that have this status, in the order of `replicas`."""
         found = self._by_status.get(status)
         if found is None:
             found = tuple([each for each in self.replicas.values() if each.status is status])
@@ -186,15 +194,18 @@ class ClusterState:
         return found
 
     def tp_degrees(self) -> tuple[int, ...]:
-        """TP degrees of ready replicas, ascending."""
+        """Return the distinct TP sizes of the ready replicas, in ascending order."""
         return tuple(tp for tp, index in sorted(self._resident.items()) if len(index))
 
     def least_resident(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """Ready replica with the fewest resident trajectories."""
+        """Return the ready replica with the fewest assigned trajectories and that count, or None."""
         return least_of(self._resident, tp)
 
     def least_turns(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """Ready replica with the fewest turns in flight. The index is kept from the first call on."""
+        """Return the ready replica with the fewest turns in flight and that count, or None.
+
+        The index is built on the first call and maintained afterwards.
+        """
         if self._turns is None:
             self._turns = {}
             for replica in self.replicas.values():
@@ -202,10 +213,10 @@ class ClusterState:
                     index_of(self._turns, replica.tp).set(replica.replica_id, _turns_on(replica))
         return least_of(self._turns, tp)
 
-    # -- what reduce and apply use ------------------------------------------------------------------------
+    # Updates, used by `reduce` and `apply`
 
     def begin(self, event: RunStarted) -> None:
-        """The run has started, with these weights on trainer and replicas, and this trainer on its GPUs."""
+        """Initialize the weight versions, the cluster size and the trainer's GPUs from `RunStarted`."""
         trainer, version = self.trainer, event.version
         self.supply = event.supply
         self.first_version = trainer.version = trainer.published_version = version
@@ -216,7 +227,7 @@ class ClusterState:
             self.gpus.take(node_id, count, "the trainer")
 
     def end_fetch(self, action: Action) -> None:
-        """A `FetchPrompts` or a `RequeueGroup` has ended, well or not."""
+        """Record that a `FetchPrompts` or `RequeueGroup` has completed or failed."""
         if isinstance(action, RequeueGroup):
             self.num_requeuing -= 1
         else:
@@ -224,7 +235,7 @@ class ClusterState:
         self.fetching = self.is_fetch_pending or self.num_requeuing > 0
 
     def move(self, trajectory: Trajectory, target: Place) -> None:
-        """Change a trajectory's place (I2)."""
+        """Move a trajectory to another lifecycle state, checking that the transition is allowed (I2)."""
         place = trajectory.place
         if target not in MOVES[place]:
             raise InvariantViolation(2, f"trajectory {trajectory.trajectory_id}: {place} -> {target}")
@@ -234,7 +245,7 @@ class ClusterState:
         trajectory.place = target
 
     def change_residence(self, trajectory: Trajectory, replica: Replica | None) -> None:
-        """The trajectory's prefix now lives on `replica`, or nowhere."""
+        """Assign a trajectory to the replica that caches its prefix, or unassign it if `replica` is None."""
         old = self.replicas.get(trajectory.replica_id)
         if old is replica:
             return
@@ -251,13 +262,16 @@ class ClusterState:
                 self._resident[replica.tp].set(replica.replica_id, _resident_on(replica))
 
     def add_turns(self, replica: Replica, change: int) -> None:
-        """Count turns in flight on a replica."""
+        """Add `change` to a replica's count of turns in flight."""
         replica.num_turns += change
         if self._turns is not None and replica.status is ReplicaStatus.READY:
             self._turns[replica.tp].set(replica.replica_id, _turns_on(replica))
 
     def add_replica(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> Replica:
-        """One that has not been heard of, but perhaps by other routers. It has no GPUs before its status changes."""
+        """Register a new replica as `STOPPED`, with any load that other routers have reported for it.
+
+        The replica owns no GPUs until its status changes.
+        """
         replica = self.replicas[replica_id] = Replica(replica_id, tp, node_id, ReplicaStatus.STOPPED)
         replica.peer_resident, replica.peer_turns = self.peer_loads.get(replica_id, (0, 0))
         self._by_status.clear()
@@ -266,7 +280,10 @@ class ClusterState:
     def set_peer_loads(
         self, replica_ids: Sequence[ReplicaId], resident: Sequence[int], turns: Sequence[int]
     ) -> None:
-        """What other routers have, in place of what they had: 0 where nothing is said. Linear in replicas."""
+        """Replace the load that other routers have on each replica, using 0 for unlisted replicas.
+
+        This takes time linear in the number of replicas.
+        """
         loads = list(zip(resident, turns, strict=True))
         told = self.peer_loads = dict(zip(replica_ids, loads, strict=True))
         if loads and min(map(min, loads)) < 0:
@@ -278,12 +295,12 @@ class ClusterState:
                 self.set_status(replica, replica.status)
 
     def set_version(self, replica: Replica, version: WeightVersion) -> None:
-        """Change the version of a replica's weights."""
+        """Set a replica's weight version."""
         replica.weight_version = version
         self._oldest_ready = None
 
     def set_status(self, replica: Replica, status: ReplicaStatus) -> None:
-        """Change a replica's status, who has its GPUs, and whether the load indexes offer it."""
+        """Set a replica's status, and update the GPU accounting and the load indexes to match."""
         gone = status in GONE
         if gone != (replica.status in GONE):
             for node_id, count in node_shares(replica.node_id, replica.tp, self.gpus.per_node):
@@ -301,19 +318,22 @@ class ClusterState:
                 indexes[replica.tp].discard(replica.replica_id)
 
     def leave(self, trajectory: Trajectory, target: Place) -> None:
-        """A trajectory ends for good: trained on or dropped."""
+        """Move a trajectory to a terminal state (trained, dropped or skipped) and stop tracking it."""
         self.move(trajectory, target)
         self.change_residence(trajectory, None)
         del self.trajectories[trajectory.trajectory_id]
         del trajectory.group.live[trajectory.trajectory_id]
 
     def close_group(self, group: Group) -> None:
-        """Forget a group none of whose members is live or to come."""
+        """Stop tracking a group that has no remaining or expected trajectories."""
         del self.groups[group.group_id]
         self.complete_groups.pop(group.group_id, None)
 
     def settle_group(self, group: Group) -> None:
-        """After a member finished or was dropped: note completion, forget a group that came to nothing."""
+        """Add a group to `complete_groups` once it is complete, or remove it if no member finished.
+
+        Call this after a member finishes or is dropped.
+        """
         if not group.is_complete:
             return
         if group.num_finished == 0:
@@ -324,16 +344,19 @@ class ClusterState:
             self.complete_groups[group.group_id] = group
 
     def release_accumulated(self) -> None:
-        """The accumulated gradients are gone, and their groups wait like other complete ones."""
+        """Make the groups whose accumulated gradients were discarded available for training again."""
         for group_id in self.trainer.accumulated:
             for trajectory in self.groups[group_id].live.values():
                 self.move(trajectory, Place.FINISHED)
         self.trainer.accumulated = ()
 
-    # -- checks -------------------------------------------------------------------------------------------
+    # Consistency checks
 
     def recount(self) -> None:
-        """Check every total against a count from scratch (I1, I2, I5, I7, I11). Linear; for tests and `debug`."""
+        """Verify every counter by recomputing it from scratch (invariants I1, I2, I5, I7, I11).
+
+        This takes linear time, and is meant for tests and `debug`.
+        """
         live = dict.fromkeys(Place, 0)
         resident: dict[ReplicaId, int] = {}
         generating: dict[ReplicaId, int] = dict(Counter(self.abandoned.values()))
@@ -391,7 +414,10 @@ class ClusterState:
             )
 
     def _trainer_gpus(self) -> Sequence[int]:
-        """By node; of both layouts while it changes. A colocated trainer's GPUs are counted as the replicas'."""
+        """Return the trainer's GPU count on each node, covering both layouts during a resize.
+
+        The result is empty for a colocated trainer, whose GPUs count as the replicas'.
+        """
         if self.trainer.colocated:
             return ()
         has = self.trainer.node_gpus
@@ -407,10 +433,10 @@ def _demand(holds: bool, number: int, message: str) -> None:
 
 
 def _resident_on(replica: Replica) -> int:
-    """Trajectories of all routers."""
+    """Return the number of trajectories assigned to the replica by all routers."""
     return replica.num_resident + replica.peer_resident
 
 
 def _turns_on(replica: Replica) -> int:
-    """Turns of all routers."""
+    """Return the number of turns in flight on the replica from all routers."""
     return replica.num_turns + replica.peer_turns

@@ -1,8 +1,7 @@
-"""One turn of the controller's loop: an event and the actions that it led to.
+"""One iteration of the controller's loop: an event and the actions that it triggered.
 
-A step is what the drivers dispatch, what the record stores and what a replay compares. Actions are numbered
-in order of issue: action i of a step has the id `first_action_id + i`, also where the step has none, so ids
-stay dense over a run and need no column of their own in memory.
+Drivers dispatch steps, the run record stores them, and replays compare them. Action i of a step has the id
+`first_action_id + i`, so ids are consecutive over a run and need not be stored per action in memory.
 """
 
 from collections.abc import Sequence
@@ -16,10 +15,13 @@ from libra.core.value import value
 
 @value
 class Step:
-    """Event number `seq`, handled at `now_s` (seconds since the start of the run), and its actions.
+    """One event handled by the controller, with the actions that the policies returned for it.
 
-    first_action_id: id of `actions[0]`; the next id to be given out where `actions` is empty.
-    policies: the class name of the policy behind each action; empty in older records.
+    Attributes:
+        seq: The event's sequence number.
+        now_s: When the event was handled, in seconds since the start of the run.
+        first_action_id: The id of `actions[0]`, or the next unused id if there are no actions.
+        policies: The class name of the policy that issued each action. It is empty in older records.
     """
 
     seq: EventSeq

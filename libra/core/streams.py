@@ -1,8 +1,8 @@
-"""Named random streams.
+"""Independent, named random number streams derived from one seed per run.
 
-One seed makes a run. Each consumer draws from its own stream, named by what it is for and, where draws must
-not depend on the order of events, by an index (a chunk, a trajectory). Adding a consumer shifts no other
-stream, and two policies under one seed meet the same world (common random numbers).
+Each consumer has its own stream, named after its purpose. If draws must not depend on the order of events,
+the stream also has an index, such as a chunk or a trajectory. Adding a consumer changes no other stream, and
+two policies with the same seed see the same random inputs (common random numbers).
 """
 
 import hashlib
@@ -11,9 +11,9 @@ import numpy as np
 
 
 def stream(seed: int, name: str, *indices: int) -> np.random.Generator:
-    """Generator of stream `name` (and indices) under `seed`; the same on every machine and in every process.
+    """Return a random generator determined by `seed`, `name` and `indices`, identical on all machines.
 
-    The name enters by SHA-256, not by `hash()`, which differs from process to process.
+    The name is hashed with SHA-256, because `hash()` differs between processes.
     """
     digest = hashlib.sha256(name.encode()).digest()
     key = int.from_bytes(digest[:8], "little")

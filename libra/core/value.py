@@ -1,9 +1,9 @@
-"""Frozen values: immutable for the type checker, cheap at run time.
+"""A dataclass decorator that leaves immutability to the type checker, for speed.
 
-Events and actions are created several hundred thousand times in a run. A `frozen=True` dataclass assigns
-each field through `object.__setattr__`, which makes creation about three times dearer. `@value` therefore
-builds a slotted dataclass with a plain `__init__` and declares it frozen to the type checker only: assigning
-to a field of a value is a pyright error, and `tests/unit/libra/core/test_vocabulary.py` shows that it is.
+A run creates several hundred thousand events and actions. A `frozen=True` dataclass assigns each field
+through `object.__setattr__`, which makes construction about three times slower. `@value` instead builds a
+slotted dataclass with a plain `__init__`. Assigning to a field is still a pyright error, as
+`tests/unit/libra/core/test_vocabulary.py` verifies.
 """
 
 from dataclasses import dataclass
@@ -14,5 +14,5 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True)
 def value(cls: type[T]) -> type[T]:
-    """Class decorator: a slotted dataclass that the type checker treats as frozen."""
+    """Turn a class into a slotted dataclass that only the type checker treats as frozen."""
     return dataclass(slots=True)(cls)

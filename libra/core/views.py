@@ -1,7 +1,7 @@
 """Read-only views of the controller's state, for policies.
 
-Nothing is copied: the state's own objects satisfy these protocols, and the type checker rejects writes. Polled values
-are in `ReplicaView.sampled` and are as old as the last `MetricsSampled`. Everything else is current.
+Nothing is copied: the state's own objects satisfy these protocols, and the type checker rejects writes.
+`ReplicaView.sampled` dates from the last `MetricsSampled` event. Everything else is current.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ from libra.core.value import value
 
 @value
 class SampledMetrics:
-    """A replica's own counters at `sampled_s`."""
+    """The metrics that a replica's engine reported when it was polled at `sampled_s`."""
 
     sampled_s: float
     num_running: int
@@ -35,9 +35,14 @@ class SampledMetrics:
 
 @value
 class SlotUsage:
-    """The use of a job's slots for tool calls or rewards. `limit` is their number, or None if the job states none.
-    `num_busy` are taken, and `num_waiting` calls are queued. Slots on nodes count as one pool, so a call may wait for
-    its own node although `num_waiting` is 0."""
+    """The usage of a job's concurrency limit for tool calls or reward computations.
+
+    Attributes:
+        limit: The maximum number of concurrent calls, or None if the job sets none.
+        num_busy: The number of running calls.
+        num_waiting: The number of queued calls. Per-node slots count as one pool, so a call may be waiting
+            for its own node even if this is 0.
+    """
 
     limit: int | None
     num_busy: int
@@ -45,19 +50,22 @@ class SlotUsage:
 
 
 class ReplicaView(Protocol):
-    """A replica, which is one inference engine with its GPUs."""
+    """A read-only view of a rollout replica, which is one inference engine with its GPUs."""
 
     @property
     def replica_id(self) -> ReplicaId: ...
     @property
-    def tp(self) -> int: ...
+    def tp(self) -> int:
+        """The number of GPUs in the replica, which is its TP size unless attention is data-parallel."""
+        ...
+
     @property
     def node_id(self) -> NodeId: ...
     @property
     def status(self) -> ReplicaStatus: ...
     @property
     def wanted(self) -> bool:
-        """Whether the replica should be up: no policy has drained or stopped it since its last start."""
+        """Whether the replica should be up, because no policy has drained or stopped it since it started."""
         ...
 
     @property
@@ -80,40 +88,54 @@ class ReplicaView(Protocol):
 
     @property
     def num_resident(self) -> int:
-        """The number of unfinished trajectories that are placed on the replica, including those in a tool call."""
+        """The number of unfinished trajectories assigned to the replica, including those in a tool call."""
         ...
 
     @property
     def num_incoming(self) -> int:
-        """The number of trajectories that are migrating to the replica. `num_resident` does not count them yet."""
+        """The number of trajectories migrating to the replica, which `num_resident` does not yet include."""
         ...
 
     @property
     def peer_resident(self) -> int:
-        """The resident trajectories that other routers last reported here. `num_resident` does not count them."""
+        """The last reported number of trajectories that other routers have assigned to the replica.
+
+        `num_resident` does not include them.
+        """
         ...
 
     @property
     def peer_turns(self) -> int:
-        """The turns in flight that other routers last reported here. `num_turns` does not count them."""
+        """The last reported number of turns that other routers have in flight on the replica.
+
+        `num_turns` does not include them.
+        """
         ...
 
     @property
-    def sampled(self) -> SampledMetrics | None: ...
+    def sampled(self) -> SampledMetrics | None:
+        """The engine metrics from the last poll, or None if there are none."""
+        ...
 
 
 class TrainerView(Protocol):
-    """The trainer."""
+    """A read-only view of the trainer's state."""
 
     @property
     def version(self) -> WeightVersion:
-        """The number of train steps that have finished."""
+        """The trainer's weight version, which is the number of finished train steps."""
         ...
 
     @property
-    def published_version(self) -> WeightVersion: ...
+    def published_version(self) -> WeightVersion:
+        """The latest weight version that replicas can load."""
+        ...
+
     @property
-    def stepping(self) -> bool: ...
+    def stepping(self) -> bool:
+        """Whether a train step is running."""
+        ...
+
     @property
     def publishing(self) -> bool: ...
     @property
@@ -123,22 +145,25 @@ class TrainerView(Protocol):
 
     @property
     def layout(self) -> tuple[int, ...]:
-        """The trainer's parallel layout (`libra.core.events.LAYOUT`). It is empty if the run has no trainer."""
+        """The trainer's parallel layout (`libra.core.events.LAYOUT`), or empty if there is no trainer."""
         ...
 
     @property
     def node_gpus(self) -> tuple[int, ...]:
-        """The trainer's GPUs on each node, without those that a pending `ResizeTrainer` adds."""
+        """The trainer's GPU count on each node, excluding GPUs that a pending `ResizeTrainer` adds."""
         ...
 
     @property
     def colocated(self) -> bool:
-        """Whether the trainer shares the replicas' GPUs, and computes only while they are asleep or down (I11)."""
+        """Whether the trainer shares the replicas' GPUs, computing only while they are asleep or down.
+
+        Invariant I11 enforces this.
+        """
         ...
 
     @property
     def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
-        """The replicas of a colocated run that have GPUs of their own, and serve while the trainer computes."""
+        """The replicas of a colocated run that have their own GPUs and keep serving during training."""
         ...
 
     @property
@@ -148,17 +173,23 @@ class TrainerView(Protocol):
 
     @property
     def accumulated(self) -> tuple[GroupId, ...]:
-        """The groups that `AccumulateGradients` has put into the next step. They stay in `complete_groups`."""
+        """The groups whose gradients `AccumulateGradients` has committed to the next train step.
+
+        They remain in `complete_groups`.
+        """
         ...
 
     @property
     def blocks_replicas(self) -> bool:
-        """Whether only dedicated replicas may start, as a colocated trainer has gradients or unpublished weights."""
+        """Whether a colocated trainer currently prevents replicas on its GPUs from starting or waking.
+
+        It does so while it has gradients or unpublished weights. Dedicated replicas are unaffected.
+        """
         ...
 
 
 class TrajectoryView(Protocol):
-    """A trajectory, which is one rollout of one prompt."""
+    """A read-only view of a trajectory, which is one rollout of one prompt."""
 
     @property
     def trajectory_id(self) -> TrajectoryId: ...
@@ -169,61 +200,65 @@ class TrajectoryView(Protocol):
     @property
     def sample_index(self) -> int: ...
     @property
-    def place(self) -> Place: ...
+    def place(self) -> Place:
+        """The trajectory's lifecycle state."""
+        ...
+
     @property
     def turn(self) -> int:
-        """The index of the turn that is next or in flight."""
+        """The index of the turn in flight, or of the next turn."""
         ...
 
     @property
     def prompt_tokens(self) -> int:
-        """The length of the prompt of the turn that is next or in flight."""
+        """The prompt length of the turn in flight, or of the next turn."""
         ...
 
     @property
     def output_tokens(self) -> int:
-        """The number of tokens generated so far, without those of the request in flight."""
+        """The number of tokens generated so far, excluding the request in flight."""
         ...
 
     @property
     def start_latency_s(self) -> float:
-        """The time that the trajectory waited for its environment after admission. It is 0 until that is up."""
+        """The time from admission until the trajectory's environment was ready, or 0 before then."""
         ...
 
     @property
     def replica_id(self) -> ReplicaId:
-        """The replica that serves the trajectory or last served it, and so has its prefix cached.
+        """The replica that is serving or last served the trajectory, and so has its prefix cached.
 
-        It is `NO_REPLICA` before the first turn, after the last, and between turns once that replica is gone.
+        It is `NO_REPLICA` before the first turn, after the last, and between turns if that replica is gone.
         """
         ...
 
     @property
     def submit_id(self) -> ActionId:
-        """The pending `SubmitTurn`, or `NO_ACTION`."""
+        """The action id of the trajectory's pending `SubmitTurn`, or `NO_ACTION`."""
         ...
 
     @property
     def migrating(self) -> bool:
-        """Whether a `MigrateTrajectory` is pending. The next turn must wait for its end (I7)."""
+        """Whether a `MigrateTrajectory` is pending, which blocks the next turn (invariant I7)."""
         ...
 
     @property
     def version_min(self) -> WeightVersion:
-        """The oldest weight version of the trajectory's tokens, including those of a turn in flight, or -1.
+        """The oldest weight version among the trajectory's tokens, including a turn in flight, or -1.
 
-        It falls when a turn goes to a replica whose weights lag, and rises again if that turn makes no token there.
+        It decreases when a turn is sent to a replica with older weights, and rises again if that turn
+        generates no token with them.
         """
         ...
 
     @property
     def num_failures(self) -> int:
-        """The number of turns that have failed since the last success. Aborted turns do not count."""
+        """The number of turns that have failed since the last success, excluding aborted turns."""
         ...
 
 
 class GroupView(Protocol):
-    """A group, which is the trajectories of one prompt that GRPO compares with each other."""
+    """A read-only view of a group: the trajectories of one prompt that GRPO compares with each other."""
 
     @property
     def group_id(self) -> GroupId: ...
@@ -231,11 +266,17 @@ class GroupView(Protocol):
     def prompt_id(self) -> PromptId: ...
     @property
     def columns(self) -> Mapping[str, Any]:
-        """The prompt's own columns that the policies name in `prompt_columns`. An empty cell is None."""
+        """The prompt's values for the dataset columns that policies request in `prompt_columns`.
+
+        A missing value is None.
+        """
         ...
 
     @property
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """The number of trajectories in the group, including dropped ones."""
+        ...
+
     @property
     def num_started(self) -> int: ...
     @property
@@ -244,36 +285,42 @@ class GroupView(Protocol):
     def num_dropped(self) -> int: ...
     @property
     def num_unscored(self) -> int:
-        """The number of finished trajectories that await the group's reward."""
+        """The number of finished trajectories still waiting for a reward from group-level scoring."""
         ...
 
     @property
     def num_tokens(self) -> int:
-        """The prompt and output tokens of the group's finished trajectories, which the trainer processes."""
+        """The number of prompt and output tokens to train on in the group's finished trajectories."""
         ...
 
     @property
     def version_min(self) -> WeightVersion:
-        """The oldest `version_min` of the group's trajectories that are not dropped, or -1 if none has one."""
+        """The oldest weight version among the tokens of the group's remaining trajectories, or -1."""
         ...
 
     def members(self) -> Iterator[TrajectoryView]:
-        """Yield the group's trajectories that are neither trained on nor dropped."""
+        """Yield the group's trajectories that have not been trained on or dropped."""
         ...
 
 
 class ClusterView(Protocol):
-    """Everything that the controller knows of the run."""
+    """A read-only view of a run's trajectories, replicas and trainer, which policies receive."""
 
     @property
-    def supply(self) -> Supply: ...
+    def supply(self) -> Supply:
+        """Whether prompts are fetched on demand or arrive on their own schedule."""
+        ...
+
     @property
     def first_version(self) -> WeightVersion:
         """The weight version with which the run began."""
         ...
 
     @property
-    def source_exhausted(self) -> bool: ...
+    def source_exhausted(self) -> bool:
+        """Whether the prompt source has run out of prompts."""
+        ...
+
     @property
     def fetching(self) -> bool:
         """Whether a `FetchPrompts` or a `RequeueGroup` is pending."""
@@ -281,19 +328,25 @@ class ClusterView(Protocol):
 
     @property
     def trajectories(self) -> Mapping[TrajectoryId, TrajectoryView]:
-        """The trajectories that are neither trained on nor dropped."""
+        """The trajectories that have arrived and have not been trained on or dropped, by id."""
         ...
 
     @property
     def backlog(self) -> Mapping[TrajectoryId, TrajectoryView]:
-        """The trajectories that have not started, oldest first. Those of a group are next to each other."""
+        """The trajectories that have not started, oldest first. Members of a group are adjacent."""
         ...
 
     @property
-    def groups(self) -> Mapping[GroupId, GroupView]: ...
+    def groups(self) -> Mapping[GroupId, GroupView]:
+        """The groups that have arrived and have not been trained on or entirely dropped, by id."""
+        ...
+
     @property
     def complete_groups(self) -> Mapping[GroupId, GroupView]:
-        """The untrained groups whose trajectories are all finished or dropped, in the order of their completion."""
+        """The groups that are ready for training, in order of completion.
+
+        Each of their trajectories is either finished and scored, or dropped.
+        """
         ...
 
     @property
@@ -302,37 +355,43 @@ class ClusterView(Protocol):
     def trainer(self) -> TrainerView: ...
     @property
     def gpus_per_node(self) -> int:
-        """The number of GPUs in a node, or 0 if the driver does not report its cluster."""
+        """The number of GPUs per node, or 0 if the backend does not report its cluster."""
         ...
 
     @property
     def free_gpus(self) -> Sequence[int]:
-        """The number of unused GPUs on each node (I11). It is empty if the driver does not report its cluster."""
+        """The number of unallocated GPUs on each node, or empty if the cluster size is unknown (I11)."""
         ...
 
     @property
     def num_active(self) -> int:
-        """The number of trajectories in flight."""
+        """The number of trajectories that have started but not finished."""
         ...
 
     @property
     def num_prepared(self) -> int:
-        """The number of trajectories in the backlog whose environment is being prewarmed or is up."""
+        """The number of backlog trajectories whose environment is prewarming or ready."""
         ...
 
     @property
     def tool_slots(self) -> SlotUsage:
-        """The slots for tool calls and their queue, with the rewards if those take the same slots."""
+        """The concurrency limit for tool calls, and how many are running and queued.
+
+        Reward computations are included if they share this limit.
+        """
         ...
 
     @property
     def reward_slots(self) -> SlotUsage:
-        """The slots for episodes' own rewards and their queue. It equals `tool_slots` if they are the same."""
+        """The concurrency limit for per-episode rewards, and how many are running and queued.
+
+        It equals `tool_slots` if rewards and tool calls share one limit.
+        """
         ...
 
     @property
     def num_groups_started(self) -> int:
-        """The number of groups of which a trajectory has started, over the whole run."""
+        """The number of groups in which at least one trajectory has started, over the whole run."""
         ...
 
     @property
@@ -342,26 +401,26 @@ class ClusterView(Protocol):
 
     @property
     def serving_version(self) -> WeightVersion:
-        """The oldest weight version among the replicas that serve."""
+        """The oldest weight version among ready replicas, or the published version if none is ready."""
         ...
 
     @property
     def num_pending(self) -> int:
-        """The number of actions that have not ended yet."""
+        """The number of actions that have not completed yet."""
         ...
 
     @property
     def closed(self) -> Action | None:
-        """The action that the event being handled has closed."""
+        """The action that the current event completes, or None."""
         ...
 
     @property
     def failure(self) -> str:
-        """The reason of the first `StopRun`, or an empty string if there has been none."""
+        """The reason given in the first `StopRun`, or "" if there has been none."""
         ...
 
     def count(self, place: Place) -> int:
-        """Return the number of trajectories in this state."""
+        """Return the number of trajectories in the given lifecycle state."""
         ...
 
     def replicas_in(self, status: ReplicaStatus) -> Sequence[ReplicaView]:
@@ -372,17 +431,23 @@ class ClusterView(Protocol):
         ...
 
     def tp_degrees(self) -> tuple[int, ...]:
-        """Return the TP sizes of the replicas that are ready, in ascending order."""
+        """Return the distinct TP sizes of the ready replicas, in ascending order."""
         ...
 
     def least_resident(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """Return the ready replica with the fewest resident trajectories, and their number. `tp` limits its TP size.
+        """Return the ready replica with the fewest assigned trajectories and that count, or None.
 
-        Those of other routers count as well (`ReplicaView.peer_resident`).
-        The time does not grow with the replicas. Without `tp`, it is linear in the number of TP sizes.
+        The count includes `ReplicaView.peer_resident`. The cost is independent of the number of replicas, and
+        without `tp` is linear in the number of TP sizes.
+
+        Args:
+            tp: If given, consider only replicas of this TP size.
         """
         ...
 
     def least_turns(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """Return the ready replica with the fewest turns in flight, and their number, including `peer_turns`."""
+        """Return the ready replica with the fewest turns in flight and that count, or None.
+
+        The count includes `ReplicaView.peer_turns`.
+        """
         ...

@@ -1,1 +1,4 @@
-"""Published methods, written on `libra.api` alone. Each module says where it departs from its paper."""
+"""Scheduling methods, mostly from published papers, implemented on the public `libra.api` alone.
+
+Each module lists its differences from the paper.
+"""

@@ -1,11 +1,12 @@
-"""GRESO (arXiv 2506.02177), an admission policy for `dynamic_sampling`: skip prompts whose rewards were equal.
+"""GRESO (arXiv 2506.02177), which skips prompts whose recent groups had all-equal rewards.
 
-After z such groups in a row, a prompt is rolled out with probability p ** z. Easy and hard prompts each have their
-own p, which moves after every step to bring their share of the rollouts to a target. The constants are those of the
-authors' code.
+This is an admission policy for `dynamic_sampling`. After z such groups in a row, a prompt is rolled out with
+probability p ** z. Easy and hard prompts each have their own p, which is adjusted after every step to move
+their fraction of the rollouts toward a target. The constants come from the authors' code.
 
-Departures: Libra replaces each dropped group at once, so there are no rounds whose size the paper would adapt. A
-prompt is judged when it is fetched, which may be a batch before it starts.
+Differences from the paper: Libra replaces each dropped group immediately, so there are no sampling rounds
+whose size could adapt. The decision to skip a prompt is made when it is fetched, which may be a batch before
+it starts.
 """
 
 # pyright: reportUnknownMemberType=false
@@ -25,9 +26,9 @@ _MIN_CHANCE = 0.01
 @dataclass(frozen=True)
 class GresoConfig(api.AdmissionConfig):
     target: float = 0.25
-    """The share of rolled-out groups that may have equal rewards."""
+    """The target fraction of rolled-out groups whose rewards are all equal."""
     easy_reward: float = 0.5
-    """A group with equal rewards is easy if they are at least this, and otherwise hard."""
+    """The reward at or above which a group with all-equal rewards counts as easy rather than hard."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -40,10 +41,12 @@ class Greso(api.Admission):
         super().__init__(config, rng)
         self.config, self.rng = config, rng
         self.p = dict.fromkeys(_TARGET_SHARES, _FIRST_P)
-        self.streaks: dict[int, tuple[str, int]] = {}  # by prompt: its last outcome, and how often in a row
-        self.outcomes: Counter[str] = Counter()  # of the groups since the last step
-        self.has_repeated = False  # whether a prompt has come again; until then p has no effect, and stays
-        self.origins: dict[int, tuple[int, int, list[float]]] = {}  # prompt, size and rewards of its group
+        self.streaks: dict[int, tuple[str, int]] = {}  # By prompt: the last outcome and its streak length.
+        self.outcomes: Counter[str] = Counter()  # Group outcomes since the last train step.
+        # Whether any prompt has recurred. Until then, p has no effect and is not adjusted.
+        self.has_repeated = False
+        # By trajectory: its group's prompt, size and rewards so far.
+        self.origins: dict[int, tuple[int, int, list[float]]] = {}
 
     def state_dict(self) -> dict[str, Any]:
         return {"p": self.p, "streaks": self.streaks}
@@ -85,7 +88,10 @@ class Greso(api.Admission):
             self.outcomes[outcome] += 1
 
     def adjust(self) -> None:
-        """Explore less where the last step met too many equal rewards, and more elsewhere."""
+        """Adjust the rollout probabilities of easy and hard prompts after a train step.
+
+        Each decreases if the step had too many such groups with all-equal rewards, and increases otherwise.
+        """
         if self.has_repeated and (total := self.outcomes.total()):
             for outcome, share in _TARGET_SHARES.items():
                 step = -_P_STEP if self.outcomes[outcome] >= share * self.config.target * total else _P_STEP

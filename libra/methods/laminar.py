@@ -1,12 +1,17 @@
-"""Laminar (arXiv 2510.12633): each replica loads weights when its own batch is done, and tails are repacked.
+"""Laminar (arXiv 2510.12633), which syncs weights per replica and consolidates stragglers.
 
-Use the router `Laminar` with the training policy `LaminarTraining`. The repacking is the paper's Algorithm 1, written
-from two independent descriptions of it.
+Each replica loads new weights when its own batch is done, and the stragglers of several batches are repacked
+onto fewer replicas. Use the `Laminar` router with the `LaminarTraining` training policy. Repacking is the
+paper's Algorithm 1, implemented from two independent descriptions of it.
 
-Departures: `max_head_offpolicyness` and `max_concurrent_rollouts` still hold, so prompts may be scarce. Idle replicas
-then share them, and nothing is repacked while none wait. Repacking runs at each metrics poll, not also after a step.
-The sync modes `host` and `disk` stand for the relay workers; with `direct`, a replica waits for the train step.
-Trajectories whose replica is lost or asleep join a new batch, whose weights may be newer.
+Differences from the paper:
+
+- `max_head_offpolicyness` and `max_concurrent_rollouts` still apply, so prompts may be scarce. Idle replicas
+  then share them, and nothing is repacked while none are waiting.
+- Repacking runs at each metrics poll, but not additionally after a step.
+- The weight sync modes `host` and `disk` replace the relay workers. With `direct`, a replica waits for the
+  train step.
+- Trajectories whose replica is lost or asleep join a new batch, which may use newer weights.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,21 +23,23 @@ from typing import Any
 from libra import api
 
 _FULL = 0.99
-"""The share of a KV cache that counts as full."""
+"""The KV cache utilization at which a replica counts as full."""
 _ACTIVE = (api.Place.STARTING, api.Place.READY, api.Place.GENERATING, api.Place.IN_TOOL)
 
 
 class LaminarTraining(api.TrainLoop):
     def load_weights(self, view: api.ClusterView) -> tuple[()]:
-        return ()  # The router knows when a replica is between batches.
+        return ()  # The router loads weights, since it knows when a replica is between batches.
 
 
 @dataclass(frozen=True)
 class LaminarConfig:
     replica_batch: int = 0
-    """Trajectories that a replica takes at once; 0 divides `max_concurrent_rollouts` among the replicas."""
+    """The number of trajectories in each replica's batch. 0 divides `max_concurrent_rollouts` among the replicas."""
     repack_below: int = 256
-    """Most trajectories in a repacked replica: the batch at which decoding becomes compute-bound. 0 never repacks."""
+    """The maximum number of trajectories on a replica after stragglers are consolidated, which should be the
+    batch size at which decoding becomes compute-bound. 0 disables repacking.
+    """
     max_concurrent_rollouts: int = 64
 
     def __post_init__(self) -> None:
@@ -44,10 +51,10 @@ class LaminarConfig:
 class Laminar:
     def __init__(self, config: LaminarConfig, rng: Any) -> None:
         self.config = config
-        self.homes: dict[api.TrajectoryId, api.ReplicaId] = {}  # of unfinished trajectories in a batch
-        self.batches: dict[api.ReplicaId, set[api.TrajectoryId]] = {}  # of the replicas that have one
-        self.kv_used: dict[api.ReplicaId, float] = {}  # by replica, at the last poll
-        self.ready: Sequence[api.ReplicaView] = ()  # at the last event
+        self.homes: dict[api.TrajectoryId, api.ReplicaId] = {}  # The replica of each batched trajectory.
+        self.batches: dict[api.ReplicaId, set[api.TrajectoryId]] = {}  # Unfinished batches only.
+        self.kv_used: dict[api.ReplicaId, float] = {}  # KV cache utilization at the last poll.
+        self.ready: Sequence[api.ReplicaView] = ()  # The ready replicas at the last event.
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
         ready = view.replicas_in(api.ReplicaStatus.READY)
@@ -64,20 +71,20 @@ class Laminar:
         elif isinstance(event, api.MetricsSampled):
             yield from self.repack(dict(zip(event.replica_ids, event.kv_used_fraction, strict=True)), view)
         if view.num_active <= len(self.homes) and view.serving_version == view.trainer.published_version:
-            return  # No trajectory waits, and no replica is behind.
-        # The first replica to wake would take the others' batches too.
+            return  # No trajectory is waiting, and no replica has outdated weights.
+        # Wait until all replicas have woken, or the first would take the others' batches too.
         if not (view.trainer.colocated and view.replicas_in(api.ReplicaStatus.STARTING)):
             yield from self.fill(event, view)
 
     def fill(self, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
-        """Let each replica without a batch load the newest weights, and then give it a new batch."""
+        """Load the newest weights into each idle replica, and then assign it a new batch."""
         ready = view.replicas_in(api.ReplicaStatus.READY)
         idle = [r for r in ready if r.replica_id not in self.batches]
         for i, r in enumerate(idle):
             if r.loading or r.num_turns:
                 continue
             if r.weight_version < view.trainer.published_version:
-                if not isinstance(event, api.ActionFailed):  # A failed load is tried again at the next event.
+                if not isinstance(event, api.ActionFailed):  # A failed load is retried at the next event.
                     yield api.LoadWeights(r.replica_id, view.trainer.published_version, "its batch is done")
             elif (num_waiting := view.num_active - len(self.homes)) > 0:
                 size = self.config.replica_batch or ceil(self.config.max_concurrent_rollouts / len(ready))
@@ -111,7 +118,11 @@ class Laminar:
             yield api.SubmitTurn(key, t.turn, self.homes[key], t.prompt_tokens, 0, "its batch")
 
     def repack(self, kv_used: dict[api.ReplicaId, float], view: api.ClusterView) -> Iterator[api.Action]:
-        """Among replicas whose KV use falls, move the smallest tails to the fullest of the same version that fit."""
+        """Consolidate stragglers onto fewer replicas, among those whose KV cache usage is falling.
+
+        Starting with the emptiest, each replica's batch moves to the fullest replica that has the same weight
+        version and enough capacity.
+        """
         before, self.kv_used = self.kv_used, kv_used
         if view.num_active == len(self.homes):
             return

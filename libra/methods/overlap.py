@@ -1,8 +1,9 @@
-"""Overlap: with stale samples, train early on shared GPUs, and so pack rollout onto fewer replicas.
+"""Overlap, which starts colocated training early so that rollout runs on fewer, fuller replicas.
 
-A colocated trainer with `stream_training` otherwise takes its GPUs back just in time, and until then all replicas
-decode tiny batches. Use `OverlapTraining` with `stream_training`, and `ReadyFirst` with `start_ahead`. Neither drops,
-skips or resamples anything. The idea is Libra's own.
+This is Libra's own method, for runs that allow stale samples. By default, a colocated trainer with
+`stream_training` reclaims its GPUs just in time, and until then all replicas decode tiny batches. Use
+`OverlapTraining` with `stream_training`, and `ReadyFirst` with `start_ahead`. Neither drops, skips or
+resamples anything.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,7 +17,9 @@ from libra.methods.pace import PaceAdmission
 @dataclass(frozen=True)
 class OverlapConfig(api.TrainLoopConfig):
     horizon: float = 1.3
-    """The trainer takes the GPUs that work off its complete groups in this many times the first step's duration."""
+    """The time allowed for training on the complete groups, as a multiple of the first train step's duration.
+    The trainer takes enough shared GPUs to finish within it.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -25,7 +28,10 @@ class OverlapConfig(api.TrainLoopConfig):
 
 
 class OverlapTraining(api.TrainLoop):
-    """Expects every batch soon, whatever its stragglers do."""
+    """A training policy that reclaims shared GPUs early, assuming that each batch will complete soon.
+
+    The estimate ignores the progress of stragglers.
+    """
 
     def __init__(self, config: OverlapConfig, rng: Any) -> None:
         super().__init__(config, rng)
@@ -42,7 +48,10 @@ class OverlapTraining(api.TrainLoop):
 
 
 class ReadyFirst(PaceAdmission):
-    """Starts the prompts whose environments are up, as `PaceAdmission` does, but does not order them by length."""
+    """An admission policy that first starts the prompts whose environments are already prewarmed.
+
+    Unlike `PaceAdmission`, it does not order them by length.
+    """
 
     def choose(self, view: api.ClusterView, num_groups: int) -> Iterator[api.GroupView]:
         self.tokens.clear()

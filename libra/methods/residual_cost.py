@@ -1,11 +1,13 @@
-"""The cost-based router of C-MLFQ's authors, which their code calls `cmlfq_cost` (NetX-lab/Libra, 2026), a router.
+"""A router that sends each turn to the replica with the lowest expected time to finish.
 
-A trajectory starts on the smallest TP size. After each tool return, a prefix tree of tool results gives the tokens
-that earlier trajectories still generated from there, as a histogram over length buckets. The next turn goes to the
-replica with the least expected decoding time plus the time to prefill the context there. A tie keeps it in place.
+This is the router that C-MLFQ's authors call `cmlfq_cost` (NetX-lab/Libra, 2026). A trajectory starts on the
+smallest TP size. After each tool call, a prefix tree of tool results gives a histogram of the remaining
+lengths of earlier trajectories from that point. The next turn goes to the replica that minimizes the expected
+decoding time plus the time to prefill the context there. On a tie, the trajectory does not move.
 
-Departures: times come from Libra's costs, at the replica's present number of trajectories. A move always prefills
-again, and never copies the KV cache. The trees of the least recent prompts are forgotten.
+Differences from the original: Times come from Libra's cost model, at the replica's current number of
+trajectories. A move always prefills again and never copies the KV cache. The trees of the least recent
+prompts are evicted.
 """
 
 from bisect import bisect_left
@@ -17,12 +19,12 @@ from typing import Any, TypeAlias
 from libra import api
 
 _WINDOW = 200
-"""Remaining lengths that a node keeps."""
+"""The number of recent remaining-length samples kept at each prefix tree node."""
 _MAX_TREES = 2000
 _MAX_DEPTH = 64
 _MAX_NODES = 4096
 _PAYLOAD_TOKENS = (500, 5000)
-"""The most tokens of a small and of a medium tool result."""
+"""The maximum token counts of the "small" and "medium" size classes of tool results."""
 _CHUNK_TOKENS = 2048
 
 _State: TypeAlias = tuple[str, str, int]
@@ -32,9 +34,9 @@ _Tree: TypeAlias = dict[tuple[_State, ...], deque[int]]
 @dataclass(frozen=True)
 class ResidualCostConfig:
     bucket_tokens: tuple[int, ...] = (5000,)
-    """The limit of each length bucket but the last."""
+    """The upper bound in tokens of each remaining-length bucket, except the last, which is unbounded."""
     decode_s: dict[int, tuple[float, ...]] = field(default_factory=dict[int, tuple[float, ...]])
-    """By TP size, the remaining decoding time of each bucket, in place of Libra's costs."""
+    """The remaining decoding time of each length bucket, by TP size. It overrides Libra's cost model."""
     max_queue_length: int = 100
     cmlfq_warm_start_tree: str = ""
 
@@ -56,10 +58,10 @@ class ResidualCost:
         self.config, self.costs = config, costs
         self.placement = api.Placement(self.choose)
         self.everybody: _Tree = {}
-        self.of_prompt: dict[int, _Tree] = {}  # the least recently taught first
+        self.of_prompt: dict[int, _Tree] = {}  # Ordered from least to most recently updated.
         self.paths: dict[
             int, list[tuple[_State, int]]
-        ] = {}  # each tool result, and the tokens generated before it
+        ] = {}  # By trajectory: each tool result, with the number of tokens generated before it.
         for done in evidence:
             path = [(_state(r.tool, r.status, r.payload_tokens), r.output_tokens) for r in done.returns]
             self.learn(done.prompt_id, path, done.output_tokens)
@@ -76,7 +78,10 @@ class ResidualCost:
         return self.placement.on_event(event, view)
 
     def learn(self, prompt_id: int, path: list[tuple[_State, int]], total_tokens: int) -> None:
-        """Add a finished trajectory that called a tool to the tree of its prompt and to that of all prompts."""
+        """Add a finished trajectory's remaining lengths to its prompt's prefix tree and the global tree.
+
+        Trajectories without tool calls are ignored.
+        """
         if not path:
             return
         own = self.of_prompt[prompt_id] = self.of_prompt.pop(prompt_id, {})
@@ -89,7 +94,10 @@ class ResidualCost:
                     tree.setdefault(states[:depth], deque(maxlen=_WINDOW)).append(total_tokens - generated)
 
     def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
-        """Return each bucket with its share and its mean remaining length, at the deepest node that matches."""
+        """Predict a trajectory's remaining length, as (bucket, probability, mean tokens) tuples.
+
+        The samples come from the deepest prefix tree node that matches its tool results so far.
+        """
         tree = self.of_prompt.get(t.prompt_id, self.everybody)
         states = tuple(state for state, _ in self.paths.get(t.trajectory_id, ())[:_MAX_DEPTH])
         while states and states not in tree:
@@ -121,7 +129,7 @@ class ResidualCost:
     def expected_s(
         self, t: api.TrajectoryView, replica: api.ReplicaView, histogram: list[tuple[int, float, float]]
     ) -> float:
-        """Return the time in which the trajectory would finish on this replica."""
+        """Return the expected time for the trajectory to finish on this replica, including any prefill."""
         cost, moves = self.costs[replica.tp], replica.replica_id != t.replica_id
         table = self.config.decode_s.get(replica.tp)
         batch = replica.num_resident + moves

@@ -1,11 +1,12 @@
-"""RollPacker's tail batching (arXiv 2509.21009), an admission policy for on-policy runs.
+"""RollPacker's tail batching (arXiv 2509.21009), which defers slow prompts to separate steps.
 
-A short round starts more prompts than a step needs and requeues the slowest. A full batch of those is a long round,
-which samples them afresh and waits for all. With `keep`, a short round also trains only on a prompt's first samples
-to finish: the paper has `n_samples` 10 and `keep` 8. `batch_size` counts all `n_samples` of each prompt.
+This is an admission policy for on-policy runs. A short round starts more prompts than a step needs and
+requeues the slowest. Once those fill a batch, a long round samples them from scratch and waits for all of
+them. With `keep`, a short round trains only on each prompt's first samples to finish. The paper uses
+`n_samples` 10 and `keep` 8. `batch_size` counts all `n_samples` of each prompt.
 
-Departures: there is no parallelism planner or reward scheduler, and stream training is Libra's `stream_training`.
-When the prompts run out, the rest are long rounds.
+Differences from the paper: There is no parallelism planner or reward scheduler, and stream training is
+Libra's `stream_training`. When the prompts run out, all remaining rounds are long.
 """
 
 from collections.abc import Iterator
@@ -18,9 +19,9 @@ from libra import api
 @dataclass(frozen=True)
 class RollPackerConfig:
     eta: float = 1.25
-    """Prompts started in a short round, for each one that is trained on."""
+    """The oversampling factor: the number of prompts started in a short round per prompt trained on."""
     keep: int = 0
-    """Samples trained on per prompt, the first to finish; 0 keeps all `n_samples`."""
+    """The number of samples to train on per prompt, taking the first to finish. 0 keeps all `n_samples`."""
     batch_size: int = 32
     n_samples: int = 4
     max_concurrent_rollouts: int = 64
@@ -39,7 +40,8 @@ class RollPacker:
         self.needed = config.batch_size // config.n_samples
         self.config, self.keep = config, config.keep or config.n_samples
         self.long: set[int] = set()
-        self.dropped_before = -1  # trajectories, if the last event left a whole round to wait for
+        # The count of dropped trajectories at the last event if a full round was running, else -1.
+        self.dropped_before = -1
 
     def state_dict(self) -> dict[str, Any]:
         return {"long": self.long}
@@ -67,7 +69,10 @@ class RollPacker:
             yield from self.start(len(started), view)
 
     def changes_nothing(self, event: api.TrajectoryFinished, view: api.ClusterView) -> bool:
-        """Whether the round goes on and this group still lacks samples, which spares a look at all groups."""
+        """Return whether a finished trajectory needs no action, because its group still lacks samples.
+
+        This fast path avoids scanning all groups while a round is running.
+        """
         done = view.trajectories.get(event.trajectory_id)
         if done is None or self.dropped_before != view.count(api.Place.DROPPED):
             return False
@@ -75,7 +80,7 @@ class RollPacker:
         return group.num_finished < min(self.keep, group.size - group.num_dropped)
 
     def start(self, num_started: int, view: api.ClusterView) -> Iterator[api.Action]:
-        """Start a round, or replace the groups that others have dropped from it."""
+        """Start a new round of rollouts, or replace the groups that other policies dropped from this one."""
         waiting = [group for group in view.groups.values() if not group.num_started]
         long = [group for group in waiting if group.group_id in self.long]
         fresh = [group for group in waiting if group.group_id not in self.long]

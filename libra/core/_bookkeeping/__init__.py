@@ -1,1 +1,1 @@
-"""Keeps the controller's state up to date with each event and action."""
+"""The bookkeeping that updates the controller's state for each event and action."""

@@ -1,7 +1,7 @@
-"""Actions into state: what the controller remembers of what it has asked for.
+"""Validation of policies' actions, and their effects on the controller's state.
 
-`apply(state, action_id, action)` refuses an action that breaks an invariant and notes the rest as pending, so
-that the policies after this one, in the same step, already see it.
+`apply` rejects an action that breaks an invariant. It records a valid one immediately, so that later policies
+handling the same event already see it.
 """
 
 from typing import Final, assert_never
@@ -23,13 +23,16 @@ from libra.core.invariants import InvariantViolation, require
 from libra.core.state import ClusterState
 
 _HOLDING: Final = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
-"""Replicas whose prefix cache is there."""
+"""The replica statuses in which the prefix cache is still available."""
 _SERVING: Final = ReplicaStatus.READY
 _GENERATING: Final = Place.GENERATING
 
 
 def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:  # noqa: C901 - one case a type
-    """Check and note an action. Cases are ordered by how often they occur."""
+    """Validate an action and record its effect in the controller's state.
+
+    The cases are ordered by frequency.
+    """
     match action:
         case act.SubmitTurn():
             _submit_turn(state, action_id, action)
@@ -99,7 +102,10 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
 
 
 def implied_by(state: ClusterState, action: act.Action) -> list[act.Action]:
-    """Return the aborts and drops that must precede an action. They are recorded and dispatched like any other."""
+    """Return the turn aborts and trajectory drops that must precede a drop, skip or requeue action.
+
+    They are recorded and dispatched like any other action.
+    """
     if isinstance(action, act.DropTrajectory):
         if action.drop_reason in (DropReason.REQUEUED, DropReason.SKIPPED):
             raise InvariantViolation(6, f"{action} has a reason that only RequeueGroup and SkipGroup give")
@@ -128,7 +134,7 @@ def _abort_of(trajectory: Trajectory, reason: str) -> list[act.Action]:
 
 
 def _is_table(action: act.SolvePlan) -> bool:
-    """Each column has an entry for each trajectory."""
+    """Return whether all of the action's `recent_*` tuples have the same length."""
     columns = (
         action.recent_prompt_tokens,
         action.recent_context_tokens,
@@ -214,7 +220,7 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
     group = trajectory.group
     place = trajectory.place
     if place is Place.IN_TOOL:
-        state.num_started_work -= 1  # its environment is torn down
+        state.num_started_work -= 1  # Its environment is torn down.
         state.slots.scoring.discard(action.trajectory_id)
     if place is _GENERATING:
         state.abandoned[trajectory.submit_id] = trajectory.replica_id
@@ -309,7 +315,7 @@ def _trainable(state: ClusterState, group_id: GroupId, action: act.Action) -> Gr
 
 
 def _begin_training(state: ClusterState, group: Group) -> list[int]:
-    """Returns the lengths of its trajectories."""
+    """Mark the group's trajectories as `TRAINING` and return their lengths in tokens."""
     lengths: list[int] = []
     for trajectory in group.live.values():
         state.move(trajectory, Place.TRAINING)

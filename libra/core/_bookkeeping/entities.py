@@ -1,4 +1,7 @@
-"""The controller's own records of what it manages. Mutable, and written only by `reduce` and `apply`."""
+"""The controller's mutable records of trajectories, groups, replicas and the trainer.
+
+Only `reduce` and `apply` modify them.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -23,7 +26,7 @@ NO_VERSION = WeightVersion(-1)
 
 
 class Trajectory:
-    """See `TrajectoryView`."""
+    """The mutable state of one trajectory, which policies read as a `TrajectoryView`."""
 
     __slots__ = (
         "awaits_reward",
@@ -68,15 +71,17 @@ class Trajectory:
         self.submit_id: ActionId = NO_ACTION
         self.migrating = False
         self.version_min: WeightVersion = NO_VERSION
-        self.version_min_settled: WeightVersion = NO_VERSION  # the same without the turn in flight
+        self.version_min_settled: WeightVersion = NO_VERSION  # `version_min` without the turn in flight.
         self.num_failures = 0
         self.awaits_reward = False
 
     def settle_version(self, version: WeightVersion) -> None:
-        """A turn has ended: what might have made it gives way to what did, the version of its first token.
+        """Update the trajectory's oldest weight version after a turn ends, replacing the provisional value.
 
-        That is the turn's oldest (I4). It is newer than the replica's at submission where a load came between; -1 of
-        a turn without a token.
+        Args:
+            version: The version of the turn's first token, which is its oldest (I4), or -1 if it has no
+                tokens. This is newer than the replica's version at submission if weights were loaded in
+                between.
         """
         settled = self.version_min_settled
         if version >= 0 and (version < settled or settled < 0):
@@ -87,7 +92,7 @@ class Trajectory:
 
 
 class Group:
-    """See `GroupView`."""
+    """The mutable state of one prompt's group of trajectories, which policies read as a `GroupView`."""
 
     __slots__ = (
         "columns_json",
@@ -117,21 +122,21 @@ class Group:
         self.live: dict[TrajectoryId, Trajectory] = {}
 
     def members(self) -> Iterator[Trajectory]:
-        """Live members, in order of arrival."""
+        """Yield the trajectories that have not been trained on or dropped, in order of arrival."""
         return iter(self.live.values())
 
     @property
     def columns(self) -> Mapping[str, Any]:
-        """See `GroupView`."""
+        """The prompt's values for the dataset columns that policies requested."""
         return json.loads(self.columns_json or "{}")
 
     @property
     def is_complete(self) -> bool:
-        """Every member is dropped, or is finished and has its reward."""
+        """Whether every trajectory in the group is either dropped, or finished and scored."""
         return self.num_finished + self.num_dropped == self.size and not self.num_unscored
 
     def update_version(self) -> None:
-        """Recompute `version_min`, the oldest of the live members; -1 if none has one."""
+        """Recompute `version_min` as the oldest weight version of the remaining trajectories, or -1."""
         oldest = NO_VERSION
         for member in self.live.values():
             version = member.version_min
@@ -141,7 +146,7 @@ class Group:
 
 
 class Replica:
-    """See `ReplicaView`."""
+    """The mutable state of one rollout replica, which policies read as a `ReplicaView`."""
 
     __slots__ = (
         "kv_capacity_tokens",
@@ -182,7 +187,7 @@ class Replica:
 
 
 class Trainer:
-    """See `TrainerView`."""
+    """The mutable state of the trainer, which policies read as a `TrainerView`."""
 
     __slots__ = (
         "accumulated",
@@ -213,6 +218,6 @@ class Trainer:
 
     @property
     def blocks_replicas(self) -> bool:
-        """See `TrainerView`."""
+        """Whether a colocated trainer has gradients or unpublished weights, so its replicas cannot start."""
         has_gradients = self.stepping or self.accumulating or bool(self.accumulated)
         return self.colocated and (has_gradients or self.published_version < self.version)

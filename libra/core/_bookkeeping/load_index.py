@@ -1,8 +1,8 @@
-"""The least loaded of many replicas, in constant time.
+"""An index that finds the least loaded replica in constant time.
 
-Loads are small integers that mostly change by one, so replicas sit in one ordered set per load and a floor that
-follows them. Among equals the one that has stood longest at its load comes first, which spreads arrivals
-round the equals instead of piling them on the lowest id.
+Loads are small integers that usually change by one, so the index keeps one ordered set per load and tracks
+the lowest load. Ties go to the replica that has had its load the longest, which spreads new work instead of
+favoring the lowest id.
 """
 
 from typing import Generic, TypeVar
@@ -11,7 +11,7 @@ K = TypeVar("K")
 
 
 class LoadIndex(Generic[K]):
-    """Keys by integer load (>= 0)."""
+    """A bucket queue that maps keys to non-negative integer loads and finds the least loaded key."""
 
     __slots__ = ("_floor", "_levels", "_load")
 
@@ -24,7 +24,7 @@ class LoadIndex(Generic[K]):
         return len(self._load)
 
     def set(self, key: K, load: int) -> None:
-        """Add a key or change its load. Constant time, but for the levels that a jump skips."""
+        """Add a key or change its load, in constant time unless the load skips levels."""
         old = self._load.get(key)
         if old is not None:
             if old == load:
@@ -39,17 +39,17 @@ class LoadIndex(Generic[K]):
             self._floor = load
 
     def load_of(self, key: K) -> int | None:
-        """The load of a key, `None` where it is not there."""
+        """Return a key's load, or None if the key is absent."""
         return self._load.get(key)
 
     def discard(self, key: K) -> None:
-        """Remove a key, if it is there."""
+        """Remove a key if it is present."""
         load = self._load.pop(key, None)
         if load is not None:
             del self._levels[load][key]
 
     def least(self) -> tuple[K, int] | None:
-        """The least loaded key and its load, or `None` when empty."""
+        """Return the least loaded key and its load, or None if the index is empty."""
         if not self._load:
             return None
         levels = self._levels
@@ -61,7 +61,7 @@ class LoadIndex(Generic[K]):
 
 
 def index_of(indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
-    """The index of a TP degree, made where there is none."""
+    """Return the load index for the TP size `degree`, creating it if needed."""
     index = indexes.get(degree)
     if index is None:
         index = indexes[degree] = LoadIndex()
@@ -69,7 +69,7 @@ def index_of(indexes: dict[int, LoadIndex[K]], degree: int) -> LoadIndex[K]:
 
 
 def least_of(indexes: dict[int, LoadIndex[K]], degree: int | None) -> tuple[K, int] | None:
-    """The least loaded key of one degree, or of all, and its load."""
+    """Return the least loaded key and its load for the TP size `degree`, or for all sizes if None."""
     if degree is not None:
         index = indexes.get(degree)
         return None if index is None else index.least()

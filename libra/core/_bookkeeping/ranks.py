@@ -1,6 +1,7 @@
-"""Which data-parallel (DP) ranks of a colocated trainer lie on which replica's GPUs.
+"""The mapping of a colocated trainer's data-parallel (DP) ranks onto rollout replicas' GPUs.
 
-Trainer ranks follow the replicas by node and then by id, in Megatron-Core's order: TP fastest, then CP, DP, PP.
+Trainer ranks are assigned to the replicas sorted by node and then id, in Megatron-Core's order: TP varies
+fastest, then CP, DP and PP.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,12 +13,15 @@ from libra.core.ids import NodeId, ReplicaId
 
 
 def dedicated_replicas(tp_list: Iterable[int], train_gpus: int) -> tuple[ReplicaId, ...]:
-    """The replicas that are left when a colocated trainer takes the GPUs of the first ones."""
+    """Return the replicas that extend beyond the first `train_gpus` GPUs, which the trainer shares."""
     return tuple(ReplicaId(i) for i, end in enumerate(accumulate(tp_list)) if end > train_gpus)
 
 
 def node_shares(node_id: int, tp: int, gpus_per_node: int) -> list[tuple[int, int]]:
-    """The nodes of a replica, with its GPUs on each. One larger than a node fills the nodes from `node_id` on."""
+    """Return a (node, GPU count) pair for each node that a replica occupies.
+
+    A replica larger than one node fills consecutive nodes, starting at `node_id`.
+    """
     if not 0 < gpus_per_node < tp:
         return [(node_id, tp)]
     return [
@@ -29,10 +33,13 @@ def node_shares(node_id: int, tp: int, gpus_per_node: int) -> list[tuple[int, in
 def dp_ranks_by_replica(
     layout: tuple[int, ...], replicas: Iterable[tuple[ReplicaId, int, NodeId]]
 ) -> dict[ReplicaId, frozenset[int]]:
-    """The DP ranks that cannot compute while each replica is awake; ranks that share experts compute together.
+    """Map each colocated replica to the trainer DP ranks that cannot compute while it is awake.
 
-    layout: as in `libra.core.events.LAYOUT`; empty counts as one DP rank. replicas: id, TP size and node of those on
-    the trainer's GPUs.
+    Ranks that share MoE experts must compute together, so they are blocked together.
+
+    Args:
+        layout: The trainer layout, as in `libra.core.events.LAYOUT`. An empty one means one DP rank.
+        replicas: The id, TP size and node of each replica on the trainer's GPUs.
     """
     return dict(_dp_ranks(layout, tuple(replicas)))
 
@@ -53,9 +60,9 @@ def _dp_ranks(
 
 
 def sleeping_together(dp_ranks: Mapping[ReplicaId, frozenset[int]]) -> list[list[ReplicaId]]:
-    """The smallest sets of replicas that share no DP rank with the others."""
+    """Partition replicas into the smallest sets that must sleep together, as they share trainer DP ranks."""
     blocks: dict[int, tuple[frozenset[int], list[ReplicaId]]] = {}
-    block_of: dict[int, int] = {}  # by rank
+    block_of: dict[int, int] = {}  # The block of each DP rank.
     for number, (replica_id, own) in enumerate(dp_ranks.items()):
         ranks, members = own, [replica_id]
         for other in sorted({block_of[rank] for rank in own if rank in block_of}):

@@ -1,15 +1,17 @@
-"""Applies events to the controller's state.
+"""Validation of events, and their effects on the controller's state.
 
-`reduce` checks an event against invariants I3, I4, I6 and I8 and then writes. It makes no decisions. Its cases are
-ordered by frequency.
+`reduce` checks an event against invariants I3, I4, I6 and I8, and then updates the state. It makes no
+decisions. Its cases are ordered by frequency.
 
-In a fleet the pool owns the GPUs and the pipeline's loop trains, so these events may arrive without an action:
+In a fleet (several pipelines that share a GPU pool), the pool owns the GPUs and each pipeline runs its own
+training loop. These events may then arrive without an action:
 
-- `ReplicaStopped`: the replica sleeps. This precedes the failure of its turns, so none is routed back to it. Policies
-  may not start or stop it (I6), its GPUs are not free, and the run does not count as stalled.
-- `ReplicaReady`: it serves again, with an empty cache and the latest published weights (I4).
-- `WeightsPublished`, `WeightsLoaded`: only if this controller has no trainer. Versions increase, and only published
-  ones are loaded (I4).
+- `ReplicaStopped`: The replica is asleep. This precedes the failures of its turns, so that none is routed
+  back to it. Policies may not start or stop it (I6), its GPUs are not free, and the run does not count as
+  stalled.
+- `ReplicaReady`: The replica serves again, with an empty cache and the latest published weights (I4).
+- `WeightsPublished`, `WeightsLoaded`: These are allowed only if this controller has no trainer. Versions must
+  increase, and only published ones may be loaded (I4).
 """
 
 from typing import Final, assert_never
@@ -68,7 +70,7 @@ from libra.core.state import ClusterState
 
 
 def close(state: ClusterState, action_id: ActionId, by: type) -> Action:
-    """Take an action off the pending list."""
+    """Remove and return a pending action, checking that the event type `by` can complete it."""
     action = state.pending.pop(action_id, None)
     if action is None or by not in CLOSING_EVENTS[type(action)]:
         raise InvariantViolation(6, f"{by.__name__} closes action {action_id}, which is {action}")
@@ -81,9 +83,10 @@ def close(state: ClusterState, action_id: ActionId, by: type) -> Action:
 
 
 def leave_if_gone(state: ClusterState, trajectory: Trajectory) -> None:
-    """A trajectory that comes to rest while its replica does not serve lives there no longer.
+    """Unassign a trajectory that is between turns from its replica, if the replica is not ready.
 
-    Otherwise it would count against that replica's room once it is back, and wait for the room that it takes.
+    Otherwise the trajectory would count against the replica's capacity once it returns, and could wait for
+    capacity that it occupies itself.
     """
     home = state.replicas.get(trajectory.replica_id)
     if home is not None and home.status is not ReplicaStatus.READY:
@@ -91,7 +94,7 @@ def leave_if_gone(state: ClusterState, trajectory: Trajectory) -> None:
 
 
 def end_migration(state: ClusterState, action: MigrateTrajectory) -> Trajectory | None:
-    """Well or not. The trajectory, unless it has left the run meanwhile."""
+    """Record that a migration has completed or failed, and return the trajectory if still tracked."""
     state.replicas[action.target].num_incoming -= 1
     trajectory = state.trajectories.get(action.trajectory_id)
     if trajectory is not None:
@@ -100,7 +103,7 @@ def end_migration(state: ClusterState, action: MigrateTrajectory) -> Trajectory 
 
 
 def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMigrated) -> None:
-    """The trajectory lives on the target, unless its episode is over."""
+    """Handle a completed KV migration by assigning the trajectory to the target, unless it has ended."""
     if (event.trajectory_id, event.source, event.target) != (
         action.trajectory_id,
         action.source,
@@ -117,7 +120,10 @@ def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMi
 
 
 def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
-    """It has gone, or is asleep. What is pending on one that fell asleep, a start included, fails after this."""
+    """Mark a replica as stopped or asleep.
+
+    Actions pending on a replica that fell asleep, including a start, fail after this event.
+    """
     if event.closes != NO_ACTION:
         asleep = isinstance(close(state, event.closes, ReplicaStopped), SleepReplica)
         replica_gone(state, event.replica_id, ReplicaStatus.ASLEEP if asleep else ReplicaStatus.STOPPED)
@@ -130,7 +136,10 @@ def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
 
 
 def replica_up(state: ClusterState, event: ReplicaReady) -> None:
-    """It was started, was there when the run began, or was asleep: then it has the newest weights."""
+    """Handle `ReplicaReady` for a replica that was started, was woken, or was up from the beginning.
+
+    A woken replica must have the latest published weights.
+    """
     replica = state.replicas.get(event.replica_id)
     if event.closes != NO_ACTION:
         woke = isinstance(close(state, event.closes, ReplicaReady), WakeReplica)
@@ -145,7 +154,7 @@ def replica_up(state: ClusterState, event: ReplicaReady) -> None:
 
 
 def weights_published(state: ClusterState, event: WeightsPublished) -> None:
-    """By this controller's trainer, or by the pipeline's own loop, which has trained them."""
+    """Record a weight version published by this controller's trainer or an external training loop."""
     trainer = state.trainer
     if event.closes != NO_ACTION:
         close(state, event.closes, WeightsPublished)
@@ -159,7 +168,7 @@ def weights_published(state: ClusterState, event: WeightsPublished) -> None:
 
 
 def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
-    """A replica that is up has new weights."""
+    """Validate and record the weight version that a running replica has loaded."""
     replica = state.replicas[event.replica_id]
     if event.closes != NO_ACTION:
         close(state, event.closes, WeightsLoaded)
@@ -186,8 +195,8 @@ _END: Final = NextStep.END
 
 
 def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C901 - one case a type
-    """Bring the state up to date with an event handled at `now`."""
-    if not now >= state.now:  # nan, too
+    """Validate an event handled at time `now`, and apply it to the controller's state."""
+    if not now >= state.now:  # Also rejects nan.
         raise InvariantViolation(3, f"event at {now} s after one at {state.now} s")
     state.now = now
     state.closed = None
@@ -250,7 +259,7 @@ def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C
         case ev.TrajectoryScored():
             _trajectory_scored(state, event)
         case ev.TrajectoriesDropped():
-            pass  # The drops took effect when they were asked for.
+            pass  # The drops took effect when they were requested.
         case ev.TurnPlaced():
             pass  # The router's `SubmitTurn` follows.
         case _:
@@ -288,7 +297,7 @@ def _trajectory_started(state: ClusterState, event: ev.TrajectoryStarted) -> Non
     if event.trajectory_id != action.trajectory_id:
         raise InvariantViolation(6, f"{event} closes {action}")
     trajectory = state.trajectories.get(event.trajectory_id)
-    if trajectory is not None:  # a start that was under way when its trajectory was dropped still ends
+    if trajectory is not None:  # A start still completes if its trajectory was dropped meanwhile.
         if event.prompt_tokens:
             trajectory.prompt_tokens = event.prompt_tokens
         state.move(trajectory, _READY)
@@ -311,7 +320,7 @@ def _turn_finished(state: ClusterState, now: float, event: ev.TurnFinished) -> N
     trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION)
     state.add_turns(state.replicas[event.replica_id], -1)
     state.move(trajectory, _IN_TOOL)
-    state.num_started_work += 1  # the environment is at work now, whatever the next step is
+    state.num_started_work += 1  # The environment is now busy, whatever the next step is.
     if event.next_step is not _END:
         trajectory.turn = event.turn + 1
     else:
@@ -337,7 +346,7 @@ def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
 
 
 def _end_abandoned(state: ClusterState, submit_id: ActionId) -> bool:
-    """Return whether the turn's trajectory was dropped while it generated. Then only its replica changes."""
+    """Return whether the turn's trajectory was dropped, and if so decrement its replica's turn count."""
     replica_id = state.abandoned.pop(submit_id, None)
     if replica_id is not None:
         state.add_turns(state.replicas[replica_id], -1)
@@ -360,7 +369,7 @@ def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> N
     state.change_residence(trajectory, None)
     group = trajectory.group
     group.num_finished += 1
-    trajectory.prompt_tokens += event.forked_tokens  # From here on, it is the size for the trainer.
+    trajectory.prompt_tokens += event.forked_tokens  # From here on, this is the training length.
     group.num_tokens += trajectory.prompt_tokens
     if event.awaits_reward:
         trajectory.awaits_reward = True
@@ -436,8 +445,8 @@ def _action_failed(state: ClusterState, event: ev.ActionFailed) -> None:
         case ResizeTrainer():
             resize_failed(state, action)
         case MigrateTrajectory():
-            end_migration(state, action)  # it lives where it has lived
+            end_migration(state, action)  # The trajectory stays on its current replica.
         case StartTrajectory() | PrepareEnvironment() | SolvePlan() | SetTimer():
-            pass  # the admission policy decides what becomes of the trajectory
+            pass  # The admission policy decides what happens to the trajectory.
         case _:
             raise InvariantViolation(6, f"{type(action).__name__} cannot end by ActionFailed")

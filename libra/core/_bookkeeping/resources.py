@@ -1,4 +1,4 @@
-"""Who has GPUs: replicas come and go, the trainer gets another layout. Part of `reduce` and `apply`."""
+"""State updates for replica lifecycles, trainer resizes and GPU ownership, for `reduce` and `apply`."""
 
 from math import prod
 
@@ -21,7 +21,7 @@ from libra.core.views import SampledMetrics
 
 
 def known_replica(state: ClusterState, replica_id: ReplicaId, action: Action) -> Replica:
-    """The replica that an action names."""
+    """Return the replica that an action refers to, or raise `InvariantViolation` if it is unknown."""
     replica = state.replicas.get(replica_id)
     if replica is None:
         raise InvariantViolation(6, f"{action} names an unknown replica")
@@ -29,7 +29,7 @@ def known_replica(state: ClusterState, replica_id: ReplicaId, action: Action) ->
 
 
 def start_replica(state: ClusterState, action: StartReplica) -> None:
-    """A new one, or one that is down, which keeps its TP degree and its node."""
+    """Mark a new or down replica as starting. A restarted replica must keep its TP size and node."""
     replica = state.replicas.get(action.replica_id)
     if replica is None:
         require(action.replica_id >= 0 and action.tp > 0, action)
@@ -42,14 +42,17 @@ def start_replica(state: ClusterState, action: StartReplica) -> None:
 
 
 def start_failed(state: ClusterState, replica_id: ReplicaId) -> None:
-    """It is down, or asleep where others took its GPUs meanwhile."""
+    """Mark a replica as stopped after a failed start or wake, unless it is no longer starting.
+
+    For example, it stays asleep if others took its GPUs meanwhile.
+    """
     replica = state.replicas[replica_id]
     if replica.status is ReplicaStatus.STARTING:
         state.set_status(replica, ReplicaStatus.STOPPED)
 
 
 def drain_replica(state: ClusterState, action: DrainReplica) -> None:
-    """It gets no more turns."""
+    """Mark a ready replica as draining, so that it receives no more turns."""
     replica = known_replica(state, action.replica_id, action)
     require(replica.status is ReplicaStatus.READY, action)
     state.set_status(replica, ReplicaStatus.DRAINING)
@@ -57,7 +60,7 @@ def drain_replica(state: ClusterState, action: DrainReplica) -> None:
 
 
 def stop_replica(state: ClusterState, action: StopReplica) -> None:
-    """It is on its way out, or already down and not to come back."""
+    """Mark a replica as stopping or, if it is already down, as not to be restarted."""
     replica = known_replica(state, action.replica_id, action)
     if replica.status in GONE:
         require(replica.wanted, action)
@@ -69,7 +72,10 @@ def stop_replica(state: ClusterState, action: StopReplica) -> None:
 
 
 def sleep_replica(state: ClusterState, action: SleepReplica) -> None:
-    """It takes no more turns, and stays wanted: if it is lost meanwhile, it is restarted."""
+    """Mark a colocated replica as going to sleep, so that it receives no more turns.
+
+    It remains `wanted`, so it is restarted if it is lost meanwhile.
+    """
     replica = known_replica(state, action.replica_id, action)
     shared = state.trainer.colocated and action.replica_id not in state.trainer.dedicated_replicas
     require(shared and replica.status is ReplicaStatus.READY, action)
@@ -77,7 +83,7 @@ def sleep_replica(state: ClusterState, action: SleepReplica) -> None:
 
 
 def wake_replica(state: ClusterState, action: WakeReplica) -> None:
-    """It occupies its GPUs from now on."""
+    """Mark a sleeping replica as starting, so that the colocated trainer cannot use its GPUs."""
     replica = known_replica(state, action.replica_id, action)
     require(state.trainer.colocated and replica.status is ReplicaStatus.ASLEEP, action)
     _require_idle_trainer(state, action)
@@ -90,7 +96,11 @@ def _require_idle_trainer(state: ClusterState, action: StartReplica | WakeReplic
 
 
 def require_vacant_gpus(state: ClusterState, dp_ranks: tuple[int, ...] = ()) -> None:
-    """Refuse work of a colocated trainer, or of some of its DP ranks, while a replica on these GPUs is awake."""
+    """Raise `InvariantViolation` if a replica is awake on GPUs that the colocated trainer needs.
+
+    Args:
+        dp_ranks: The data-parallel ranks that will compute, or empty for all.
+    """
     trainer = state.trainer
     shared = [each for each in state.replicas.values() if each.replica_id not in trainer.dedicated_replicas]
     if dp_ranks:
@@ -108,7 +118,7 @@ def require_vacant_gpus(state: ClusterState, dp_ranks: tuple[int, ...] = ()) -> 
 
 
 def replica_ready(state: ClusterState, event: ReplicaReady) -> None:
-    """It serves, for the first time or again."""
+    """Mark a new or returning replica as ready, and record its weight version and capacity."""
     replica = state.replicas.get(event.replica_id)
     if replica is None:
         replica = state.add_replica(event.replica_id, event.tp, event.node_id)
@@ -124,21 +134,24 @@ def replica_ready(state: ClusterState, event: ReplicaReady) -> None:
 
 
 def replica_drained(state: ClusterState, replica_id: ReplicaId) -> None:
-    """It has no turn left. (One that is being stopped or was lost meanwhile stays what it is.)"""
+    """Mark a draining replica as drained, unless it has been stopped or lost meanwhile."""
     replica = state.replicas[replica_id]
     if replica.status is ReplicaStatus.DRAINING:
         state.set_status(replica, ReplicaStatus.DRAINED)
 
 
 def replica_gone(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
-    """Its turns end by their own `TurnFailed`; the prefix caches on it are lost."""
+    """Mark a replica as stopped, asleep or lost, and clear its polled metrics.
+
+    Its prefix cache is lost. Each of its turns ends with a separate `TurnFailed`.
+    """
     replica = state.replicas[replica_id]
     state.set_status(replica, status)
     replica.sampled = None
 
 
 def replicas_sampled(state: ClusterState, event: MetricsSampled) -> None:
-    """Their own counters, as of now."""
+    """Store the polled engine metrics on each replica, with the current time."""
     for i, replica_id in enumerate(event.replica_ids):
         replica = state.replicas.get(replica_id)
         if replica is not None:
@@ -148,7 +161,7 @@ def replicas_sampled(state: ClusterState, event: MetricsSampled) -> None:
 
 
 def goes_on(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
-    """A drain or stop has failed: where the replica is still about that, and not down, it serves on."""
+    """Return a replica to `READY` after a failed drain, stop or sleep, if it still has `status`."""
     replica = state.replicas[replica_id]
     if replica.status is status:
         state.set_status(replica, ReplicaStatus.READY)
@@ -156,7 +169,7 @@ def goes_on(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -
 
 
 def resize_trainer(state: ClusterState, action: ResizeTrainer) -> None:
-    """The trainer will change, and has what it then needs from now on."""
+    """Validate a trainer resize, and reserve the additional GPUs that the new layout needs."""
     trainer, ledger = state.trainer, state.gpus
     layout, node_gpus = action.train_layout, action.node_gpus
     require(state.training and not trainer.resizing and not trainer.colocated, action)
@@ -167,7 +180,7 @@ def resize_trainer(state: ClusterState, action: ResizeTrainer) -> None:
 
 
 def trainer_resized(state: ClusterState, action: ResizeTrainer, event: TrainerResized) -> None:
-    """It has changed."""
+    """Record a completed trainer resize, and release the GPUs that the trainer no longer needs."""
     if (event.train_layout, event.node_gpus) != (action.train_layout, action.node_gpus):
         raise InvariantViolation(6, f"{event} closes {action}")
     if not event.started_s <= event.finished_s <= state.now:
@@ -179,13 +192,17 @@ def trainer_resized(state: ClusterState, action: ResizeTrainer, event: TrainerRe
 
 
 def resize_failed(state: ClusterState, action: ResizeTrainer) -> None:
-    """The old layout stands."""
+    """Release the GPUs reserved for a failed trainer resize, keeping the old layout."""
     _take(state, action, grows=-1, shrinks=0)
     state.trainer.resizing = False
 
 
 def _take(state: ClusterState, action: ResizeTrainer, *, grows: int, shrinks: int) -> None:
-    """Nodes on which the trainer grows or shrinks: times the difference in GPUs, taken (1) or given back (-1)."""
+    """Reserve or release the per-node difference between the trainer's old and new GPU counts.
+
+    `grows` applies to nodes on which the trainer gains GPUs, and `shrinks` to nodes on which it loses some. 1
+    reserves the difference, -1 releases it, and 0 does nothing.
+    """
     for node_id, (old, new) in enumerate(zip(state.trainer.node_gpus, action.node_gpus, strict=True)):
         count = grows * (new - old) if new > old else shrinks * (old - new)
         if count:

@@ -1,11 +1,13 @@
-"""Derives the use of a job's slots from the tool calls and rewards that are in flight."""
+"""Accounting of in-flight tool calls and reward computations against a job's concurrency limits."""
 
 from libra.core.ids import TrajectoryId
 from libra.core.views import SlotUsage
 
 
 class SlotCounts:
-    """The limits of `ControllerConfig`, and what is needed to count against them.
+    """A tracker of tool calls and reward computations against their concurrency limits.
+
+    The limits come from `ControllerConfig`.
 
     Attributes:
         scoring: The trajectories whose last turn has ended, and whose reward is being computed.
@@ -22,13 +24,17 @@ class SlotCounts:
         self.scoring: set[TrajectoryId] = set()
 
     def of_tools(self, num_in_tool: int) -> SlotUsage:
-        """Return the use of the tools' slots. num_in_tool: the trajectories in a tool call or a reward."""
+        """Return the concurrency limit for tool calls, and how many are running and queued.
+
+        Args:
+            num_in_tool: The number of trajectories in a tool call or a reward computation.
+        """
         return _usage(
             self.tool_limit, num_in_tool if self.rewards_are_calls else num_in_tool - len(self.scoring)
         )
 
     def of_rewards(self, num_in_tool: int) -> SlotUsage:
-        """Return the use of the rewards' slots."""
+        """Return the concurrency limit for reward computations, and how many are running and queued."""
         return (
             self.of_tools(num_in_tool)
             if self.rewards_are_calls
