@@ -1,7 +1,7 @@
-"""How far the costs of a setup can be trusted, from their errors on measurements (docs/evidence.md).
+"""The expected error of the cost models for a setup, based on measurements (docs/evidence.md).
 
-An error is the 80th percentile of the absolute error in per cent, on rows that were left out of the fit where there
-are any. An engine counts as checked only if a model of its size was measured at its TP size, on its GPU.
+Each error is the 80th percentile of the absolute percentage error, on held-out data if there is any. An
+engine counts as checked only if a model of similar size was measured at the same TP size on the same GPU.
 """
 
 from collections.abc import Iterable
@@ -14,24 +14,28 @@ from libra.cost.serving.analytic import GPUS_PER_NODE
 from libra.cost.serving.step_time import ReplicaCost
 
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
-"""Calibrated on a real engine, compared with published measurements, or neither."""
+"""The evidence for a cost: calibrated on a real engine, checked against published data, or neither."""
 
 _MEASURED: Final = 3.0
 _BESIDE_A_MEASUREMENT: Final = 15.0
-"""Of a model that was measured at half or twice the TP size. The one such step that was left out of a fit, from TP 4
-to 8, was 10 % off in the median."""
+"""The minimum error, in percent, if the model was measured only at half or twice the TP size. The only such
+held-out extrapolation, from TP 4 to 8, had a median error of 10 %.
+"""
 _UNCHECKED: Final = 30.0
 _ACROSS_NODES: Final = 75.0
-"""Of an engine that spans nodes. No step of one was measured, and whole RL steps with them were up to 76 % off."""
+"""The error, in percent, for a multi-node engine. Its steps were never measured, and whole RL steps with such
+engines were up to 76 % off.
+"""
 _SIMILAR_SIZE: Final = 2.5
-"""A measurement stands for models with up to so many times more or fewer parameters."""
+"""A measurement applies to models whose parameter count is within this factor of the measured model's."""
 
 
 class _Measurement(NamedTuple):
-    """A model that was measured at some TP sizes, and the error of its kind on that GPU.
+    """A benchmarked model with its TP sizes, and the cost model's error for that model kind and GPU.
 
-    kind: `dense` and `moe` have plain attention and bfloat16. `any dense` has any precision, and `any moe` any
-    attention too.
+    Attributes:
+        kind: `dense` and `moe` require standard attention and bfloat16. `any dense` allows any precision, and
+            `any moe` also any attention type.
     """
 
     gpu: str
@@ -42,7 +46,8 @@ class _Measurement(NamedTuple):
 
 
 _MEASUREMENTS: Final = (
-    # `python -m benchmarks.published serving.csv` and the H200's grids. All but A100's were fitted.
+    # From `python -m benchmarks.published serving.csv` and the H200 benchmark grids. All but the A100 data
+    # were used for fitting.
     _Measurement("H100", "dense", 8, (1,), 7.0),
     _Measurement("H100", "dense", 15, (1,), 7.0),
     _Measurement("H100", "dense", 33, (1, 2, 4), 7.0),
@@ -56,7 +61,7 @@ _MEASUREMENTS: Final = (
     _Measurement("A100", "dense", 15, (1,), 16.0),
     _Measurement("A100", "dense", 34, (2,), 16.0),
     _Measurement("A100", "dense", 69, (4,), 16.0),
-    # `python -m benchmarks.engines`, whose rows were in no fit.
+    # From `python -m benchmarks.engines`, whose data were never used for fitting.
     _Measurement("H100", "any dense", 71, (2, 8), 14.0),
     _Measurement("H200", "any dense", 71, (1, 4, 8), 15.0),
     _Measurement("B200", "any dense", 71, (1, 2, 4), 20.0),
@@ -69,18 +74,23 @@ _MEASUREMENTS: Final = (
     _Measurement("B200", "any moe", 671, (4,), 22.0),
 )
 _WITH_RANKS: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0, "GB200": 22.0}
-"""Of data-parallel attention. Its decode steps have a smaller error there, but they are all that was measured."""
+"""The error, in percent, with data-parallel attention, by GPU. The measured error is smaller, but covers only
+decode steps.
+"""
 _BILLIONS_WITH_RANKS: Final = 671
 STEP_PERCENT: Final = 27.0
-"""Of whole training steps on H100 and GB200. The rows include those that a profile was fitted to."""
+"""The percentage error of whole training steps on H100 and GB200, including the data used to fit profiles."""
 
 
 @dataclass(frozen=True, slots=True)
 class CostError:
-    """The expected error of one setup's times.
+    """The expected error of the times that the cost models predict for one setup.
 
-    basis, engine_percent: of its engines' steps, at the least certain TP size. unchecked: what was never compared
-    with a measurement, such as `H800`. percent: of its time as a whole, which is a training step's if it trains.
+    Attributes:
+        basis: The evidence for `engine_percent`.
+        engine_percent: The error of engine step times, at the least certain TP size.
+        unchecked: What was never compared with a measurement, such as `H800`.
+        percent: The error of the overall time. With training, it is at least that of a training step.
     """
 
     basis: Basis
@@ -92,7 +102,11 @@ class CostError:
 def cost_error(
     gpu: Gpu, model: Model, costs: Iterable[ReplicaCost], *, training: bool, fitted: bool
 ) -> CostError:
-    """Return the error of replicas with these costs. fitted: their analytic model is the fitted one."""
+    """Return the expected prediction error for a setup whose replicas have the given cost models.
+
+    Args:
+        fitted: Whether the analytic cost model uses its fitted constants.
+    """
     errors = (_replica_error(gpu, model, cost, fitted=fitted) for cost in costs)
     engine_percent, basis, unchecked = max(errors)
     percent = max(engine_percent, STEP_PERCENT) if training else engine_percent
@@ -100,7 +114,7 @@ def cost_error(
 
 
 def _replica_error(gpu: Gpu, model: Model, cost: ReplicaCost, *, fitted: bool) -> tuple[float, Basis, str]:
-    """Return the error in per cent, its basis, and what was never checked."""
+    """Return a replica's percentage error, the evidence for it, and what was never measured."""
     if cost.method == "measured":
         return _MEASURED, "measured", ""
     if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
@@ -134,7 +148,7 @@ def _is_similar(model: Model, billions: float) -> bool:
 
 
 def _kinds_of(model: Model) -> list[str]:
-    """Return the kinds of `_Measurement` that stand for a model."""
+    """Return the values of `_Measurement.kind` that apply to a model."""
     mixers = [layer.mixer for layer, _ in model.kinds]
     is_plain = all(mixer.kind == "attention" and not mixer.window for mixer in mixers)
     is_bf16 = (model.weight_dtype, model.kv_dtype) == ("bf16", "bf16")

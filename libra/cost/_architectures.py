@@ -1,4 +1,7 @@
-"""Decides whose measurements and fitted constants hold for a GPU, so that a small change of a figure keeps them."""
+"""The matching of a custom GPU to the catalogue GPU whose measurements and fitted constants apply.
+
+This keeps them in use after a small change to a GPU's specs.
+"""
 
 import math
 from functools import cache
@@ -7,12 +10,12 @@ from typing import Final
 from libra.cost.hardware import Gpu, find_gpu, gpu_names
 
 _ALIKE: Final = 1.2
-"""A GPU without `base` resembles a catalogue entry if no rate differs by more than this factor."""
+"""A GPU without `base` matches a catalogue entry if bandwidths and peak FLOP/s are within this factor."""
 
 
 @cache
 def reference_of(gpu: Gpu) -> Gpu | None:
-    """Return the catalogue entry that a GPU varies: its `base`, or else the one that it resembles most."""
+    """Return the catalogue GPU that `gpu` is a variant of: its `base`, the closest similar GPU, or None."""
     listed = [find_gpu(name) for name in ([gpu.base] if gpu.base else gpu_names())]
     candidates = [each for each in listed if gpu.architecture in ("", each.architecture)]
     closest = min(candidates, key=lambda each: _distance(each, gpu), default=None)
@@ -22,13 +25,13 @@ def reference_of(gpu: Gpu) -> Gpu | None:
 
 
 def architecture_of(gpu: Gpu) -> str:
-    """Return the GPU's `architecture`, which by default is that of its reference."""
+    """Return the GPU's `architecture`, defaulting to that of the matching catalogue GPU, or "other"."""
     reference = reference_of(gpu)
     return gpu.architecture or (reference.architecture if reference else "other")
 
 
 def is_cpu(gpu: Gpu) -> bool:
-    """Whether the device is a CPU, whose figures are no datasheet."""
+    """Return whether the device is a CPU, whose specs do not come from a datasheet."""
     return gpu.name == "CPU" or architecture_of(gpu) == "cpu"
 
 

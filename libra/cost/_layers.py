@@ -1,8 +1,8 @@
-"""The kinds of layer that models are made of, each with its parameters, FLOPs, and KV or state bytes.
+"""Decoder layer types, with their parameter counts, FLOPs, and KV cache or recurrent state sizes.
 
-A layer is a mixer (attention or a recurrence) followed by a feed-forward block; either may be absent. Cost models
-read only these figures, so a new family needs no change in them. Cache sizes follow vLLM 0.32
-(`kv_cache_interface.py` and `mamba_utils.py`), without its padding of pages.
+A layer is a token mixer (attention or a recurrence) followed by a feed-forward block; either may be absent.
+The cost models read only these quantities, so a new model family does not change them. Cache sizes follow
+vLLM 0.32 (`kv_cache_interface.py` and `mamba_utils.py`), without page padding.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 
 class Projection(NamedTuple):
-    """A linear layer outside the routed experts, under the last part of its name in transformers."""
+    """A linear layer outside the routed experts, named as in transformers (such as `q_proj`)."""
 
     name: str
     inputs: int
@@ -19,7 +19,7 @@ class Projection(NamedTuple):
 
 
 def fused(projections: tuple[Projection, ...], name: str, *parts: str) -> tuple[Projection, ...]:
-    """Return the projections with `parts`, which have the same input, joined into one."""
+    """Return the projections with those in `parts`, which share an input, fused into one called `name`."""
     joined = [each for each in projections if each.name in parts]
     whole = Projection(name, joined[0].inputs, sum(each.outputs for each in joined))
     return (whole, *(each for each in projections if each.name not in parts))
@@ -27,17 +27,29 @@ def fused(projections: tuple[Projection, ...], name: str, *parts: str) -> tuple[
 
 @dataclass(frozen=True, slots=True)
 class Mixer:
-    """The block that mixes tokens. Widths count numbers per token, over all heads unless stated.
+    """The sizes and FLOPs of a layer's token-mixing block, which is attention or a recurrence.
 
-    params: projections. copied_params: those among them that each TP rank of an engine holds whole.
-    heads: TP must divide them. kv_heads: copied where TP exceeds them.
-    elementwise_width: normalised, rotated or gated. exchanged_width: sent to other context-parallel ranks.
-    kept_width: kept for the backward pass. kv_width: cached, per KV head.
-    pair_flops, decode_flops: per query token and attended token, in prefill or training, and in decoding.
-    window: a token attends to at most so many; 0 for all. With `is_sparse`, an indexer picks them from the whole
-    context, which stays cached; it keeps `index_bytes` a token and spends `index_flops` a pair.
-    state_bytes, group_state_bytes: a recurrence's state per sequence, split by heads and by `kv_heads`.
-    scan_flops: its work per token. has_own_cache: false where it reads the keys and values of an earlier layer.
+    Widths are elements per token, summed over all heads unless stated otherwise.
+
+    Attributes:
+        params: The projections' parameters.
+        copied_params: The part of `params` replicated on every TP rank of an engine.
+        heads: The head count, which the TP size must divide.
+        kv_heads: The KV head count. They are replicated if the TP size is larger.
+        elementwise_width: Elements that are normalized, rotated or gated.
+        exchanged_width: Elements sent to other context-parallel ranks.
+        kept_width: Elements saved for the backward pass.
+        kv_width: Elements cached per KV head.
+        pair_flops: FLOPs per pair of query and attended token, in prefill or training.
+        decode_flops: The same for decoding.
+        window: The maximum number of attended tokens, or 0 for no limit.
+        is_sparse: Whether an indexer selects those tokens from the whole context, which stays cached.
+        index_bytes: The indexer's cache per token.
+        index_flops: The indexer's FLOPs per token pair.
+        state_bytes: The recurrent state per sequence that is sharded by `heads`.
+        group_state_bytes: The recurrent state per sequence for each of the `kv_heads`.
+        scan_flops: The recurrence's FLOPs per token.
+        has_own_cache: False if the layer reuses an earlier layer's keys and values.
     """
 
     kind: Literal["none", "attention", "latent", "linear"] = "none"
@@ -63,23 +75,24 @@ class Mixer:
     projections: tuple[Projection, ...] = field(default=(), compare=False, repr=False)
 
     def kv_bytes(self, tp: int, number_bytes: int) -> int:
-        """Keys and values of one token on one of `tp` GPUs."""
+        """Return the bytes of one token's keys and values on one of `tp` GPUs."""
         return -(-self.kv_heads // tp) * self.kv_width * number_bytes
 
     def cached_bytes(self, tp: int, number_bytes: int) -> int:
-        """Return the part of `kv_bytes` that this layer stores."""
+        """Return the per-GPU KV cache bytes per token, or 0 if the layer reuses another layer's cache."""
         return self.kv_bytes(tp, number_bytes) * self.has_own_cache
 
     def recurrent_bytes(self, tp: int) -> int:
-        """The recurrent state of one sequence on one of `tp` GPUs."""
+        """Return the bytes of one sequence's recurrent state on one of `tp` GPUs."""
         return self.state_bytes // tp + -(-self.kv_heads // tp) * self.group_state_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class FeedForward:
-    """A dense FFN, routed experts, or both (shared experts).
+    """The sizes of a feed-forward block: a dense FFN, routed experts, or both (shared experts).
 
-    params, width: of the dense part, which every token passes through. expert_params, expert_width: of one expert.
+    `params` and `width` describe the dense part, which every token passes through. `expert_params` and
+    `expert_width` describe one routed expert.
     """
 
     params: int = 0
@@ -94,10 +107,12 @@ class FeedForward:
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """One decoder layer. norm_params: of the norms around its blocks.
+    """One decoder layer, made of a token mixer and a feed-forward block.
 
-    num_blocks: 1 where the mixer or the FFN is absent. Under TP each block ends in an all-reduce.
-    lookup_params: the layer's own token embedding, of which a token reads one row.
+    Attributes:
+        norm_params: The parameters of the norms around the blocks.
+        num_blocks: 1 if the mixer or the FFN is absent. Under TP, each block ends in an all-reduce.
+        lookup_params: The size of the layer's own token embedding table. Each token reads one row.
     """
 
     mixer: Mixer
@@ -108,12 +123,12 @@ class Layer:
 
     @property
     def split_params(self) -> int:
-        """Parameters outside the routed experts that TP splits."""
+        """The number of parameters that TP shards, excluding routed experts."""
         return self.mixer.params + self.ffn.params
 
     @property
     def small_params(self) -> int:
-        """Norms and the router, which every rank holds whole."""
+        """The number of norm and router parameters, which are replicated on every rank."""
         return self.norm_params + self.mixer.norm_params + self.ffn.router_params
 
 
@@ -128,7 +143,12 @@ def attention(
     gated: bool = False,
     window: int = 0,
 ) -> Mixer:
-    """Grouped-query attention. bias: on Q, K and V. gated: a further projection gates the output."""
+    """Return the sizes and FLOPs of a grouped-query attention block.
+
+    Args:
+        bias: Whether Q, K and V have biases.
+        gated: Whether an extra projection gates the output.
+    """
     qkv = head_dim * (heads * (1 + gated) + 2 * kv_heads)
     return Mixer(
         kind="attention",
@@ -155,9 +175,10 @@ def attention(
 def latent_attention(
     hidden: int, heads: int, *, q_rank: int, kv_rank: int, nope_dim: int, rope_dim: int, value_dim: int
 ) -> Mixer:
-    """Multi-head latent attention (arXiv 2405.04434). q_rank: 0 where queries are not compressed.
+    """Return the sizes and FLOPs of a multi-head latent attention block (arXiv 2405.04434).
 
-    Every TP rank caches the whole latent. Decoding attends to it directly, while prefill expands it into heads.
+    Every TP rank caches the whole latent. Decoding attends to it directly, while prefill expands it into
+    heads. `q_rank` is 0 if queries are not compressed.
     """
     key_dim = nope_dim + rope_dim
     down = hidden * (q_rank + kv_rank + rope_dim)
@@ -187,7 +208,10 @@ def latent_attention(
 
 
 def with_indexer(latent: Mixer, hidden: int, *, q_rank: int, heads: int, head_dim: int, top_k: int) -> Mixer:
-    """DeepSeek's sparse attention (arXiv 2512.02556). The indexer caches FP8 keys with a scale for each 128."""
+    """Add the indexer of DeepSeek's sparse attention (arXiv 2512.02556) to a latent attention block.
+
+    The indexer caches FP8 keys, with one scale per 128 elements.
+    """
     params = q_rank * heads * head_dim + hidden * (head_dim + heads)
     return replace(
         latent,
@@ -212,10 +236,11 @@ def recurrence(
     number_bytes: int,
     delta: bool,
 ) -> Mixer:
-    """Mamba-2 (arXiv 2405.21060), or with `delta` Gated DeltaNet (arXiv 2412.06464).
+    """Return the sizes and FLOPs of a Mamba-2 block, or of a Gated DeltaNet block if `delta` is set.
 
-    Each head has a `head_dim` x `state_dim` state of `number_bytes` numbers, and `groups` of heads share queries and
-    keys. A convolution keeps its last `kernel - 1` inputs in bf16.
+    Each head has a `head_dim` x `state_dim` state with `number_bytes` per element. The heads form `groups`
+    that share queries and keys. A convolution keeps its last `kernel - 1` inputs in bf16. See arXiv
+    2405.21060 and 2412.06464.
     """
     inner, shared = heads * head_dim, 2 * groups * state_dim
     projected = 2 * inner + shared + heads * (1 + delta)
@@ -240,7 +265,7 @@ def recurrence(
 
 
 def dense(hidden: int, width: int, *, gated: bool = True) -> FeedForward:
-    """An FFN with up and down projections, and a gate unless `gated` is false."""
+    """Return the sizes of a dense FFN with up and down projections, plus a gate if `gated`."""
     inputs = [Projection(name, hidden, width) for name in ("gate_proj", "up_proj")[not gated :]]
     projections = (*inputs, Projection("down_proj", width, hidden)) if width else ()
     return FeedForward(params=(2 + gated) * hidden * width, width=width, projections=projections)
@@ -249,7 +274,10 @@ def dense(hidden: int, width: int, *, gated: bool = True) -> FeedForward:
 def experts(
     hidden: int, width: int, count: int, per_token: int, *, shared_width: int = 0, gated: bool = True
 ) -> FeedForward:
-    """`count` routed experts of `width`, beside shared experts of `shared_width` in all."""
+    """Return the sizes of an MoE block with `count` routed experts, each of the given `width`.
+
+    `shared_width` is the combined width of the shared experts.
+    """
     return replace(
         dense(hidden, shared_width, gated=gated),
         num_experts=count,
@@ -261,5 +289,5 @@ def experts(
 
 
 def count_lookup_params(kinds: Iterable[tuple[Layer, int]]) -> int:
-    """Return the parameters of the layers' own token embeddings, which are stored but never multiplied."""
+    """Return the parameter count of the per-layer token embeddings, which are only looked up."""
     return sum(count * layer.lookup_params for layer, count in kinds)

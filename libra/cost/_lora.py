@@ -1,4 +1,4 @@
-"""LoRA (arXiv 2106.09685): its settings, and which matrices of a model it adapts."""
+"""LoRA settings (arXiv 2106.09685), and the selection of the matrices to adapt."""
 
 import math
 from collections.abc import Iterable
@@ -8,27 +8,32 @@ from typing import Final
 from libra.cost._layers import Layer, Projection
 
 MAX_RANK: Final = 512
-"""The largest rank that vLLM serves."""
+"""The largest LoRA rank that vLLM supports."""
 NOT_SERVED: Final = ("kv_b_proj",)
-"""vLLM folds this matrix of latent attention into its kernel, and would ignore its adapter."""
+"""Matrices that cannot be adapted. vLLM folds this latent attention matrix into its kernel, and would ignore
+the adapter.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class LoraConfig:
-    """Train a low-rank adapter and keep the model's own weights frozen."""
+    """Settings for LoRA, which trains a low-rank adapter and keeps the base weights frozen."""
 
     rank: int = 16
-    """Rank of each adapter, from 1 to 512."""
+    """The rank of each adapter, from 1 to 512."""
     alpha: float = 32.0
-    """An adapter's output is scaled by alpha / rank."""
+    """The LoRA scaling parameter. An adapter's output is multiplied by alpha / rank."""
     target_modules: tuple[str, ...] = ()
-    """Linear layers to adapt, by the last part of their names in transformers, such as `q_proj`; empty for all those
-    of attention and of dense or shared FFNs. Routed experts stay frozen."""
+    """The linear layers to adapt, by the last part of their names in transformers, such as `q_proj`. If
+    empty, all linear layers of attention and of dense or shared FFNs are adapted. Routed experts stay frozen.
+    """
     adapter_path: str = ""
-    """The folder of a peft adapter to start from; empty for a new one. It gives the defaults of the other three
-    settings, and with the model it is the reference. A `model_path` that holds an adapter sets it."""
+    """The directory of a peft adapter to start from, or empty for a new adapter. It supplies the defaults of
+    `rank`, `alpha` and `target_modules`, and the base model with this adapter is the reference policy. It is
+    set automatically if `model_path` contains an adapter.
+    """
     dropout: float = 0.0
-    """Share of each adapter's inputs that is dropped while gradients are computed."""
+    """The dropout probability for each adapter's inputs, applied only while computing gradients."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.rank <= MAX_RANK:
@@ -51,7 +56,7 @@ class LoraConfig:
 
 
 def target_names(layers: Iterable[Layer]) -> list[str]:
-    """Return the names that `target_modules` may have for these layers."""
+    """Return the names that are valid in LoRA's `target_modules` for these layers."""
     return list(dict.fromkeys(each.name for layer in layers for each in _servable(layer)))
 
 

@@ -1,14 +1,14 @@
-"""The memory plan of Libra's trainer, which the simulator, the planner and the executor all follow.
+"""The automatic choice of the trainer's memory settings, shared by simulator, planner and executor.
 
-It decides what a job leaves open: the micro-batch, the recomputed layers, where a colocated optimizer lives, and
-whether colocated engines sleep or only pause. Of the choices that fit with a margin, it takes the one with the
-shortest predicted step.
+The memory plan fills in what a job leaves unset: the micro-batch size, the recomputed layers, whether a
+colocated optimizer is offloaded, and whether colocated engines sleep or only pause. Among the choices that
+fit with a margin, it picks the shortest predicted step.
 
-A key that saves memory must lower the peak, so the plan may not spend what it frees. The choices are therefore made
-for a reference job without such keys, and then applied to the job as it is.
+A memory-saving option must lower peak memory, so the plan must not spend what the option frees. The choices
+are therefore made for a reference job without such options, and then applied to the actual job.
 
-The prediction uses neither the job's lengths nor its `cost` section. A real run does not know the former, and a
-calibration must not change what runs. Every trajectory counts as half of the context instead.
+The prediction ignores the job's trajectory lengths, which a real run does not know, and its `cost` section,
+because calibration must not change what runs. Each trajectory is assumed to fill half of the context.
 """
 
 from contextlib import suppress
@@ -37,24 +37,26 @@ from libra.cost.transitions import TransitionCost
 EngineMode: TypeAlias = Literal["auto", "sleep", "pause"]
 
 _SHARE_WITH_ENGINE: Final = 0.95
-"""The fraction of a GPU that a trainer and a paused or sleeping engine may fill together. Most of both is weights,
-optimizer state and a cache of fixed size, which are known exactly, so the margin is smaller than a lone trainer's."""
+"""The fraction of GPU memory that a trainer and a paused or sleeping engine may use together. Most of it is
+weights, optimizer state and a fixed-size cache, which are known exactly, so the margin is smaller than for a
+trainer alone.
+"""
 _ASSUMED_LENGTH: Final = 0.5
-"""Share of the context that a trajectory is taken to have."""
+"""The assumed length of a trajectory, as a fraction of the maximum context."""
 _GROWTH: Final = (1.25, 1.5, 1.75, 2.0)
-"""The factors by which a micro-batch may grow in one round."""
+"""The factors by which the micro-batch may grow in one iteration of the search."""
 _LEAST_GAIN: Final = 0.005
-"""A larger micro-batch takes more memory, so it has to shorten the step by this share."""
+"""The minimum fraction of the step time that a larger micro-batch must save, since it takes more memory."""
 _COSTS: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class EngineMemory:
-    """What a job says about the memory of its colocated engines.
+    """A job's memory settings for the inference engines colocated with the trainer.
 
     Attributes:
-        cache_bytes: The size of each GPU's KV cache, if the job fixes it.
-        cache_blocks: The same in blocks.
+        cache_bytes: The KV cache size per GPU, if the job sets it.
+        cache_blocks: The KV cache size in blocks, if the job sets it.
         sleeping_gib: The memory that a sleeping engine keeps on each GPU.
     """
 
@@ -68,9 +70,11 @@ class EngineMemory:
 
 @dataclass(frozen=True, slots=True)
 class SharedEngines:
-    """The engines on the trainer's GPUs. sizes: their numbers of GPUs, each once.
+    """The inference engines that are colocated on the trainer's GPUs.
 
-    trajectories_per_gpu: in flight, over all GPUs that serve.
+    Attributes:
+        sizes: The distinct GPU counts per engine.
+        trajectories_per_gpu: The in-flight trajectories, averaged over all rollout GPUs.
     """
 
     memory: EngineMemory
@@ -80,7 +84,7 @@ class SharedEngines:
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """The job that a plan is for. engines: None if the trainer has its GPUs to itself."""
+    """The job properties needed to plan trainer memory. `engines` is None without colocation."""
 
     model: Model
     pool: TrainerPool
@@ -90,11 +94,14 @@ class Sizing:
 
 @dataclass(frozen=True, slots=True)
 class MemoryPlan:
-    """How a job uses its trainer's GPUs.
+    """The memory settings chosen for a trainer and its colocated engines.
 
-    layout: a trainer on its own GPUs keeps `recompute: auto`, since a later plan may give it other sizes.
-    cache_bytes: the KV cache on each GPU of an engine that only pauses; None if engines sleep.
-    engine_gib: all that such an engine keeps there. warning: about a key that could not be followed.
+    Attributes:
+        layout: The trainer's layout. Without colocation it may keep `recompute: auto`, since a later plan may
+            change the parallel sizes.
+        cache_bytes: The per-GPU KV cache of an engine that only pauses, or None if engines sleep.
+        engine_gib: The total memory that a paused engine keeps on each GPU.
+        warning: A message about a setting that could not be honored.
     """
 
     layout: TrainLayout
@@ -109,11 +116,14 @@ class MemoryPlan:
 
 
 class _NoRoomToPause(UserError):
-    """The engines are told to pause, but do not fit beside the trainer."""
+    """An error raised if engines are configured to pause, but do not fit in memory with the trainer."""
 
 
 def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
-    """Return a colocated trainer's settings with its optimizer on the host, by which open sizes are chosen."""
+    """Return the config with the optimizer offloaded to the host, if it is for Libra's own trainer.
+
+    A colocated trainer's unset parallel sizes are chosen under these settings.
+    """
     optimizer = config.optimizer
     if config.implementation != "libra" or optimizer.optimizer_cpu_offload:
         return config
@@ -129,10 +139,12 @@ def degrees_of(layout: TrainLayout) -> Degrees:
 def choose_degrees(
     config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: EngineMemory | None
 ) -> Degrees:
-    """Choose the parallel sizes that `config` leaves open: the smallest that fit without its memory savings.
+    """Choose the smallest parallel sizes that fit in memory, for those that `config` leaves unset.
+
+    The config's memory-saving options are ignored, unless the result would not fit.
 
     Args:
-        place: The key that an error names if no setting is to blame.
+        place: The config key to report in an error that no specific setting caused.
         engines: The memory settings of colocated engines, or None if the trainer has its own GPUs.
 
     Raises:
@@ -157,14 +169,14 @@ def choose_degrees(
     return degrees if memory.total_gib <= room_gib else nearest(leanest)
 
 
-@lru_cache(maxsize=4096)  # Every resolved variant of a job asks again.
+@lru_cache(maxsize=4096)  # Called again for every resolved variant of a job.
 def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
-    """Decide what `config` leaves open for a trainer of these sizes.
+    """Choose the memory settings that `config` leaves unset, for a trainer with these parallel sizes.
 
-    If nothing fits, the plan is the one that needs the least memory, and the caller's own check rejects it.
+    If nothing fits, return the plan that needs the least memory, for the caller's own check to reject.
 
     Raises:
-        UserError: If the sizes cannot be built, or if the engines are told to pause but do not fit.
+        UserError: If the sizes are invalid, or if the engines are configured to pause but do not fit.
     """
     has_choices = config.plan_memory or config.recompute == "auto"
     if config.memory_plan_version == 1 or not has_choices:
@@ -174,7 +186,7 @@ def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> M
 
 @lru_cache(maxsize=4096)
 def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
-    """Return the plan with the shortest step among those that fit."""
+    """Return the memory plan with the shortest predicted step among those that fit."""
     if job.engines is not None and config.implementation == "libra":
         return _colocated(config, degrees, job, job.engines)
     return MemoryPlan(_with_micro_batch(config, degrees, job, job.pool.gpu))
@@ -184,7 +196,7 @@ def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> Memo
 
 
 def _without_switches(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
-    """Undo the settings that can only save memory, whatever the plan would choose."""
+    """Return the config without the options that always save memory, whatever the plan chooses."""
     optimizer = replace(config.optimizer, use_precision_aware_optimizer=False)
     if optimizer.optimizer_cpu_offload:
         optimizer = replace(optimizer, optimizer_cpu_offload=None, optimizer_offload_fraction=1.0)
@@ -192,12 +204,13 @@ def _without_switches(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
 
 
 def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan | None:
-    """Return the fastest plan of the job without its memory savings, or None if its engines could not pause then.
+    """Return the fastest memory plan for the job with its memory-saving options removed.
 
-    A size such as the micro-batch is a saving only if it is below the plan's own choice. A larger one is put back
-    into the reference job, which is planned again to make room for it.
+    A value such as the micro-batch size counts as a saving only if it is below the plan's own choice. A
+    larger value is restored, and the job is planned again to make room for it. Return None if the engines
+    must pause but do not fit without the savings.
     """
-    # Version 1 is the plain search, which may spend all that fits.
+    # Version 1 is the plain search, which may use all available memory.
     reference = replace(
         _without_switches(config),
         plan_memory=True,
@@ -242,7 +255,10 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
 def _following(
     reference: MemoryPlan | None, config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
 ) -> MemoryPlan:
-    """Return the job's plan, in which each open choice is the reference's, or the leanest if there is none."""
+    """Return the job's memory plan, copying each unset choice from the `reference` plan.
+
+    If `reference` is None, use the choices that need the least memory.
+    """
     fixed = replace(config, plan_memory=False)
     if config.recompute == "auto":
         chosen = reference.layout if reference else TrainLayout(recompute="full")
@@ -281,7 +297,10 @@ def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
 
 
 def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, gpu: Gpu) -> TrainLayout:
-    """Grow an open micro-batch from one longest sequence while that pays. gpu: with the memory that it may use."""
+    """Return the layout, growing an unset micro-batch size for as long as that shortens the step.
+
+    The search starts at one maximum-length sequence. `gpu` has only the memory available to the trainer.
+    """
     longest = job.pool.longest_sequence_tokens
     best = layout_with(config, degrees, longest)
     if config.micro_batch_tokens or not config.plan_memory or not _fits(best, job, gpu):
@@ -297,7 +316,7 @@ def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
 
 
 def _memory(layout: TrainLayout, job: Sizing) -> TrainMemory:
-    """Return the peak of a rank. Under `recompute: auto`, it is that with all layers recomputed."""
+    """Return a trainer rank's peak memory, treating `recompute: auto` as full recomputation."""
     longest = job.pool.longest_sequence_tokens
     return feasibility(job.pool.gpu, job.model, layout, longest_sequence_tokens=longest).memory
 
@@ -307,10 +326,10 @@ def _fits(layout: TrainLayout, job: Sizing, gpu: Gpu) -> bool:
 
 
 def _train_s(layout: TrainLayout, job: Sizing, gpu: Gpu) -> float:
-    """Return the time of a train step, with what its number of micro-batches adds.
+    """Return the train step time, plus the gradient accumulation overhead of its micro-batches.
 
-    Each micro-batch reads and writes all float32 gradients. The cost model has that within its efficiency, for
-    micro-batches of one size.
+    Each micro-batch reads and writes all float32 gradients. The cost model's efficiency includes this
+    overhead, but only for one micro-batch size.
     """
     layout = fit_recompute(gpu, job.model, layout)
     length = _ASSUMED_LENGTH * job.pool.longest_sequence_tokens
@@ -326,7 +345,7 @@ def _train_s(layout: TrainLayout, job: Sizing, gpu: Gpu) -> float:
 def _colocated(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
-    """Choose where the optimizer lives, and whether engines sleep."""
+    """Choose whether a colocated trainer offloads its optimizer, and whether engines sleep or pause."""
     asked = config.optimizer.optimizer_cpu_offload
     offloaded = with_offloaded_optimizer(config)
     resident = replace(config, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
@@ -354,7 +373,7 @@ def _fitting_plans(
     engines: SharedEngines,
     leanest: MemoryPlan,
 ) -> list[MemoryPlan]:
-    """Return the plans for these settings of the trainer that the engines' mode allows, and that fit."""
+    """Return the plans that fit in memory, for each trainer config and allowed engine mode (sleep, pause)."""
     mode, gpu = engines.memory.mode, _beside_engine(job.pool.gpu, engines.memory.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
@@ -370,12 +389,15 @@ def _fitting_plans(
 
 
 def _room_gib(gpu: Gpu, engine_gib: float) -> float:
-    """Return the memory that a trainer may fill while an engine keeps `engine_gib` of its GPU."""
+    """Return the memory available to a trainer while an engine keeps `engine_gib` on the same GPU."""
     return min(AUTO_MEMORY_SHARE * gpu.memory_gib, _SHARE_WITH_ENGINE * gpu.memory_gib - engine_gib)
 
 
 def _beside_engine(gpu: Gpu, engine_gib: float) -> Gpu:
-    """Return a smaller GPU, whose usual margin leaves the trainer just its room beside the engine."""
+    """Return a copy of `gpu` with its memory reduced to account for a colocated engine.
+
+    After the usual safety margin, exactly the memory available to the trainer remains.
+    """
     room_gib = _room_gib(gpu, engine_gib)
     return replace(gpu, memory_gib=min(gpu.memory_gib, room_gib / AUTO_MEMORY_SHARE))
 
@@ -391,7 +413,7 @@ def _sleeping(
 def _pausing(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
 ) -> MemoryPlan | None:
-    """Return the plan in which the trainer has what its engine leaves, or None if that is too little."""
+    """Return the plan in which paused engines keep their memory, or None if the trainer cannot fit too."""
     engine_gib = _engine_gib(job, engines, cache_bytes)
     if _room_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _sequence_bytes(job, engines):
         return None
@@ -403,24 +425,24 @@ def _pausing(
 
 
 def _has_known_cache(job: Sizing) -> bool:
-    """Whether the engines' memory is known before they start: plain attention on every layer, on a GPU."""
+    """Return whether engine memory is predictable, which needs a GPU and standard attention throughout."""
     model = job.model
     return not (model.layers or model.caveat or model.attention_dp or is_cpu(job.pool.gpu))
 
 
 def _engine_gib(job: Sizing, engines: SharedEngines, cache_bytes: float) -> float:
-    """Return what the fullest engine keeps on a GPU beside a cache of this size, the cache included."""
+    """Return the largest per-GPU memory use among the engines: weights, workspace and this KV cache."""
     weight_bytes = max(job.model.served_bytes(size) for size in engines.sizes)
     return (weight_bytes + cache_bytes) / GIB + job.pool.gpu.engine_workspace_gib
 
 
 def _sequence_bytes(job: Sizing, engines: SharedEngines) -> int:
-    """Return the least cache with which vLLM starts: one longest sequence, and the block that it never uses."""
+    """Return the smallest KV cache that vLLM accepts: one maximum-length sequence plus a reserved block."""
     return _cache_bytes_for(job, engines, trajectories_per_gpu=0.0)
 
 
 def _cache_bytes_for(job: Sizing, engines: SharedEngines, trajectories_per_gpu: float) -> int:
-    """Return a GPU's cache that holds so many trajectories at the full context, and at least one."""
+    """Return the per-GPU KV cache bytes needed for this many full-context trajectories, at least one."""
     model, block = job.model, engines.memory.block_tokens
     needs: list[int] = []
     for size in engines.sizes:
@@ -439,7 +461,7 @@ def _given_cache_bytes(job: Sizing, engines: SharedEngines) -> int | None:
 
 
 def _free_cache_bytes(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
-    """Return the cache that a sleeping engine's share of the GPU holds, beside this plan's idle trainer."""
+    """Return the per-GPU KV cache bytes available to an engine while this plan's trainer is idle."""
     gpu_gib = job.pool.gpu.memory_gib
     share = share_beside_trainer(engines.memory.utilization, gpu_gib, _turns(plan, job, engines).resident_gib)
     return int((share * gpu_gib - _engine_gib(job, engines, 0)) * GIB)
@@ -451,7 +473,10 @@ def _has_cache(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> bool:
 
 
 def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
-    """Return the cache of an engine that pauses: all that it could use if it slept, so that no rollout is slower."""
+    """Return the KV cache size for an engine that pauses instead of sleeping.
+
+    Unless the job sets it, this is all that the engine could use if it slept, so rollouts are no slower.
+    """
     usable = _cache_bytes_for(job, engines, engines.trajectories_per_gpu)
     return _given_cache_bytes(job, engines) or min(usable, _free_cache_bytes(leanest, job, engines))
 
@@ -462,17 +487,17 @@ def _turns(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationC
 
 
 def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
-    """Return the parts of a colocated step that depend on the plan."""
+    """Return the plan-dependent part of a colocated step's time: training, GPU handover and decoding."""
     turns, size = _turns(plan, job, engines), min(engines.sizes)
     handover_s = turns.sleep_s(size) + turns.offload_s() + turns.wake_s(size)
     return _train_s(plan.layout, job, job.pool.gpu) + handover_s + _decode_s(plan, job, engines)
 
 
 def _decode_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
-    """Return the time in which a rollout reads the weights, which is the part that a small cache prolongs.
+    """Return the time that a rollout spends reading weights, which grows if the KV cache is small.
 
-    Trajectories that do not fit the cache together run in waves, and each wave reads the weights for every token:
-    waves x tokens of a trajectory x bytes of the weights / bandwidth.
+    Trajectories that do not fit in the cache together run in waves, and each wave reads the weights for every
+    token: waves x tokens per trajectory x weight bytes / bandwidth.
     """
     cache_bytes = (
         plan.cache_bytes or _given_cache_bytes(job, engines) or _free_cache_bytes(plan, job, engines)

@@ -1,17 +1,18 @@
-"""Seconds of collective operations between GPUs, from bytes, group and links: alpha-beta, chunks pipelined.
+"""An alpha-beta model of the duration of GPU collectives, with pipelined chunks.
 
-    seconds = max(floor, latency + slowest of (bytes over a link / what the link really carries))
+    seconds = max(floor, latency + max over links of (bytes on the link / effective bandwidth))
 
-Bytes over a link follow NCCL's definition of bus bandwidth (nccl-tests, PERFORMANCE.md) for n ranks and a buffer of
-B bytes: all-reduce 2 (n-1)/n B, all-gather and reduce-scatter (n-1)/n B, all-to-all (n-1)/n B, broadcast and
-point-to-point B. B is the whole buffer: what all-gather ends with, what reduce-scatter and all-to-all start with.
+Bytes on a link follow NCCL's definition of bus bandwidth (nccl-tests, PERFORMANCE.md). For n ranks and a
+buffer of B bytes, all-reduce moves 2 (n-1)/n B; all-gather, reduce-scatter and all-to-all move (n-1)/n B; and
+broadcast and point-to-point move B. B is the whole buffer: the output of all-gather, or the input of
+reduce-scatter and all-to-all.
 
-A group that spans nodes works on two levels, as NCCL's rings and trees do: the `per_node` ranks of a node share the
-traffic between nodes, each over its own part of the network, while NVLink (or PCIe) carries the node's own part;
-chunks flow through both, so the slower level counts.
+A multi-node group has two levels, like NCCL's rings and trees. The `per_node` ranks of a node split the
+inter-node traffic, each using its own share of the network, while NVLink or PCIe carries the intra-node
+traffic. Chunks flow through both levels, so the slower one sets the time.
 
-Anchor: PyTorch 2.11 with NCCL on two H200 (NVLink, multicast off); see `CollectiveConfig` for what was measured and
-what is assumed. Groups of more than two GPUs, PCIe and networks have not been measured here.
+The model is calibrated with PyTorch 2.11 and NCCL on two H200s (NVLink, multicast off). `CollectiveConfig`
+marks each value as measured or assumed. Larger groups, PCIe and networks were not measured.
 """
 
 from dataclasses import dataclass
@@ -26,18 +27,18 @@ NCCL: Final = "measured: two H200 over NVLink, NCCL"
 
 @dataclass(frozen=True, slots=True)
 class CollectiveConfig:
-    """Bandwidth and latency of collectives."""
+    """The bandwidth efficiencies and latencies of GPU collectives."""
 
     nvlink_reduce_efficiency: float = stamp(
         0.733, f"{NCCL}: 1 GiB in 3.26 ms, 256 MiB in 0.90 ms, 32 MiB in 0.138 ms, each within 9 %"
     )
-    """Share of NVLink bandwidth for all-reduce, reduce-scatter and all-gather."""
+    """The fraction of NVLink bandwidth achieved by all-reduce, reduce-scatter and all-gather."""
     nvlink_copy_efficiency: float = stamp(0.818, f"{NCCL}: broadcast of 1 GiB in 2.91 ms")
-    """Share of NVLink bandwidth for broadcast, all-to-all and point-to-point."""
+    """The fraction of NVLink bandwidth achieved by broadcast, all-to-all and point-to-point."""
     pcie_efficiency: float = stamp(0.5, "assumption: peers share a host bridge")
-    """Share of PCIe bandwidth that collectives reach."""
+    """The fraction of PCIe bandwidth achieved by collectives."""
     network_efficiency: float = stamp(0.85, "assumption: headers and congestion of RDMA")
-    """Share of network bandwidth that collectives reach."""
+    """The fraction of network bandwidth achieved by collectives."""
     latency_s: float = stamp(21e-6, f"{NCCL}: leaves 4 MiB, which ran at the floor, within 12 %")
     """Fixed latency of all-reduce, reduce-scatter and all-gather."""
     copy_latency_s: float = stamp(14e-6, f"{NCCL}: the same of broadcasts")
@@ -67,7 +68,7 @@ class CollectiveConfig:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Ranks of one communicator: `size` in all, at most `per_node` of them on one node."""
+    """The shape of a communicator: `size` ranks in total, at most `per_node` on each node."""
 
     size: int
     per_node: int
@@ -81,13 +82,13 @@ class Group:
 
     @property
     def num_nodes(self) -> int:
-        """Nodes that the group spans."""
+        """The number of nodes that the group spans."""
         return -(-self.size // self.per_node)
 
 
 @dataclass(frozen=True, slots=True)
 class Fabric:
-    """The links of a cluster of nodes with `gpus_per_node` GPUs of one kind. Every method returns seconds."""
+    """A model of a cluster's GPU interconnect that predicts the seconds that collectives take."""
 
     gpu: Gpu
     gpus_per_node: int = 8
@@ -96,32 +97,32 @@ class Fabric:
     def __post_init__(self) -> None:
         if self.gpus_per_node < 1:
             raise UserError(f"gpus_per_node must be at least 1, not {self.gpus_per_node}")
-        # Nodes that NVLink joins, as in a GB200 rack, act as one.
+        # Nodes connected by NVLink, as in a GB200 rack, count as one node.
         object.__setattr__(self, "gpus_per_node", max(self.gpus_per_node, self.gpu.nvlink_domain_gpus))
 
     def group(self, size: int, stride: int = 1) -> Group:
-        """The ranks 0, stride, 2 stride, ... of a cluster filled node by node.
+        """Return the group of `size` ranks spaced `stride` apart, with ranks assigned node by node.
 
-        Ranks of a dimension of a layout lie as far apart as the dimensions inside it are large.
+        The stride of a parallel dimension is the product of the sizes of the dimensions nested inside it.
         """
         if size < 1 or stride < 1:
             raise UserError(f"a group of {size} ranks {stride} apart; both must be at least 1")
         return Group(size, min(size, max(1, self.gpus_per_node // stride)))
 
     def all_reduce_s(self, num_bytes: float, group: Group) -> float:
-        """Every rank ends with the sum of all buffers of `num_bytes`."""
+        """Return the time to all-reduce a buffer of `num_bytes` per rank."""
         return self._ring_s(num_bytes, group, passes=2)
 
     def all_gather_s(self, num_bytes: float, group: Group) -> float:
-        """Every rank ends with `num_bytes`, of which it had its share."""
+        """Return the time of an all-gather whose output on each rank is `num_bytes`."""
         return self._ring_s(num_bytes, group, passes=1)
 
     def reduce_scatter_s(self, num_bytes: float, group: Group) -> float:
-        """Every rank starts with `num_bytes` and ends with its share of the sum."""
+        """Return the time of a reduce-scatter whose input on each rank is `num_bytes`."""
         return self._ring_s(num_bytes, group, passes=1)
 
     def broadcast_s(self, num_bytes: float, group: Group) -> float:
-        """One rank's `num_bytes` reach all; ranks of a node share what comes over the network."""
+        """Return the time to broadcast `num_bytes`. The ranks of a node split its network traffic."""
         if self._nothing(num_bytes, group):
             return 0.0
         inside = num_bytes if group.per_node > 1 else 0.0
@@ -129,7 +130,7 @@ class Fabric:
         return self._copy_s(inside, between, group.per_node - 1, group.num_nodes - 1)
 
     def all_to_all_s(self, num_bytes: float, group: Group) -> float:
-        """Every rank starts with `num_bytes` and sends an equal part of it to each."""
+        """Return the time of an all-to-all in which each rank splits `num_bytes` evenly among all ranks."""
         if self._nothing(num_bytes, group):
             return 0.0
         inside = num_bytes * (group.per_node - 1) / group.size
@@ -137,7 +138,7 @@ class Fabric:
         return self._copy_s(inside, between, min(1, group.per_node - 1), min(1, group.num_nodes - 1))
 
     def point_to_point_s(self, num_bytes: float, *, same_node: bool) -> float:
-        """One rank's `num_bytes` to one other."""
+        """Return the time to send `num_bytes` from one rank to another."""
         pair = Group(2, 2 if same_node else 1)
         if self._nothing(num_bytes, pair):
             return 0.0
@@ -165,7 +166,7 @@ class Fabric:
         return hops * self.config.hop_s + network_hops * self.config.network_hop_s
 
     def _slowest_s(self, inside: float, between: float, nvlink_efficiency: float) -> float:
-        """Bytes over the node's links and over one GPU's share of the network, at the same time."""
+        """Return the longer of the concurrent transfer times for one GPU's intra-node and inter-node bytes."""
         config, gpu = self.config, self.gpu
         efficiency = nvlink_efficiency if gpu.nvlink_bytes_per_s else config.pcie_efficiency
         inside_s = inside / (gpu.node_bytes_per_s * efficiency)

@@ -1,9 +1,10 @@
-"""Memory and time that it costs a trainer and its engines to take turns on the same GPUs.
+"""The memory and time costs of colocation, in which a trainer and engines alternate on the same GPUs.
 
-Between steps the trainer keeps its weights on the GPU and frees its gradients. The generic trainer also moves its
-optimizer state to host memory, and Libra's leaves it where the layout has it. Engines sleep at vLLM's level 2, which
-discards their weights and KV cache. When they wake, the trainer hands them the weights bucket by bucket in GPU
-memory, unless the sync mode is `disk`. Where both fit a GPU, engines may only pause, and nobody frees anything.
+Between steps, the trainer keeps its weights on the GPU and frees its gradients. The generic trainer also
+offloads its optimizer state to the host, while Libra's leaves it where the layout puts it. Engines use vLLM's
+sleep level 2, which discards weights and KV cache (level 1 with LoRA). When they wake, the trainer passes
+them the weights in buckets through GPU memory, unless the sync mode is `disk`. If both fit on a GPU, engines
+may just pause, and no memory is freed.
 """
 
 from dataclasses import dataclass
@@ -15,16 +16,19 @@ from libra.cost.transitions import TransitionCost
 
 
 def share_beside_trainer(utilization: float, gpu_gib: float, resident_gib: float) -> float:
-    """The share of a whole GPU that an engine takes: `utilization` of what the idle trainer leaves."""
+    """Return a colocated engine's GPU memory fraction: `utilization` of what the idle trainer leaves free."""
     return round(utilization * max(0.0, 1.0 - resident_gib / gpu_gib), 4)
 
 
 @dataclass(frozen=True)
 class ColocationCost:
-    """Costs of one cycle. min_tp: the smallest TP size among the shared replicas, whose GPUs hold the largest shard.
+    """The costs of switching shared GPUs from rollout to training and back.
 
-    dedicated: there are also replicas on other GPUs, which load weights as in a split cluster.
-    pauses: the shared replicas pause instead of sleeping.
+    Attributes:
+        min_tp: The smallest TP size among the colocated replicas, which gives the largest shard per GPU.
+        dedicated: Whether there are also replicas on other GPUs, which load weights as in a disaggregated
+            cluster.
+        pauses: Whether colocated replicas pause instead of sleeping.
     """
 
     transitions: TransitionCost
@@ -39,7 +43,7 @@ class ColocationCost:
 
     @property
     def resident_gib(self) -> float:
-        """What the idle trainer keeps on each GPU."""
+        """The memory that the idle trainer keeps on each GPU."""
         memory = self._memory
         if self.pauses:
             return memory.total_gib
@@ -55,9 +59,10 @@ class ColocationCost:
         return self.transitions.sync.config.mode != "disk"
 
     def offload_s(self) -> float:
-        """Added to each train step: optimizer state and reference model travel to the GPU and back.
+        """Return the time per train step to copy optimizer state and reference model to the GPU and back.
 
-        State that the layout offloads is left out, because the train step's own time includes its copies.
+        State that the layout itself offloads is excluded, because the train step time already includes its
+        copies.
         """
         if self.pauses:
             return 0.0
@@ -67,16 +72,23 @@ class ColocationCost:
         return sum(moved_gib / sync.host_copy_gib_per_s(rate) for rate in rates)
 
     def publish_s(self) -> float:
-        """Time to publish for all replicas. A handover prepares nothing, and a folder serves both kinds."""
+        """Return the time to publish new weights for all replicas.
+
+        A handover in GPU memory needs no publication, and one copy on disk serves both colocated and
+        dedicated replicas.
+        """
         sync = self.transitions.sync
         return sync.publish_s(self.layout.num_gpus) if self.dedicated or not self.uses_ipc else 0.0
 
     def sleep_s(self, tp: int) -> float:
-        """An idle replica gives way to the trainer."""
+        """Return the time for an idle replica to sleep or pause, so that the trainer can run."""
         return self.transitions.config.pause_s if self.pauses else self.transitions.sleep_s(tp, 2)
 
     def wake_s(self, tp: int) -> float:
-        """A replica maps its memory again and loads the weights. All that wake together share one handover."""
+        """Return the time for a colocated replica to wake or resume and load the new weights.
+
+        Replicas that wake together share one weight handover.
+        """
         sync = self.transitions.sync
         load_s = sync.handover_s(self.layout) if self.uses_ipc else sync.load_s(tp)
         ready_s = self.transitions.config.resume_s if self.pauses else self.transitions.wake_s(tp, 2)

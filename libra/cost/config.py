@@ -1,4 +1,4 @@
-"""The section `cost` of an experiment."""
+"""The `cost` section of an experiment config."""
 
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -21,7 +21,7 @@ _SIZES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class CostConfig:
-    """Cost models. `python -m sim list costs` shows the source of each default."""
+    """Settings of the cost models. `python -m sim list costs` shows the source of each default."""
 
     rollout: RolloutCostConfig = field(default_factory=RolloutCostConfig)
     train: TrainCostConfig = field(default_factory=TrainCostConfig)
@@ -29,11 +29,14 @@ class CostConfig:
     transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
     migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
     profile: Literal["generic", "libra", "nemo_rl", "nemo_rl_0.8", "slime", "verl"] | None = None
-    """The RL framework to simulate, whose settings fill what the job leaves out; null is `libra` for a real job
-    and otherwise `generic`."""
+    """The RL framework to simulate, which supplies defaults for settings that the job omits. If null, it is
+    `libra` for a training job and `generic` otherwise.
+    """
     fitted_sizes: dict[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])
-    """The range of each size in the run that `calibrate --run` fitted these costs to. A simulation outside one
-    warns; no time depends on them."""
+    """The minimum and maximum of each workload size, such as `tokens_per_step`, in the run to which
+    `calibrate --run` fitted these costs. A simulation outside a range prints a warning. Predicted times are
+    not affected.
+    """
 
     def __post_init__(self) -> None:
         for name, (least, most) in self.fitted_sizes.items():

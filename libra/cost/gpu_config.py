@@ -1,6 +1,6 @@
-"""Reads and checks the description of a GPU that is not in the catalogue: a mapping, or a YAML or JSON file of one.
+"""Parsing and validation of custom GPU specs, given as a mapping or a YAML or JSON file.
 
-The keys are those of `catalogue/gpus.yaml`. With `base`, a catalogue entry supplies the keys that are left out.
+The keys are those of `catalogue/gpus.yaml`. If `base` specifies a catalogue GPU, it supplies omitted keys.
 """
 
 import difflib
@@ -31,7 +31,7 @@ _RANGES: Final = {
     "nvlink_domain_gpus": (1, 1e5, "GPUs, such as 72"),
     "engine_bandwidth_factor": (0.1, 1.1, "multiples of what engines reach on an H100, such as 0.85"),
 }
-"""The lowest and highest value of each number, wide enough for any device but not for a wrong unit."""
+"""The minimum, maximum and unit of each numeric key. The ranges admit any device, but catch a wrong unit."""
 _MAY_BE_ZERO: Final = ("peak_fp8_flops", "nvlink_bytes_per_s", "num_sms", "nvlink_domain_gpus")
 _DEFAULTS: Final = {
     "peak_fp8_flops": 0.0,
@@ -44,19 +44,23 @@ _MAX_FILE_BYTES: Final = 65_536
 
 
 def is_gpu_path(name: str) -> bool:
-    """Whether `name` is the path of a file and not a catalogue name."""
+    """Return whether `name` is the path of a GPU spec file rather than a catalogue name."""
     return "/" in name or name.lower().endswith((".yaml", ".yml", ".json"))
 
 
 def read_gpu_file(path: Path) -> dict[str, Any]:
-    """Return the mapping in a file; its `name` defaults to the file's. Raises UserError."""
+    """Read GPU specs from a YAML or JSON file, with `name` defaulting to the file's stem.
+
+    Raises:
+        UserError: If the file is unreadable, too large or not a mapping.
+    """
     try:
         file = settings_file(path)
         if file.stat().st_size > _MAX_FILE_BYTES:
             raise UserError(f"{path}: is too large to describe a GPU; give a YAML or JSON file of a few keys")
         data = file.read_bytes()
-        text = data.decode(json.detect_encoding(data))  # UTF-8 or UTF-16, with or without a BOM
-        content: Any = bounded_yaml.load(text.replace("\t", " "))  # JSON may indent with tabs
+        text = data.decode(json.detect_encoding(data))  # UTF-8 or UTF-16, with or without a BOM.
+        content: Any = bounded_yaml.load(text.replace("\t", " "))  # JSON may be indented with tabs.
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror}); give a YAML or JSON file") from error
     except (yaml.YAMLError, ValueError) as error:
@@ -69,7 +73,7 @@ def read_gpu_file(path: Path) -> dict[str, Any]:
 
 
 def _as_number(value: Any) -> Any:
-    """YAML 1.1 reads `450e9` as text."""
+    """Convert a numeric string to a float, because YAML 1.1 parses `450e9` as a string."""
     try:
         return float(value) if isinstance(value, str) else value
     except ValueError:
@@ -77,7 +81,11 @@ def _as_number(value: Any) -> Any:
 
 
 def gpu_fields(given: Mapping[str, Any], known: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the fields of `Gpu` for a mapping. `known` is the catalogue. Raises UserError."""
+    """Validate custom GPU specs and return the arguments for `Gpu`. `known` is the GPU catalogue.
+
+    Raises:
+        UserError: If a key is unknown, missing or invalid.
+    """
     for key, value in given.items():
         _check(key, value)
     base = given.get("base")

@@ -1,11 +1,10 @@
-"""GPUs and models: their published figures, and what follows from them by arithmetic.
+"""The published specs of GPUs and models, and the sizes and FLOP counts derived from them.
 
-Guarantees that a number used by a cost model can be traced: the catalogue is data (`catalogue/*.yaml`), every
-entry names its source, and parameter counts are computed from the model's shape instead of being typed in.
-Memory questions are answered per GPU, because that is where a replica fails to fit.
+Every number is traceable: each entry in `catalogue/*.yaml` cites its source, and parameter counts are
+computed from the model's shape. Memory is calculated per GPU, because that determines whether a replica fits.
 
-A model is named by the catalogue, by the path of its `config.json`, or by a mapping of that file's keys, and a GPU by
-the catalogue, a mapping or a file (`libra.cost.gpu_config`).
+A model is specified by a catalogue name, the path of its `config.json`, or a mapping of that file's keys. A
+GPU is specified by a catalogue name, a mapping or a file (`libra.cost.gpu_config`).
 """
 
 import re
@@ -39,11 +38,11 @@ _EXPERT_BYTES: Final[dict[WeightDtype, float]] = {
     "mxfp4": 17 / 32,
     "int4": 18 / 32,
 }
-"""Of a routed expert's weight. The 4-bit formats have a scale of one or two bytes for each 32."""
+"""The bytes per routed expert weight. The 4-bit formats add a scale of one or two bytes per 32 weights."""
 _VARIANTS: Final[dict[str, WeightDtype]] = {"FP8": "fp8", "INT4": "int4"}
-"""The endings of a catalogue name that choose a precision."""
+"""The model name suffixes that select a weight precision."""
 _SHORT_WINDOW_TOKENS: Final = 1024
-"""An engine's sliding window up to this size is priced as always full, and a longer one as full attention."""
+"""The longest sliding window that engine costs model as always full. Longer ones count as full attention."""
 
 
 def _sustained(h100_flops: float, peak_flops: float) -> float:
@@ -52,16 +51,22 @@ def _sustained(h100_flops: float, peak_flops: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One kind of GPU. Bandwidths in bytes/s per direction, peaks in FLOP/s (dense).
+    """The specs of a GPU type. Bandwidths are per direction, and peak FLOP/s are for dense matrices.
 
-    memory_gib: what software sees (below the nominal size). peak_fp8_flops, nvlink_bytes_per_s: 0 where there is
-    none. network_bytes_per_s: one GPU's share of its node's network. num_sms: multiprocessors.
-    engine_workspace_gib: what a serving engine takes of each GPU beside weights and KV cache (activations, CUDA
-    graphs, NCCL buffers); it depends on the version and settings of the engine, so callers may override it.
-    nvlink_domain_gpus: GPUs that NVLink joins across nodes; 0 where it ends at the node.
-    engine_bandwidth_factor: the share of memory bandwidth that an engine's kernels reach, relative to Hopper's.
-    architecture: selects the constants that were fitted to kernels. base: the catalogue entry that it was derived
-    from, whose measurements are scaled to it. Where they are empty, an entry with similar figures stands in.
+    If `architecture` and `base` are empty, a catalogue entry with similar specs is used instead.
+
+    Attributes:
+        memory_gib: The memory visible to software, which is below the nominal size.
+        peak_fp8_flops: 0 without FP8 support.
+        nvlink_bytes_per_s: 0 without NVLink.
+        network_bytes_per_s: One GPU's share of its node's network bandwidth.
+        num_sms: The number of multiprocessors.
+        engine_workspace_gib: An engine's per-GPU memory for activations, CUDA graphs and NCCL buffers. It
+            depends on the engine's version and settings, so callers may override it.
+        nvlink_domain_gpus: The GPUs in a multi-node NVLink domain, or 0 if NVLink is intra-node only.
+        engine_bandwidth_factor: The memory bandwidth efficiency of engine kernels, relative to Hopper.
+        architecture: Selects the fitted kernel constants.
+        base: The catalogue entry that this GPU is derived from, whose measurements are scaled to it.
     """
 
     name: str
@@ -82,19 +87,20 @@ class Gpu:
 
     @property
     def sustained_factor(self) -> float:
-        """The share of its peak FLOP/s that the GPU sustains, relative to an H100's; power limits the faster ones.
+        """The fraction of peak FLOP/s that the GPU sustains, relative to the fraction that an H100 sustains.
 
-        The exponent gives A100 the 1.26 of aiconfigurator's prefill tables, and the bound keeps shares below 1.
+        Faster GPUs are power-limited. The exponent gives the A100 the 1.26 of aiconfigurator's prefill
+        tables, and the cap keeps the sustained fraction below 1.
         """
         return _sustained(989e12, self.peak_bf16_flops)
 
     @property
     def sustained_fp8_factor(self) -> float:
-        """`sustained_factor` for products in FP8; `UserError` where the GPU has none."""
+        """The sustained fraction of peak FP8 FLOP/s, relative to an H100. Raises `UserError` without FP8."""
         return _sustained(1978e12, self.peak_flops("fp8"))
 
     def peak_flops(self, dtype: Dtype) -> float:
-        """Dense peak of matrix products in a dtype; `UserError` where the GPU has none."""
+        """Return the peak dense matmul FLOP/s for `dtype`, or raise `UserError` if it is unsupported."""
         peak = self.peak_fp8_flops if dtype == "fp8" else self.peak_bf16_flops
         if peak <= 0.0:
             raise UserError(f"{self.name} has no {dtype} matrix units; use bf16")
@@ -102,30 +108,37 @@ class Gpu:
 
     @property
     def node_bytes_per_s(self) -> float:
-        """Between GPUs of one node, per direction: NVLink, or PCIe where there is none."""
+        """The intra-node bandwidth between GPUs, per direction: NVLink if present, otherwise PCIe."""
         return self.nvlink_bytes_per_s or self.pcie_bytes_per_s
 
     def same_engine_speed(self, other: "Gpu") -> bool:
-        """Whether an engine's steps take as long on both; the network and the size of the memory do not count."""
+        """Return whether engine steps are equally fast on both GPUs, ignoring network and memory size."""
         figures = ("memory_bytes_per_s", "peak_bf16_flops", "node_bytes_per_s", "engine_bandwidth_factor")
         return all(getattr(self, name) == getattr(other, name) for name in figures)
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A decoder as a list of layers (`libra.cost._layers`), and the precision that engines serve it in.
+    """A decoder model's architecture, serving precision and adapter, as used by the cost models.
 
-    layers: empty for `num_layers` equal layers of grouped-query attention and a gated FFN, as the other fields
-    describe them. Otherwise those fields only summarise the layers. `num_experts` 0 means dense.
-    ffn: width of the FFN, or of one expert. qkv_bias: Q, K and V projections have biases (Qwen2.5). qk_norm: an
-    RMSNorm of head_dim over each head of Q and K (Qwen3). weight_dtype, kv_dtype: in an engine; `mxfp4` and `int4`
-    apply to the routed experts only. caveat: a warning for the user, where the shape is approximate.
-    kinds: each distinct layer, with its count. lora: the adapter that is trained and served; see `with_lora`.
-    has_mtp_head: it has a multi-token prediction head, which the other fields leave out.
+    In all methods, `tp` is the engine's total GPU count, and per-GPU values are averaged over its
+    data-parallel attention ranks.
 
-    attention_dp: pairs of an engine's GPUs and its data-parallel attention ranks. Wherever a method takes `tp`, that
-    is the engine's GPUs, and its figures for one GPU are means over the ranks. redundant_experts: further copies of
-    a layer's experts in such engines.
+    Attributes:
+        ffn: The width of the FFN, or of one expert.
+        num_experts: 0 for a dense model.
+        qkv_bias: Whether the Q, K and V projections have biases (Qwen2.5).
+        qk_norm: Whether each Q and K head has an RMSNorm of size `head_dim` (Qwen3).
+        layers: The layers (`libra.cost._layers`), which the other fields then only summarize. If empty, the
+            fields describe `num_layers` identical layers of grouped-query attention and a gated FFN.
+        weight_dtype: The engine's weight precision. `mxfp4` and `int4` apply only to routed experts.
+        kv_dtype: The engine's KV cache precision.
+        caveat: A warning for the user if the architecture is approximate.
+        kinds: Each distinct layer, with its count.
+        lora: The adapter that is trained and served; see `with_lora`.
+        has_mtp_head: Whether there is a multi-token prediction head, which the other fields exclude.
+        attention_dp: Pairs of an engine's GPU count and its number of data-parallel attention ranks.
+        redundant_experts: The extra expert copies per layer in engines with data-parallel attention.
     """
 
     name: str
@@ -175,21 +188,21 @@ class Model:
 
     @property
     def attention_params(self) -> int:
-        """A layer's projections beside `ffn_params`, biases included: the mean, where layers differ.
+        """The mean parameter count per layer of the attention projections, including biases.
 
-        In a model with routed experts, this includes shared experts and dense FFNs.
+        For an MoE model, this also includes shared experts and dense FFNs, which `ffn_params` omits.
         """
         has_experts = self.num_experts > 0
         return self._sum(lambda each: each.mixer.params + each.ffn.params * has_experts) // self.num_layers
 
     @property
     def norm_params(self) -> int:
-        """Norms of a mean layer: before attention and FFN, and of Q and K."""
+        """The mean parameter count per layer of the attention, FFN, Q and K norms."""
         return self._sum(lambda each: each.norm_params + each.mixer.norm_params) // self.num_layers
 
     @property
     def ffn_params(self) -> int:
-        """A mean layer's FFN block (gate, up, down): the dense one, or one routed expert."""
+        """The mean parameter count per layer of the dense FFN, or of one routed expert in an MoE model."""
         has_experts = self.num_experts > 0
         return (
             self._sum(lambda each: each.ffn.expert_params if has_experts else each.ffn.params)
@@ -198,27 +211,27 @@ class Model:
 
     @property
     def router_params(self) -> int:
-        """A mean layer's choice of experts; 0 for a dense model."""
+        """The mean parameter count per layer of the MoE router, or 0 for a dense model."""
         return self._sum(lambda each: each.ffn.router_params) // self.num_layers
 
     @property
     def embedding_params(self) -> int:
-        """The input embedding; the output layer has as many, unless it is tied to it."""
+        """The parameter count of the input embedding. An untied output layer has the same number again."""
         return self.vocabulary * self.hidden
 
     @property
     def expert_params(self) -> int:
-        """All routed experts of all layers."""
+        """The total parameter count of the routed experts in all layers."""
         return self._sum(lambda each: each.ffn.num_experts * each.ffn.expert_params)
 
     @property
     def num_expert_layers(self) -> int:
-        """Layers with routed experts."""
+        """The number of layers with routed experts."""
         return self._sum(lambda each: each.ffn.num_experts > 0)
 
     @property
     def num_blocks(self) -> int:
-        """Attention, recurrent and feed-forward blocks; under TP each ends in an all-reduce."""
+        """The number of attention, recurrent and feed-forward blocks. Under TP, each ends in an all-reduce."""
         return self._sum(lambda each: each.num_blocks)
 
     @property
@@ -228,23 +241,27 @@ class Model:
 
     @property
     def num_params(self) -> int:
-        """All parameters of the language model, norms and biases included."""
+        """The language model's total parameter count, including norms and biases."""
         return self._dense_params + count_lookup_params(self.kinds) + self.expert_params
 
     @property
     def num_active_params(self) -> int:
-        """Parameters that one token passes through."""
+        """The number of parameters that are active for each token."""
         return self._dense_params + self._sum(
             lambda each: each.ffn.experts_per_token * each.ffn.expert_params
         )
 
     @property
     def weight_bytes(self) -> int:
-        """Size of the bf16 weights, which a trainer holds and sends whatever engines convert them to."""
+        """The size of the weights in bf16, as the trainer stores and sends them at any serving precision."""
         return self.num_params * BF16_BYTES
 
     def with_lora(self, lora: LoraConfig | None) -> "Model":
-        """Return the model with this adapter, which every cost model then prices. Raises UserError for a target."""
+        """Return the model with this LoRA adapter, which all cost models then account for.
+
+        Raises:
+            UserError: If a target module matches no adaptable layer.
+        """
         names = target_names(layer for layer, _ in self.kinds)
         for target in lora.target_modules if lora and not self.caveat else ():
             if target not in names:
@@ -257,31 +274,31 @@ class Model:
 
     @property
     def adapter_params(self) -> int:
-        """Parameters of the LoRA adapter; 0 without one."""
+        """The LoRA adapter's parameter count, or 0 without an adapter."""
         return self._sum(self.lora.params) if self.lora else 0
 
     @property
     def trained_params(self) -> int:
-        """Parameters that a step changes, and that a weight sync and a checkpoint therefore hold."""
+        """The number of trainable parameters, which weight syncs and checkpoints contain."""
         return self.adapter_params if self.lora else self.num_params
 
     def dp_of(self, tp: int) -> int:
-        """The data-parallel attention ranks of an engine of `tp` GPUs."""
+        """Return the number of data-parallel attention ranks in an engine with `tp` GPUs."""
         return dict(self.attention_dp).get(tp, 1)
 
     def rank_tp(self, tp: int) -> int:
-        """The GPUs that share one attention rank in an engine of `tp` GPUs."""
+        """Return the number of GPUs per data-parallel attention rank in an engine with `tp` GPUs."""
         return tp // self.dp_of(tp)
 
     def served_expert_bytes(self, tp: int = 1) -> float:
-        """The routed experts on one of an engine's `tp` GPUs, in `weight_dtype`."""
+        """Return the bytes of routed expert weights on one of an engine's `tp` GPUs, in `weight_dtype`."""
         params = self.expert_params
         if params and self.dp_of(tp) > 1:
             params += params * self.redundant_experts // self.num_experts
         return params * _EXPERT_BYTES[self.weight_dtype] / tp
 
     def served_bytes(self, tp: int = 1) -> float:
-        """All weights on one of an engine's `tp` GPUs. Embeddings, norms and routers stay in bf16."""
+        """Return the weight bytes on one of an engine's `tp` GPUs. Embeddings, norms and routers stay in bf16."""
         matrix_bytes = 1 if self.weight_dtype == "fp8" else BF16_BYTES
         matrices = self._sum(lambda each: each.split_params)
         rank_tp = self.rank_tp(tp)
@@ -290,15 +307,16 @@ class Model:
         return (dense + count_lookup_params(self.kinds) * BF16_BYTES) / rank_tp + self.served_expert_bytes(tp)
 
     def _is_windowed(self, mixer: Mixer) -> bool:
-        """Whether an engine's attention in this layer is priced per sequence, and not by the context's length."""
+        """Return whether a layer's sliding window is modeled as a fixed cost per sequence, not per token."""
         if not 0 < mixer.window <= _SHORT_WINDOW_TOKENS or mixer.is_sparse:
             return False
         return any(each.mixer.kv_width and each.mixer.window != mixer.window for each, _ in self.kinds)
 
     def kv_bytes_per_token(self, tp: int = 1, dtype: Dtype | None = None) -> int:
-        """KV cache of one token on ONE of `tp` GPUs; heads are copied where there are fewer than GPUs.
+        """Return one token's KV cache bytes on one of `tp` GPUs, in `dtype` (by default `kv_dtype`).
 
-        dtype: None for `kv_dtype`. Short sliding windows count in `state_bytes` instead.
+        KV heads are replicated if there are fewer heads than GPUs. Short sliding windows are counted in
+        `state_bytes` instead.
         """
         size, rank_tp = DTYPE_BYTES[dtype or self.kv_dtype], self.rank_tp(tp)
         on_its_rank = self._sum(
@@ -311,11 +329,11 @@ class Model:
         return self._per_rank(on_its_rank, tp)
 
     def _per_rank(self, num_bytes: int, tp: int) -> int:
-        """The mean over an engine's attention ranks of what only one of them holds or reads."""
+        """Average over an engine's attention ranks the bytes that only one rank stores or reads."""
         return -(-num_bytes // self.dp_of(tp))
 
     def state_bytes(self, tp: int = 1) -> int:
-        """Cache that a running sequence takes on one of `tp` GPUs whatever its length: states and short windows."""
+        """Return a sequence's fixed-size cache bytes per GPU: recurrent states and short sliding windows."""
         size, rank_tp = DTYPE_BYTES[self.kv_dtype], self.rank_tp(tp)
         on_its_rank = self._sum(
             lambda each: (
@@ -326,12 +344,12 @@ class Model:
         return self._per_rank(on_its_rank, tp)
 
     def state_tokens(self, tp: int = 1) -> int:
-        """`state_bytes` in tokens of KV cache, which come from the same memory."""
+        """Return a sequence's fixed-size state as a number of KV cache tokens, since both share memory."""
         return -(-self.state_bytes(tp) // self.kv_bytes_per_token(tp))
 
     @property
     def attention_flops(self) -> int:
-        """FLOPs of one (query token, context token) pair over all layers that attend to the whole context."""
+        """The FLOPs per pair of query and context token, summed over layers that read the whole context."""
         return self._sum(
             lambda each: (
                 each.mixer.index_flops
@@ -342,7 +360,10 @@ class Model:
 
     @property
     def mixer_flops(self) -> int:
-        """FLOPs of one token that `attention_flops` leaves out: short windows, sparse attention and recurrences."""
+        """The FLOPs per token of short sliding windows, sparse attention and recurrences.
+
+        `attention_flops` excludes these.
+        """
 
         def per_token(layer: Layer) -> int:
             mixer = layer.mixer
@@ -353,12 +374,16 @@ class Model:
         return self._sum(per_token)
 
     def decode_work(self, tp: int = 1) -> tuple[int, float, int]:
-        """A decoding sequence on one of `tp` GPUs: bytes and FLOPs per token of context, and further bytes moved."""
+        """Return the work of one decode step for one sequence, on one of `tp` GPUs.
+
+        Returns:
+            The bytes per context token, the FLOPs per context token, and the fixed bytes moved.
+        """
         size, fixed = DTYPE_BYTES[self.kv_dtype], 0
         context_bytes, context_flops, rank_tp = 0, 0.0, self.rank_tp(tp)
         for layer, count in self.kinds:
             mixer = layer.mixer
-            fixed += count * 2 * mixer.recurrent_bytes(rank_tp)  # read and written
+            fixed += count * 2 * mixer.recurrent_bytes(rank_tp)  # The state is both read and written.
             if mixer.is_sparse or self._is_windowed(mixer):
                 fixed += count * mixer.window * mixer.kv_bytes(rank_tp, size)
                 context_bytes += count * mixer.index_bytes
@@ -369,7 +394,7 @@ class Model:
         return self._per_rank(context_bytes, tp), context_flops / self.dp_of(tp), self._per_rank(fixed, tp)
 
     def sequence_flops(self, tokens: float) -> float:
-        """Forward FLOPs of attention and recurrences per token of a causal sequence of `tokens`, over all layers."""
+        """Return the forward FLOPs per token of all attention and recurrent layers, for a causal sequence."""
         total = 0.0
         for layer, count in self.kinds:
             mixer = layer.mixer
@@ -379,7 +404,7 @@ class Model:
         return total
 
     def caveats(self, max_model_len: int) -> list[str]:
-        """What the user should know about the way in which this model is priced."""
+        """Return user warnings about the approximations that the cost models make for this model."""
         found = [f"{self.caveat}; it has {self.num_params / 1e9:.3g} B parameters"] if self.caveat else []
         mixers = [layer.mixer for layer, _ in self.kinds if not layer.mixer.is_sparse]
         for window in {each.window for each in mixers if not self._is_windowed(each)}:
@@ -391,7 +416,7 @@ class Model:
         return found
 
     def same_shape(self, other: "Model") -> bool:
-        """Whether two models cost the same: all but name, source, adapter and the engines' layout are equal."""
+        """Return whether two models are equal apart from name, source, LoRA adapter and engine layout."""
         if self is other:
             return True
         bare = partial(replace, name="", source="", lora=None, attention_dp=(), redundant_experts=0)
@@ -400,7 +425,7 @@ class Model:
 
 @cache
 def catalogue(name: str) -> dict[str, Any]:
-    """The parsed content of `catalogue/<name>.yaml`; shared, not to be changed by the caller."""
+    """Return the parsed `catalogue/<name>.yaml`. The result is cached, so callers must not modify it."""
     text = files("libra.cost").joinpath("catalogue", f"{name}.yaml").read_text(encoding="utf-8")
     content: dict[str, Any] = load_shipped(text)
     return content
@@ -415,17 +440,17 @@ def _entry(kind: str, name: str, otherwise: str = "") -> dict[str, Any]:
 
 
 def gpu_names() -> list[str]:
-    """Names that `find_gpu` knows."""
+    """Return the names of the GPUs in the built-in catalogue."""
     return list(catalogue("gpus"))
 
 
 def model_names() -> list[str]:
-    """Names that `find_model` knows, beside paths."""
+    """Return the names of the models in the built-in catalogue."""
     return list(catalogue("models"))
 
 
 def find_gpu(name: str | Mapping[str, Any]) -> Gpu:
-    """The catalogue's GPU, or the one that a mapping or a file describes. Raises UserError."""
+    """Return the GPU specified by a catalogue name, a mapping or a file, or raise `UserError`."""
     if not isinstance(name, str):
         return Gpu(**gpu_fields(name, catalogue("gpus")))
     if not is_gpu_path(name):
@@ -438,18 +463,19 @@ def find_gpu(name: str | Mapping[str, Any]) -> Gpu:
 
 
 def catalogue_twin(gpu: Gpu) -> Gpu | None:
-    """The catalogue's GPU whose engines are exactly as fast as this one's, whatever it is called; else None."""
+    """Return a catalogue GPU on which engines run exactly as fast as on `gpu`, or None."""
     return next((one for one in map(find_gpu, gpu_names()) if one.same_engine_speed(gpu)), None)
 
 
 def find_model(name: str | Mapping[str, Any] | Model) -> Model:
-    """The model that a catalogue name, the path of a `config.json` or its folder, or a mapping of its keys describes.
+    """Return the model for a catalogue name, a `config.json` or its directory, or a mapping of its keys.
 
-    A catalogue name may end in `-FP8`, and a mixture's in `-INT4`. A mapping may also have `name`, `approximate`, and
-    a `base` whose keys it overrides.
+    A catalogue name may end in `-FP8`, or in `-INT4` for an MoE model. A mapping may also contain `name`,
+    `approximate`, and a `base` whose keys it overrides.
 
-    `UserError` with the known names if there is none, and with file and field where a config cannot be
-    read.
+    Raises:
+        UserError: If the name is unknown (listing known names), or a config is invalid (giving file and
+            field).
     """
     if isinstance(name, Model):
         return name
@@ -483,7 +509,11 @@ def _catalogue_model(name: str) -> Model:
 
 
 def config_keys(given: Mapping[str, Any]) -> dict[str, Any]:
-    """A model's mapping with the keys of its `base`, a catalogue name or a path, filled in. Raises UserError."""
+    """Return a model's config keys merged over those of its `base`, a catalogue name or a path.
+
+    Raises:
+        UserError: If the base is invalid or an overriding key is unknown.
+    """
     own = {str(key): value for key, value in given.items()}
     base = own.pop("base", None)
     if base is None:
@@ -504,7 +534,7 @@ def config_keys(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _catalogue_keys(name: str) -> dict[str, Any]:
-    """The keys of `config.json` that describe a catalogue model."""
+    """Return the `config.json` keys that describe a catalogue model."""
     model = _catalogue_model(name)
     quantized = (
         {} if model.weight_dtype == "bf16" else {"quantization_config": {"quant_method": model.weight_dtype}}
@@ -530,7 +560,7 @@ def _catalogue_keys(name: str) -> dict[str, Any]:
 
 
 def catalogue_name(model: Model) -> str | None:
-    """Of the catalogue's model with this shape and precision; None where it has none."""
+    """Return the name of the catalogue model with the same architecture and precision, or None."""
     sizes = model.hidden, model.num_layers, model.ffn
     alike = (
         one for one in map(_catalogue_model, model_names()) if (one.hidden, one.num_layers, one.ffn) == sizes
@@ -539,7 +569,10 @@ def catalogue_name(model: Model) -> str | None:
 
 
 def catalogue_name_of_hub_id(hub_id: str) -> str | None:
-    """The catalogue's name for `owner/model[@revision]`, or for the base model of such a variant; else None."""
+    """Return the catalogue name for a Hugging Face id (`owner/model[@revision]`), or None.
+
+    A variant, such as an Instruct model, maps to its base model.
+    """
     given = hub_id.partition("@")[0].rpartition("/")[2]
     stem = re.sub(
         r"^(Meta|NVIDIA)-|-(Base|Instruct|Thinking)(-\d{4})?(?=-|$)|-(it|pt|BF16|FP8)(?=-|$)", "", given
@@ -556,7 +589,7 @@ def catalogue_name_of_hub_id(hub_id: str) -> str | None:
 
 
 def require_tp(model: Model, tp: int) -> None:
-    """`UserError` unless each attention rank of an engine of `tp` GPUs can share out the model's heads evenly."""
+    """Raise `UserError` unless the TP size of each attention rank divides the model's head count."""
     tp = model.rank_tp(tp)
     for heads in (layer.mixer.heads for layer, _ in model.kinds):
         if tp >= 1 and heads % tp == 0:
@@ -568,7 +601,7 @@ def require_tp(model: Model, tp: int) -> None:
 
 
 def shares_kv_heads(model: Model, tp: int) -> bool:
-    """Whether vLLM can start `tp` ranks: they split the model's KV heads evenly, or hold equally many copies."""
+    """Return whether the KV heads can be evenly split or replicated over `tp` GPUs, as vLLM requires."""
     tp = model.rank_tp(tp)
     return model.num_kv_heads % tp == 0 or tp % model.num_kv_heads == 0
 
@@ -582,12 +615,15 @@ def kv_capacity_tokens(
     kv_dtype: Dtype | None = None,
     workspace_gib: float | None = None,
 ) -> int:
-    """Tokens of KV cache that a replica of `tp` GPUs holds, in `kv_dtype` or else the model's own.
+    """Return the KV cache capacity, in tokens, of a replica with `tp` GPUs.
 
-    Per GPU: (utilization * memory - weights / tp - workspace) / KV bytes of a token on that GPU. Each GPU
-    holds its share of every token of its attention rank, and the ranks' caches add up. `workspace_gib`: None takes
-    the GPU's own. `UserError` where the utilization is no fraction, `tp` does not divide the heads, or the model does
-    not fit.
+    The formula is (utilization * memory - weights / tp - workspace) / KV bytes per token, all per GPU. Each
+    GPU stores a shard of every token of its attention rank, and the ranks' capacities add up. `kv_dtype`
+    defaults to the model's, and `workspace_gib` to the GPU's.
+
+    Raises:
+        UserError: If the utilization is outside (0, 1], `tp` does not divide the heads, or the model does not
+            fit.
     """
     if not 0.0 < gpu_memory_utilization <= 1.0:
         raise UserError(f"gpu_memory_utilization {gpu_memory_utilization} must lie in (0, 1]; usual is 0.9")

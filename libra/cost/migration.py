@@ -1,13 +1,13 @@
-"""What it takes to copy a trajectory's KV from one replica's prefix cache to another's.
+"""The cost of copying a trajectory's KV cache from one replica's prefix cache to another's.
 
-Time = latency + bytes over the links that both replicas have: each GPU of the one with fewer GPUs sends or receives
-its part. Inside a node that is NVLink (or PCIe), between nodes the network. Blocks lie scattered in both caches,
-layer by layer, so a copy gathers and scatters and gets a share of what the link carries.
+Time = latency + bytes / bandwidth, with one link per GPU of the smaller replica. The link is NVLink or PCIe
+within a node, and the network between nodes. Blocks are scattered in both caches, layer by layer, so a copy
+must gather and scatter, and achieves only a fraction of the link's bandwidth.
 
-Measured on two H200 (PyTorch 2.11, layers and heads of Qwen3-14B, 160 KiB a token, blocks of 16 tokens at random
-places, gathered, copied and scattered layer by layer): 512, 2,048, 8,192 and 32,768 tokens took 1.46, 2.49, 7.52 and
-27.57 ms. That is 0.9 ms and 187 GiB/s of an NVLink that carries 361 GiB/s in one copy and 419 by its data sheet; the
-straight line is within 14 % of the first and 4 % of the others.
+On two H200s, copies of 512, 2,048, 8,192 and 32,768 tokens took 1.46, 2.49, 7.52 and 27.57 ms (PyTorch 2.11,
+Qwen3-14B's layers and heads, 160 KiB per token, randomly placed 16-token blocks, gathered, copied and
+scattered per layer). A linear fit gives 0.9 ms and 187 GiB/s, and is within 14 % of the first point and 4 %
+of the others. The NVLink carries 361 GiB/s in a single copy, and 419 by its datasheet.
 """
 
 from dataclasses import dataclass
@@ -19,21 +19,21 @@ from libra.cost.stamped import stamp
 from libra.cost.sync import H200, SyncCost
 
 _MANY_TOKENS: Final = 1 << 20
-"""A copy that its latency is nothing beside, so that a difference of seconds keeps its digits."""
+"""A token count large enough to make latency negligible, so that subtracting it loses no precision."""
 
 
 @dataclass(frozen=True, slots=True)
 class MigrationCostConfig:
-    """Cost of copying a KV cache."""
+    """Cost model settings for copying a KV cache between replicas."""
 
     latency_s: float = stamp(
         0.005, "assumption: both schedulers are told at a step's end; the launches took 0.9 ms on H200"
     )
     """Fixed time per copy, for setup and kernel launches."""
     node_share: float = stamp(0.45, f"{H200}: blocks of 16 tokens over NVLink, 187 of 419 GiB/s")
-    """Share of the bandwidth within a node that a copy of scattered blocks reaches."""
+    """The fraction of intra-node bandwidth achieved when copying scattered KV cache blocks."""
     network_share: float = stamp(0.8, "assumption: of one GPU's share of the node's network")
-    """Share of the bandwidth between nodes that a copy of scattered blocks reaches."""
+    """The fraction of inter-node bandwidth achieved when copying scattered KV cache blocks."""
 
     def __post_init__(self) -> None:
         if self.latency_s < 0.0:
@@ -47,20 +47,23 @@ class MigrationCostConfig:
 
 @dataclass(frozen=True, slots=True)
 class MigrationCost:
-    """Costs of copying KV, of the model and GPUs of `sync`."""
+    """The cost model for copying KV caches between replicas, for the model and GPU type in `sync`."""
 
     sync: SyncCost
     config: MigrationCostConfig = MigrationCostConfig()
 
     def num_bytes(self, num_tokens: int, target_tp: int) -> int:
-        """KV and state of these tokens on all GPUs of the target. Heads are sent twice where it holds them twice."""
+        """Return the bytes of KV cache and recurrent state to send to all GPUs of the target replica.
+
+        KV heads that the target replicates are sent once per copy.
+        """
         _check_tp(target_tp)
         model = self.sync.model
         state_bytes = model.state_bytes(target_tp) if num_tokens else 0
         return target_tp * (num_tokens * model.kv_bytes_per_token(target_tp) + state_bytes)
 
     def copy_s(self, num_bytes: int, source_tp: int, target_tp: int, *, same_node: bool) -> float:
-        """Asked for to arrived, if no other copy is under way at either replica."""
+        """Return the time from request to arrival of a KV copy, if neither replica has another in flight."""
         _check_tp(source_tp)
         _check_tp(target_tp)
         if same_node:
@@ -70,7 +73,7 @@ class MigrationCost:
         return self.config.latency_s + num_bytes / GIB / (min(source_tp, target_tp) * link_gib_per_s)
 
     def per_token_s(self, source_tp: int, target_tp: int, *, same_node: bool) -> float:
-        """What each token adds to `copy_s`."""
+        """Return the time that each additional token adds to a KV cache copy."""
         many = self.num_bytes(_MANY_TOKENS, target_tp)
         seconds = self.copy_s(many, source_tp, target_tp, same_node=same_node)
         return (seconds - self.config.latency_s) / _MANY_TOKENS

@@ -1,11 +1,11 @@
-"""The reader of a model's `config.json`, and the shapes that the executor's Megatron backend trains.
+"""A reader for `config.json`, and the model architectures that the Megatron backend can train.
 
-`ModelConfig.model_fields` refuses, with file and field, whatever that backend does not implement (another
-architecture, quantised weights, sliding windows, layers that differ). The simulator reads further families through
-`libra.cost._families`.
+`ModelConfig.model_fields` rejects whatever that backend does not implement (other architectures, quantized
+weights, sliding windows, non-uniform layers), reporting the file and field. The simulator reads more model
+families through `libra.cost._families`.
 
-Keys and defaults are those of Hugging Face transformers 5 (`configuration_qwen2.py`, `_qwen3.py`, `_qwen3_moe.py`,
-`_llama.py`). Sizes have no defaults here: a file that lacks one was cut.
+Keys and defaults follow Hugging Face transformers 5 (`configuration_qwen2.py`, `_qwen3.py`, `_qwen3_moe.py`,
+`_llama.py`). Sizes have no defaults here, because a file that lacks one is incomplete.
 """
 
 import json
@@ -33,7 +33,7 @@ _ONLY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("decoder_sparse_step", (1,)),
     ("mlp_only_layers", ([], None)),
 )
-"""Values of fields that change what a layer costs; absent means the first."""
+"""The supported values of the fields that affect a layer's cost. The first value is the default."""
 
 QUANTIZATION_KEYS: Final = ("quantization_config", "compression_config", "quantization")
 _QUANTIZATION_FILES: Final = ("hf_quant_config.json", "quantize_config.json", "quant_config.json")
@@ -42,22 +42,29 @@ _HUB_ID: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
 
 
 def is_model_path(name: str) -> bool:
-    """Whether a model's name is the path of a `config.json` or of the folder of one: it has a slash or ends so."""
+    """Return whether a model name is a path, meaning that it contains a slash or ends in `.json`."""
     return "/" in name or "\\" in name or name.lower().endswith(".json")
 
 
 def is_hub_id(name: str, base: Path) -> bool:
-    """Whether `name` reads as `owner/model[@revision]` and is no path below `base`."""
+    """Return whether `name` looks like `owner/model[@revision]` and is not an existing path under `base`."""
     return bool(_HUB_ID.fullmatch(name)) and not name.endswith(".json") and not (base / name).exists()
 
 
 def read_model_config(name: str) -> dict[str, Any]:
-    """Fields of `Model` from a `config.json`, or the folder that holds one. Raises UserError with file and field."""
+    """Return the arguments for `Model` from a `config.json` or its directory.
+
+    Raises:
+        UserError: If the config is invalid or unsupported. The message gives the file and field.
+    """
     return ModelConfig.read(Path(name)).model_fields()
 
 
 def context_warnings(name: str | Mapping[str, Any], max_model_len: int) -> list[str]:
-    """A line if the `config.json` at `name`, or these keys of one, allow a shorter context. Raises UserError."""
+    """Return a warning if `max_model_len` exceeds the context length in the model's `config.json`.
+
+    `name` is the config's path, or a mapping of its keys. An invalid config raises `UserError`.
+    """
     if not isinstance(name, str):
         config = ModelConfig(dict(name), Path("model_arch_config"))
     elif is_model_path(name):
@@ -74,11 +81,15 @@ def context_warnings(name: str | Mapping[str, Any], max_model_len: int) -> list[
 
 
 class UnsupportedModel(UserError):
-    """A model's file is sound, but Libra does not know its kind of layers."""
+    """An error for a valid model config whose layer types Libra does not support."""
 
 
 class ModelConfig:
-    """One file's fields, checked as they are read. prefix: of the keys of a nested section, for messages."""
+    """The fields of a model's `config.json`, validated as they are read.
+
+    Args:
+        prefix: The key path of a nested section, for error messages.
+    """
 
     def __init__(self, fields: dict[str, Any], path: Path, prefix: str = "") -> None:
         self.fields = fields
@@ -91,14 +102,15 @@ class ModelConfig:
         return str(self._path)
 
     def with_fields(self, fields: dict[str, Any]) -> "ModelConfig":
-        """Other fields, reported under the same file and section."""
+        """Return a config with different fields, whose errors refer to the same file and section."""
         return ModelConfig(fields, self._path, self._prefix)
 
     @classmethod
     def read(cls, given: Path, *, quantized: bool = False) -> "ModelConfig":
-        """Read a `config.json`, or the one in a folder. Raises UserError.
+        """Read a `config.json`, given the file or its directory, or raise `UserError`.
 
-        quantized: read a quantisation file beside it as `quantization_config`, instead of refusing it.
+        Args:
+            quantized: Load an adjacent quantization file as `quantization_config`, instead of rejecting it.
         """
         path = given if given.suffix.lower() == ".json" and not given.is_dir() else given / "config.json"
         try:
@@ -123,7 +135,7 @@ class ModelConfig:
         return cls(fields, path)
 
     def model_fields(self) -> dict[str, Any]:
-        """Fields of `Model`. Raises UserError for an architecture that Libra does not implement."""
+        """Return the arguments for `Model`, or raise `UserError` if the architecture is unsupported."""
         family = self._family()
         self._check_layers(family)
         is_moe = family == "qwen3_moe"
@@ -156,14 +168,14 @@ class ModelConfig:
 
     @property
     def is_other_family(self) -> bool:
-        """Whether it names an architecture that the Megatron backend lacks."""
+        """Whether the config specifies an architecture that the Megatron backend does not support."""
         named = self.fields.get("architectures")
         return isinstance(named, list) and any(
             str(name) not in _ARCHITECTURES for name in cast(list[Any], named)[:1]
         )
 
     def longest_context(self) -> int:
-        """Return the most tokens that an engine accepts for this model; 0 if the file does not say."""
+        """Return the model's maximum context length, including RoPE scaling, or 0 if it is unspecified."""
         config = self.section("text_config") if self.fields.get("text_config") else self
         if config.fields.get("max_position_embeddings") is None:
             return 0
@@ -175,7 +187,7 @@ class ModelConfig:
         return longest
 
     def _family(self) -> str:
-        """The model type, by `architectures` or else by `model_type`."""
+        """Return the model type, from `architectures` if present and otherwise from `model_type`."""
         named, model_type = self.fields.get("architectures"), self.fields.get("model_type")
         known = ", ".join(_ARCHITECTURES)
         if not isinstance(named, list) or not named:
@@ -200,7 +212,7 @@ class ModelConfig:
                 self.refuse_kind(key, QUANTIZED)
         for key, accepted in _ONLY:
             self.require(key, *accepted)
-        if family == "llama":  # Qwen configs state a window even where use_sliding_window is false
+        if family == "llama":  # Qwen configs set a window even if `use_sliding_window` is false.
             self.require("sliding_window", None)
         layers: Any = self.fields.get("layer_types") or []
         if not isinstance(layers, list) or any(kind != "full_attention" for kind in cast(list[Any], layers)):
@@ -209,7 +221,10 @@ class ModelConfig:
             self.refuse("attention_bias", "biases of the projections are those of Qwen2 only here")
 
     def _head_dim(self, family: str, hidden: int, num_heads: int) -> int:
-        """Dense Qwen3 always says it, and it is not hidden / heads there; the others may leave it out."""
+        """Return `head_dim`, or hidden / heads if the config omits it.
+
+        Dense Qwen3 configs must specify it, because it differs from hidden / heads for them.
+        """
         if family == "qwen3" or self.fields.get("head_dim") is not None:
             return self.size("head_dim")
         if hidden % num_heads:
@@ -217,15 +232,15 @@ class ModelConfig:
         return hidden // num_heads
 
     def refuse(self, key: str, why: str, fix: str = "") -> NoReturn:
-        """Raise, naming file and field."""
+        """Raise a `UserError` that identifies the config file and the invalid key."""
         raise UserError(f"{self._path}: {self._prefix}{key}: {why}", fix=fix)
 
     def refuse_kind(self, key: str, why: str, fix: str = "") -> NoReturn:
-        """Raise for a sound file of a kind that is not supported."""
+        """Raise `UnsupportedModel` for a key whose value is valid but not supported."""
         raise UnsupportedModel(f"{self._path}: {self._prefix}{key}: {why}", fix=fix)
 
     def require(self, key: str, *accepted: Any) -> None:
-        """Refuse any other value; an absent key means the first."""
+        """Raise `UnsupportedModel` unless `key` is absent or has one of the `accepted` values."""
         value = self.fields.get(key, accepted[0])
         if value not in accepted:
             self.refuse_kind(
@@ -233,14 +248,14 @@ class ModelConfig:
             )
 
     def section(self, key: str) -> "ModelConfig":
-        """A nested mapping; empty where it is absent."""
+        """Return the nested mapping at `key` as a config, which is empty if the key is absent."""
         value: Any = self.fields.get(key) or {}
         if not isinstance(value, dict):
             self.refuse(key, f"must be a mapping, not {json.dumps(value)[:40]}")
         return ModelConfig(cast(dict[str, Any], value), self._path, f"{self._prefix}{key}.")
 
     def number(self, key: str, default: float | None = None) -> float:
-        """A finite number above 0."""
+        """Return the value of `key`, which must be a finite positive number."""
         value = default if self.fields.get(key) is None else self.fields[key]
         if value is None:
             self.refuse(key, "is missing", "use a complete config.json")
@@ -249,7 +264,7 @@ class ModelConfig:
         return float(value)
 
     def size(self, key: str) -> int:
-        """A whole number above 0."""
+        """Return the value of `key`, which must be a positive integer."""
         value = self.fields.get(key)
         if value is None:
             self.refuse(key, "is missing", "use a complete config.json")
@@ -258,7 +273,7 @@ class ModelConfig:
         return value
 
     def flag(self, key: str) -> bool:
-        """True or false; false where it is absent."""
+        """Return the value of `key`, which must be a boolean and defaults to False."""
         value = self.fields.get(key, False)
         if not isinstance(value, bool):
             self.refuse(key, f"must be true or false, not {json.dumps(value)[:40]}")

@@ -1,23 +1,27 @@
-"""Costs of the machine that a run was recorded on: from its tables to coefficients, with what they leave unexplained.
+"""Pure functions that fit cost coefficients, with their errors, to the tables of a recorded run.
 
-Pure functions over columns (name to array, as the tables of a run have them). What is fitted:
+For each TP size, an engine step takes `A + b * B + p * P` seconds, where B is the number of decoding turns
+and P the prompt tokens prefilled in the step. Records contain turns, not steps. A turn of n tokens spans n
+steps, since its first token comes from the step that completes its prefill. Its time from admission to last
+token, excluding weight loads, is therefore:
 
-- per TP degree, the engine's step: `A + b * B + p * P` seconds, with B turns decoding beside and P prompt tokens
-  prefilled in the step. A record shows turns, not steps. A turn of n tokens takes part in n steps (its first token
-  comes from the step that ends its prefill), so its time from admission to its last token, weight loads taken out, is
-  n A + b (turns decoding on the replica, summed over those steps) + p (tokens prefilled there meanwhile, its own
-  included). Turns that run together share their steps, so the fit counts each stretch of time once. Each
-  resubmission on the replica meanwhile, as after a chunk, adds r seconds;
-- the train step: seconds fixed and per token. Publication: the mean. Loads: the mean of the TP degree.
+    n A + b (turns decoding on the replica, summed over those steps)
+        + p (tokens prefilled on the replica meanwhile, including its own)
 
-Turns are fitted as a whole because of what real records hold: a driver hears of the first tokens of short answers
-together with the last, so time to the first token and time per token are not to be told apart there.
+Each resubmission on the replica meanwhile, such as after a chunk, adds r seconds. Concurrent turns share
+their steps, so the fit counts each time interval once.
 
-What a turn of a real run waits for (HTTP, tokenizer, the event loops of driver and engine, a machine with other work)
-is inside of its times, so it shows up here as part of the step time. The result describes a stack on a machine at a
-load, not a GPU: it predicts runs of the same stack at about that load. Context length and a least time of steps that
-prefill have no coefficients of their own; their mean effect is in A, b and p. Where all turns of a record meet the
-same concurrency, A and b cannot be told apart. Such terms keep the proportions that the cost models give them.
+A train step has a fixed and a per-token time. Weight publication is a mean, and weight loading a mean per TP
+size.
+
+Turns are fitted as a whole because a real driver receives a short answer's first tokens together with its
+last, so time to first token cannot be separated from time per token.
+
+A real turn's time includes all its waiting (HTTP, the tokenizer, the driver's and engine's event loops, other
+load on the machine), which becomes part of the fitted step time. The result thus describes a software stack
+on a machine under a load, not a GPU, and predicts only similar runs. Context length and the minimum time of a
+prefill step have no coefficients, so A, b and p absorb their mean effect. If all turns ran at the same
+concurrency, A and b cannot be separated. Such terms keep the ratios that the cost models predict.
 """
 
 from collections.abc import Callable, Mapping
@@ -41,29 +45,36 @@ from libra.cost.training.step_time import TrainCost
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Columns: TypeAlias = Mapping[str, Any]
-"""Arrays of equal length by name; times in seconds."""
+"""A table, as equal-length arrays by column name. Times are in seconds."""
 _Part: TypeAlias = tuple[Floats, Floats, Floats, npt.NDArray[np.bool_]]
 
 MIN_TURNS: Final = 8
-"""Fewer turns of a TP degree fix no three coefficients worth the name."""
+"""The minimum number of turns per TP size. Fewer cannot reliably determine three coefficients."""
 
 SAME_SIZE: Final = 0.05
-"""Train steps whose tokens differ by less than this share of their mean say nothing about a cost per token."""
+"""The minimum range of tokens per train step, relative to the mean, for fitting a per-token cost."""
 
 _MIN_RESUBMISSIONS: Final = 0.01
-"""Per generated token. Rarer ones take too little of a run's time to be told from the errors of the other terms."""
+"""The minimum number of resubmissions per generated token for fitting their cost. Rarer ones take too little
+time to separate from the other terms' errors.
+"""
 _JITTER_STEPS: Final = 16
-"""A turn's timestamps are taken to be as uncertain as the time of so many steps."""
+"""The assumed uncertainty of a turn's timestamps, in engine steps."""
 _PASSES: Final = 3
-"""Each pass of the fit is a Gauss-Newton step from the step times of the one before."""
+"""The number of Gauss-Newton iterations, each starting from the previous one's step times."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepFit:
-    """Step time of replicas of one TP degree, in seconds: A, b, p and r of the module.
+    """The fitted coefficients, in seconds, of the engine step time for one TP size.
 
-    num_turns: fitted. mean_error: mean absolute residual of a turn's time over the mean time of a turn (fraction).
-    mean_sequences, mean_prefill_tokens, mean_resubmissions: of the mean step.
+    A step takes `decode_base_s`, plus `decode_per_seq_s` per decoding sequence, `prefill_per_token_s` per
+    prefilled token and `resubmission_s` per resubmitted request. `mean_sequences`, `mean_prefill_tokens` and
+    `mean_resubmissions` are the mean counts per step.
+
+    Attributes:
+        num_turns: The number of turns in the fit.
+        mean_error: The mean absolute residual of a turn's duration, as a fraction of the mean duration.
     """
 
     tp: int
@@ -80,7 +91,10 @@ class StepFit:
 
 @dataclass(frozen=True, slots=True)
 class TrainFit:
-    """Train step: fixed_s + per_token_s * tokens. mean_error as in `StepFit`, over `num_steps`."""
+    """A linear fit of train step time: `fixed_s + per_token_s * tokens`.
+
+    `mean_error` is the mean absolute residual over the `num_steps` steps, as a fraction of the mean duration.
+    """
 
     fixed_s: float
     per_token_s: float
@@ -88,16 +102,19 @@ class TrainFit:
     mean_error: float
 
     def step_s(self, num_tokens: int) -> float:
-        """Seconds of a step on so many tokens (prompts and outputs)."""
+        """Return the predicted time of a train step on `num_tokens` prompt and output tokens."""
         return self.fixed_s + self.per_token_s * num_tokens
 
 
 @dataclass(frozen=True, slots=True)
 class RunCosts:
-    """All that a run's record says of its costs.
+    """The costs fitted to a recorded run.
 
-    steps: by TP degree. train: None for a run without train steps. publish_s, load_s (by TP degree): means, 0 where
-    there were none; a TP degree that loaded nothing takes the mean of the others.
+    Attributes:
+        steps: The engine step fits, by TP size.
+        train: The train step fit, or None if the run had no train steps.
+        publish_s: The mean weight publication time, or 0 if there were none.
+        load_s: The mean weight load time by TP size. A size without loads gets the overall mean, or 0.
     """
 
     steps: Mapping[int, StepFit]
@@ -113,11 +130,17 @@ def fit_run_costs(
     replicas: Mapping[int, ReplicaCost] | None = None,
     trainer: TrainCost | None = None,
 ) -> RunCosts:
-    """Fit everything. Raises UserError where a TP degree has too few turns.
+    """Fit the costs of engine steps, train steps and weight syncs to a recorded run.
 
-    turns: columns of `libra.record.schema.TURNS`. loads: replica_id, started_s, finished_s of weight loads.
-    train_steps: columns of `TRAIN_STEPS`. replicas, by TP degree, and trainer: the modelled costs, for the
-    proportions that the record leaves open.
+    Args:
+        turns: The columns of `libra.record.schema.TURNS`.
+        loads: The `replica_id`, `started_s` and `finished_s` of each weight load.
+        train_steps: The columns of `TRAIN_STEPS`.
+        replicas: The modeled costs by TP size, used as priors for ratios that the data cannot determine.
+        trainer: The trainer's modeled cost, used likewise.
+
+    Raises:
+        UserError: If a TP size has too few turns.
     """
     tp, replica_id = np.asarray(turns["tp"]), np.asarray(turns["replica_id"])
     degrees = [int(degree) for degree in np.unique(tp)]
@@ -141,9 +164,14 @@ def fit_run_costs(
 
 
 def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | None = None) -> StepFit:
-    """Step time of the replicas of one TP degree. Raises UserError for fewer than `MIN_TURNS` finished turns.
+    """Fit the engine step time of the replicas with TP size `tp` to their recorded turns.
 
-    modelled: gives the proportions that the turns leave open. Without it they are equal shares of a step.
+    Args:
+        modelled: The prior for ratios that the data cannot determine. If None, the prior gives each term an
+            equal part of a step.
+
+    Raises:
+        UserError: If there are fewer than `MIN_TURNS` finished turns.
     """
     on_degree = np.asarray(turns["tp"]) == tp
     replicas = np.unique(np.asarray(turns["replica_id"])[on_degree])
@@ -165,7 +193,7 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
     features, seconds = rows[:, :-1], rows[:, -1]
     jitter_s = _JITTER_STEPS * float(np.median(seconds / features[:, 0]))
     batches = np.maximum(1.0, features[:, 1] / features[:, 0])
-    totals = (rows / batches[:, None]).sum(axis=0)  # over the engines' steps, each of which counts once
+    totals = (rows / batches[:, None]).sum(axis=0)  # Dividing by the batch size counts each engine step once.
     mean_step = totals[:-1] / totals[0]
     if modelled is None:
         prior = 1.0 / np.maximum(mean_step, 1e-3)
@@ -179,7 +207,8 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
         terms = near_prior(apart[:, :-1], apart[:, -1], prior, noise_s)
     if mean_step[-1]:
         terms = _with_resubmissions(terms, rows / np.sqrt(batches * (features @ terms))[:, None], noise_s)
-    terms *= totals[-1] / (totals[:-1] @ terms)  # Outliers do not shape a step, but their time has passed.
+    # Rescale to the total time, which includes outliers even though they do not affect the ratios.
+    terms *= totals[-1] / (totals[:-1] @ terms)
     error = _mean_error(features @ terms, seconds)
     base_s, per_seq_s, prefill_s, resubmission_s = terms.tolist()
     _, batch, tokens, again = mean_step.tolist()
@@ -189,16 +218,20 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
 
 
 def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
-    """Return the terms with r fitted to all rows, against A, b and p together.
+    """Refit the resubmission cost on all rows, scaling the other three terms by one common factor.
 
-    A resubmission waits for steps that its row does not count, so chunks would distort their proportions.
+    A resubmission waits for steps that its row does not count, so chunks would distort those terms' ratios.
     """
     basis = np.column_stack([terms * [1, 1, 1, 0], terms * [0, 0, 0, 1]])
     return basis @ near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
 
 
 def _terms_of(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
-    """Return A, b, p and r of a modelled cost, between one sequence and `batch` of them."""
+    """Linearize a cost model between batch size 1 and `batch`.
+
+    Returns:
+        The seconds per step, per decoding sequence, per prefilled token and per resubmission.
+    """
 
     def token_s(size: int) -> float:
         tokens = round(size * context_tokens * cost.dispersed_kv_factor)
@@ -213,9 +246,11 @@ def _terms_of(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
 
 
 def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = None) -> TrainFit:
-    """Fixed and per-token part of a train step.
+    """Fit the fixed and per-token time of a train step.
 
-    modelled: divides the time where steps are of about the same size. Without it, all of it is then fixed.
+    Args:
+        modelled: The prior for splitting the time if all steps have similar sizes. If None, all of it then
+            counts as fixed.
     """
     features, mean_tokens = np.column_stack([np.ones(len(seconds)), num_tokens]), float(num_tokens.mean())
     if modelled is not None and mean_tokens:
@@ -231,11 +266,17 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
 
 
 def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: StepFit) -> _Part:
-    """Return a row of four features and the seconds for each whole turn or later chunk on a replica, its start, its
-    end, and whether it is a whole turn.
+    """Return one regression row for each whole turn or resubmitted chunk on a replica.
 
-    The clock stands still during weight loads. Other attempts have no row, but count among those that decode and
-    prefill beside the others. known: the step times so far.
+    Time spent loading weights is excluded. Other attempts get no row, but count toward the concurrent
+    decoding and prefill.
+
+    Args:
+        known: The current estimate of the step time.
+
+    Returns:
+        The rows (four features and the duration), their start times, their end times, and a mask of whole
+            turns.
     """
     mine = (np.asarray(turns["replica_id"]) == replica_id) & (_numbers(turns["first_token_s"]) >= 0)
     if not mine.any():
@@ -249,11 +290,11 @@ def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: St
     is_again = _numbers(turns.get("attempt", np.zeros(len(mine))))[mine] > 0
     is_again &= is_again.sum() > _MIN_RESUBMISSIONS * num_tokens.sum()
     is_chunk = is_again & (status == "aborted")
-    if is_chunk.any():  # A real engine does not say when an aborted request left its queue.
+    if is_chunk.any():  # A real engine does not report when an aborted request left its queue.
         times[0, is_chunk] = _numbers(turns["submitted_s"])[mine][is_chunk]
     started, first, ended = (_numbers(each) for each in times - paused_s(times))
     prefilled = _numbers(turns["prompt_tokens"])[mine] - _numbers(turns["cached_tokens"])[mine]
-    # A turn computes its context again after the first load that it meets, or else about when it begins.
+    # A turn recomputes its context after the first weight load during it, or otherwise at about its start.
     load_s = np.sort(_numbers(loads["finished_s"])[loaded])
     next_load_s = np.append(load_s - paused_s(load_s), np.inf)[np.searchsorted(load_s, times[0], "right")]
     prefill_s = np.concatenate([first, np.where(next_load_s < ended, next_load_s, first)])
@@ -271,10 +312,11 @@ def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: St
 
 
 def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Floats, Floats], Floats]:
-    """Return a function that gives the factors of A and of b in the mean step between two times.
+    """Return a function giving the base and per-sequence features of the mean step in a time interval.
 
-    They are 1 and B while the batch stays the same. Otherwise small batches have more of the steps than of the time,
-    so the mean step is a harmonic mean over time. These are its derivatives at `known`.
+    At a constant batch size B, the features are 1 and B. Otherwise small batches account for more of the
+    steps than of the time, so the mean step time is a harmonic mean over time. The features are its
+    derivatives at `known`.
     """
 
     def per_s(batch: Floats) -> Floats:
@@ -286,7 +328,7 @@ def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Fl
 
     def between(begin: Floats, end: Floats) -> Floats:
         count = steps(end) - steps(begin)
-        has_steps = (count > 0) & (begin >= first.min())  # Clocks have a resolution.
+        has_steps = (count > 0) & (begin >= first.min())  # Clock resolution is finite.
         scale = (end - begin) / np.where(has_steps, count, np.inf) ** 2
         base, batch = (scale * (total(end) - total(begin)) for total in (by_base, by_batch))
         return np.column_stack([np.where(has_steps, base, 1.0), batch])
@@ -297,7 +339,7 @@ def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Fl
 def _integral(
     started: Floats, ended: Floats, rate: Callable[[Floats], Floats] = np.sign
 ) -> Callable[[Floats], Floats]:
-    """Return the integral up to a time of `rate` of the number of open spans [started, ended], as a function."""
+    """Return a function of t that integrates `rate(number of open intervals)` up to time t."""
     if not len(started):
         return np.zeros_like
     times = np.concatenate([started, ended])
@@ -313,7 +355,7 @@ def _integral(
 
 
 def _mean_error(fitted_s: Floats, seconds: Floats) -> float:
-    """Return the mean absolute residual over the mean time."""
+    """Return the mean absolute residual, as a fraction of the mean duration."""
     mean_s = float(seconds.mean())
     return float(np.abs(fitted_s - seconds).mean()) / mean_s if mean_s > 0 else 0.0
 

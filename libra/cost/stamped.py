@@ -1,7 +1,7 @@
-"""Settings of cost models that carry their source: `stamp` declares one, `stamped_values` lists them.
+"""Cost model settings that record the source of their default values.
 
-Guarantees that a figure and where it came from cannot part: the source stands in the field that holds the default,
-and a value that somebody set says so instead.
+`stamp` declares such a setting, and `stamped_values` lists them. The source is stored in the same dataclass
+field as the default, so the two stay together. An overridden value is reported as such.
 """
 
 import dataclasses
@@ -10,13 +10,13 @@ from typing import Any
 
 
 def stamp(default: Any, source: str) -> Any:
-    """A dataclass field with a default and the source of that default."""
+    """Return a dataclass field that records the source of its default value in its metadata."""
     return dataclasses.field(default=default, metadata={"source": source})
 
 
 @dataclass(frozen=True, slots=True)
 class StampedValue:
-    """One setting: its dotted name, its value, and where that came from."""
+    """A cost model setting's dotted name, its value, and the source of that value."""
 
     name: str
     value: Any
@@ -24,7 +24,10 @@ class StampedValue:
 
 
 def stamped_values(config: Any, prefix: str = "") -> list[StampedValue]:
-    """All stamped settings of a config dataclass and of those inside it, in order; others are left out."""
+    """List the name, value and source of each setting in a cost config that records its source.
+
+    Nested dataclasses are included, in field order. Fields not declared with `stamp` are skipped.
+    """
     found: list[StampedValue] = []
     for field in dataclasses.fields(config):
         name, value = f"{prefix}{field.name}", getattr(config, field.name)

@@ -1,15 +1,17 @@
-"""Weight sync: how long a version takes from the trainer to the engines, from bytes and the links on its way.
+"""The cost model for weight sync from the trainer to the engines, based on bytes and link bandwidths.
 
-A version is published once by the trainer and loaded by each replica, which serves nothing meanwhile. Three ways:
+The trainer publishes each version once. Each replica then loads it, and does not serve meanwhile. The modes
+are:
 
-- `host`: each trainer GPU copies its shard to host memory; each engine GPU fetches its shard over the network and
-  from there. Transfers overlap in a stage, so the slowest link counts.
-- `direct`: the trainer gathers the model bucket by bucket, and one of its GPUs broadcasts each bucket to all waiting
-  replicas, whose GPUs keep their shards. The trainer does not train meanwhile.
-- `disk`: the trainer writes a checkpoint; each replica reads it. Replicas that read at once each get the full rate.
+- `host`: Each trainer GPU copies its shard to host memory, and each engine GPU fetches its shard over the
+  network and through host memory. Transfers within a stage overlap, so the slowest link sets the time.
+- `direct`: The trainer gathers the model in buckets, and one of its GPUs broadcasts each bucket to all
+  waiting replicas, whose GPUs keep their shards. Training pauses meanwhile.
+- `disk`: The trainer writes a checkpoint, which each replica reads. Concurrent readers each get the full
+  bandwidth.
+- `none`: Nothing is published, and a starting replica reads the initial weights from disk.
 
-With `none` nothing is published, and a replica that starts reads the initial weights from disk. With LoRA only the
-adapter travels.
+With LoRA, only the adapter is transferred.
 """
 
 from dataclasses import dataclass, replace
@@ -27,17 +29,19 @@ _PCIE5_BYTES_PER_S: Final = 64e9
 
 @dataclass(frozen=True, slots=True)
 class SyncCostConfig:
-    """Cost of a weight sync."""
+    """Cost model settings for weight sync."""
 
     mode: Literal["host", "direct", "disk", "none"] = "host"
-    """Path of the weights: through `host` memory (simulated only), by `direct` broadcast, through `disk`, or `none`.
-    The same setting as `executor.weight_sync.mode`, whose default a real job has."""
+    """How weights reach the engines: through `host` memory (simulation only), by `direct` broadcast, through
+    `disk`, or `none`. This is the same setting as `executor.weight_sync.mode`, and a training job uses that
+    key's default.
+    """
     h2d_gib_per_s: float = stamp(51.6, f"{H200}, pinned 1 GiB copies")
     """Pinned copy bandwidth from the host to one GPU."""
     d2h_gib_per_s: float = stamp(51.4, f"{H200}, pinned 1 GiB copies")
     """Pinned copy bandwidth from one GPU to the host."""
     network_gib_per_s: float = stamp(0.0, "the GPU's entry in the catalogue")
-    """Network bandwidth per GPU and direction; 0 uses the catalogue's."""
+    """The network bandwidth per GPU and direction. If 0, the value from the GPU's specs is used."""
     storage_write_gib_per_s: float = stamp(
         1.5,
         "what lies between prime-rl's steps (baselines of 2026-01-15), over the weights: 1.5 to 1.75 GB/s",
@@ -48,25 +52,31 @@ class SyncCostConfig:
     load_fixed_s: float = stamp(0.6, f"{H200}: waking an engine whose weights were dropped, 0.57 and 0.64 s")
     """Fixed pause of an engine per weight load."""
     publish_fixed_s: float = stamp(0.5, "assumption")
-    """Fixed time per publication, for rendezvous and metadata."""
+    """The fixed time per weight publication, for rendezvous and metadata."""
     tensor_s: float = stamp(
         2e-4,
         "estimate: on an H200, publishing Qwen3-4B's 398 tensors and waking took 0.09 s beyond wake_fixed_s",
     )
-    """Host time to convert and load one checkpoint tensor, in a `direct` sync or a colocated handover. Each expert
-    has three tensors, so this dominates for a MoE."""
+    """The CPU time to convert and load one checkpoint tensor, in a `direct` sync or a handover to colocated
+    engines. Each expert has three tensors, so this dominates for an MoE model.
+    """
     stream_gib_per_s: float = stamp(
         0.0, "the executor gathers and packs on the GPU, at the speed of its links"
     )
-    """Rate at which a framework's software gathers, stages and loads weights, in a `direct` sync or a colocated
-    handover; 0 if only the links limit it. It holds for a GPU on PCIe 5, and falls with a slower bus."""
+    """The rate at which the framework gathers, stages and loads weights, in a `direct` sync or a handover to
+    colocated engines. If 0, only the links limit it. The value is for PCIe 5, and is scaled down for a slower
+    bus.
+    """
     handover_fixed_s: float = stamp(0.0, "the executor's trainer has freed its memory when its step ends")
-    """Fixed time per colocated handover, for a framework that offloads its trainer and frees memory only then."""
+    """The fixed time per weight handover to colocated engines, for a framework that offloads its trainer and
+    frees memory only at that point.
+    """
     sharded: bool = stamp(False, "the executor gathers the whole model")
-    """In a `direct` sync, each trainer GPU sends its shard straight to the engine GPUs that need it."""
+    """Whether each trainer GPU sends its shard straight to the engine GPUs that need it, in a `direct` sync."""
     nic_gib_per_s: float = stamp(23.3, "assumption: 200 Gb/s")
-    """Bandwidth of the smallest network card. GPUs with less network bandwidth share such a card, and the one sender
-    of a broadcast has all of it."""
+    """The bandwidth of the smallest network card. GPUs with less network bandwidth are assumed to share such
+    a card, and the single sender of a broadcast can use all of it.
+    """
 
     def __post_init__(self) -> None:
         rates = (
@@ -90,9 +100,10 @@ class SyncCostConfig:
 
 @dataclass(frozen=True, slots=True)
 class SyncCost:
-    """Costs of moving the weights of one model between GPUs of one kind.
+    """The cost model for weight sync, for one model and GPU type.
 
-    one_node: trainer and replicas are on the same node, so a `direct` sync does not cross the network.
+    Attributes:
+        one_node: Whether the trainer and replicas share a node, so that a `direct` sync avoids the network.
     """
 
     gpu: Gpu
@@ -103,25 +114,25 @@ class SyncCost:
 
     @property
     def network_gib_per_s(self) -> float:
-        """Per GPU, after the override."""
+        """The network bandwidth per GPU, from the config if set and otherwise from the GPU's specs."""
         return self.config.network_gib_per_s or self.gpu.network_bytes_per_s / GIB
 
     @property
     def weights_gib(self) -> float:
-        """All weights in bf16."""
+        """The size of all model weights in bf16."""
         return self.model.weight_bytes / GIB
 
     @property
     def synced_bytes(self) -> int:
-        """What one sync moves: the weights, or the LoRA adapter, in bf16."""
+        """The bf16 size of what one weight sync transfers: all weights, or only the LoRA adapter."""
         return self.model.trained_params * BF16_BYTES
 
     def host_copy_gib_per_s(self, measured_gib_per_s: float) -> float:
-        """One GPU's copies to or from the host: as measured over PCIe 5, or what an older bus carries."""
+        """Return one GPU's host copy bandwidth: the rate measured on PCIe 5, capped by its own PCIe bus."""
         return min(measured_gib_per_s, self.gpu.pcie_bytes_per_s / GIB)
 
     def publish_s(self, num_gpus: int) -> float:
-        """From a trainer of `num_gpus` (each holding a shard) to where engines can fetch it."""
+        """Return the time for a trainer sharded over `num_gpus` to make its weights available to engines."""
         if num_gpus < 1:
             raise UserError(f"publishing needs at least one trainer GPU, not {num_gpus}")
         fixed_s, synced_gib = self.config.publish_fixed_s, self.synced_bytes / GIB
@@ -137,9 +148,11 @@ class SyncCost:
                 return fixed_s + synced_gib / num_gpus / min(copy, self.network_gib_per_s)
 
     def load_s(self, tp: int, layout: TrainLayout | None = None) -> float:
-        """Time for which a replica of `tp` GPUs serves nothing while it loads new weights.
+        """Return how long a replica with `tp` GPUs stops serving to load new weights.
 
-        layout: of the trainer, for a `direct` sync; None assumes that the model is sharded over one node.
+        Args:
+            layout: The trainer's layout, for a `direct` sync. None assumes that the model is sharded over one
+                node.
         """
         if tp < 1:
             raise UserError(f"tp must be at least 1, not {tp}")
@@ -155,23 +168,30 @@ class SyncCost:
                 return fixed_s + shard_gib / min(copy, self.network_gib_per_s)
 
     def _copies(self, tp: int) -> float:
-        """How often an engine holds the mean synced weight. Each attention rank has all but the routed experts."""
+        """Return the mean number of copies of each synced weight in an engine.
+
+        Each data-parallel attention rank has its own copy of everything except the routed experts.
+        """
         model = self.model
         routed_share = 0.0 if model.lora else model.expert_params / model.num_params
         return 1 + (model.dp_of(tp) - 1) * (1 - routed_share)
 
     def trainer_wait_s(self, tp: int, layout: TrainLayout | None = None) -> float:
-        """Time for which the trainer stands still while replicas of `tp` GPUs load together."""
+        """Return how long the trainer is blocked while replicas with `tp` GPUs load weights together."""
         return self.load_s(tp, layout) if self.config.mode == "direct" else 0.0
 
     def handover_s(self, layout: TrainLayout) -> float:
-        """Time to pass the weights to engines on the trainer's own GPUs. Gathering and loading take turns."""
+        """Return the time to pass the weights to colocated engines. Gathering and loading do not overlap."""
         return self.config.handover_fixed_s + max(
             self._gather_s(layout) + self._host_s, self._software_s(self.synced_bytes)
         )
 
     def _direct_s(self, tp: int, layout: TrainLayout) -> float:
-        """The trainer gathers the next bucket while the engines load the last one; then both wait for the link."""
+        """Return the transfer time of a `direct` weight broadcast.
+
+        The trainer gathers the next bucket while the engines load the previous one. Both then wait for the
+        link.
+        """
         fabric, num_bytes = Fabric(self.gpu, self.gpus_per_node), self.synced_bytes
         rate, gather_s = self.network_gib_per_s, 0.0
         if self.config.sharded:
@@ -185,7 +205,10 @@ class SyncCost:
         return max(link_s + max(gather_s, self._host_s), self._software_s(num_bytes))
 
     def _gather_s(self, layout: TrainLayout) -> float:
-        """Every rank gathers its stage's shards, receives the other stages, and copies each weight twice."""
+        """Return the time for the trainer to assemble the full weights from its shards.
+
+        Each rank all-gathers its pipeline stage, receives the other stages, and copies each weight twice.
+        """
         gpu = replace(self.gpu, network_bytes_per_s=self.network_gib_per_s * GIB)
         fabric, num_bytes = Fabric(gpu, self.gpus_per_node), self.synced_bytes
         is_sharded = layout.fsdp and layout.implementation == "libra"
@@ -196,7 +219,10 @@ class SyncCost:
 
     @property
     def _host_s(self) -> float:
-        """A layer has about eight tensors for attention and norms, and three for each FFN or expert."""
+        """The CPU time to convert and load all synced tensors.
+
+        A layer has about eight tensors for attention and norms, and three per FFN or expert.
+        """
         if lora := self.model.lora:
             return self.config.tensor_s * sum(
                 2 * count * len(lora.adapted(each)) for each, count in self.model.kinds

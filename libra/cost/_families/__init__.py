@@ -1,7 +1,7 @@
-"""Turns a `config.json` into the fields of `Model`.
+"""The conversion of a `config.json` into the fields of `Model`, for all supported model families.
 
-A family is a module with `MODEL_TYPES` and `layers(config, model_type)`, listed in `_LAYERS`. Llama, Qwen2 and Qwen3,
-which the executor trains too, are read by `ModelConfig.model_fields`.
+Each family is a module that defines `MODEL_TYPES` and `layers(config, model_type)`, and is registered in
+`_LAYERS`. Llama, Qwen2 and Qwen3, which the executor can also train, are read by `ModelConfig.model_fields`.
 """
 
 import difflib
@@ -34,12 +34,16 @@ _TRAINABLE: Final = {
     **{name: name for name in ("llama", "qwen2", "qwen3", "qwen3_moe")},
     **{"qwen2_vl": "qwen2", "qwen2_5_vl": "qwen2", "qwen3_vl": "qwen3", "qwen3_vl_moe": "qwen3_moe"},
 }
-"""Model types whose text part has the layers of a family that the executor trains."""
+"""The model types whose language model matches a family that the executor can train, mapped to that family."""
 _BY_CLASS: Final = {name.replace("_", ""): name for name in (*_TRAINABLE, *_LAYERS)}
 
 
 def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False) -> dict[str, Any]:
-    """Fields of `Model` for the text part of a model. Raises UserError with file and field."""
+    """Return the arguments for `Model` that describe the language model in a `config.json`.
+
+    Raises:
+        UserError: If the config is invalid or unsupported. The message gives the file and field.
+    """
     text = text_part(config)
     own: dict[str, Any] = {"name": name, "weight_dtype": _weight_dtype(text), "kv_dtype": _kv_dtype(text)}
     own["has_mtp_head"] = has_mtp_head(text)
@@ -57,13 +61,13 @@ def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False
 
 
 def has_mtp_head(text: ModelConfig) -> bool:
-    """Whether the text part names a multi-token prediction head. Qwen3-Next has one without naming it."""
+    """Return whether the model has a multi-token prediction head. Qwen3-Next has an undeclared one."""
     keys = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
     return any(map(text.fields.get, keys)) or text.fields.get("model_type") == "qwen3_next"
 
 
 def text_part(config: ModelConfig) -> ModelConfig:
-    """The language model of a vision or audio model; otherwise `config` itself."""
+    """Return the language model section of a multimodal config, or `config` itself if there is none."""
     for key in ("text_config", "llm_config", "language_config"):
         if config.fields.get(key):
             text = config.section(key)
@@ -75,7 +79,7 @@ def text_part(config: ModelConfig) -> ModelConfig:
 
 
 def check_overrides(given: dict[str, Any], base: dict[str, Any]) -> None:
-    """Refuse a key that neither the base nor Libra knows, because it is probably misspelt."""
+    """Reject an override key that neither the base config nor Libra knows, as a probable typo."""
     known = sorted({*base, *approximate.UNDERSTOOD, *QUANTIZATION_KEYS, "approximate", "layer_types"})
     for key in given:
         if key not in known:
@@ -85,7 +89,7 @@ def check_overrides(given: dict[str, Any], base: dict[str, Any]) -> None:
 
 
 def _model_type(config: ModelConfig) -> str:
-    """By `architectures`, as engines choose a model's class, or else by `model_type`."""
+    """Return the model type from `architectures`, as engines do, or otherwise from `model_type`."""
     named, given = config.fields.get("architectures"), config.fields.get("model_type")
     model_type = None if given is None else str(given).removesuffix("_text")
     if not isinstance(named, list) or not named:
@@ -119,7 +123,7 @@ def _refuse_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
 
 
 def _weight_dtype(config: ModelConfig) -> str:
-    """The format of the checkpoint's matrices, as transformers, ModelOpt or compressed-tensors state it."""
+    """Return the weight format from a transformers, ModelOpt or compressed-tensors quantization config."""
     key = next((key for key in QUANTIZATION_KEYS if config.fields.get(key) is not None), None)
     if key is None:
         return "bf16"
@@ -143,19 +147,22 @@ def _weight_dtype(config: ModelConfig) -> str:
 
 
 def _quantizes_only_experts(config: ModelConfig, quantization: ModelConfig) -> bool:
-    """Whether the model is a mixture whose attention is among the layers that compressed-tensors ignores."""
+    """Return whether this is an MoE model whose attention compressed-tensors leaves unquantized."""
     has_experts = any(map(config.fields.get, ("n_routed_experts", "num_experts", "num_local_experts")))
     return has_experts and "self_attn" in str(quantization.fields.get("ignore"))
 
 
 def _kv_dtype(config: ModelConfig) -> str:
-    """vLLM follows a checkpoint that was calibrated for an FP8 cache."""
+    """Return the KV cache dtype, which vLLM sets to FP8 if the checkpoint was calibrated for it."""
     section = config.section("quantization_config").fields
     return "fp8" if section.get("kv_cache_quant_algo") == "FP8" or section.get("kv_cache_scheme") else "bf16"
 
 
 def _fields(config: ModelConfig, layers: list[Layer]) -> dict[str, Any]:
-    """The flat fields describe the first attention layer, and the experts or else the first FFN."""
+    """Return the arguments for `Model` from a list of layers.
+
+    The scalar fields describe the first attention layer, and the routed experts or else the widest FFN.
+    """
     mixer = next((layer.mixer for layer in layers if layer.mixer.kv_width), None)
     if mixer is None:
         config.refuse_kind("num_hidden_layers", "a model without an attention layer is not supported")

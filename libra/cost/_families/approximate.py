@@ -1,4 +1,4 @@
-"""The nearest shape to an architecture that no family describes, read from the keys that most families share."""
+"""An approximation of an unsupported architecture, from the config keys that most models share."""
 
 import re
 from dataclasses import replace
@@ -32,7 +32,7 @@ _KINDS = ("full_attention", "sliding_attention")
 
 
 def ignored_keys(config: ModelConfig) -> list[str]:
-    """Keys that may change the cost, and that `layers` does not read."""
+    """Return the config keys that may affect cost but that the approximate architecture ignores."""
     known = UNDERSTOOD | ({"layer_types"} if set(_layer_types(config)) <= set(_KINDS) else set[str]())
     return [
         key
@@ -42,7 +42,7 @@ def ignored_keys(config: ModelConfig) -> list[str]:
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """Grouped-query or latent attention in every layer, and a gated FFN or experts."""
+    """Return approximate layers with grouped-query or latent attention, and a gated FFN or experts."""
     if config.fields.get("num_key_value_heads") is None:
         config = config.with_fields(
             config.fields | {"num_key_value_heads": config.size("num_attention_heads")}

@@ -1,4 +1,4 @@
-"""Reads the blocks that several families describe with the same keys of `config.json`."""
+"""Readers for the layer blocks that several model families describe with the same `config.json` keys."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,7 +12,7 @@ _MAX_LAYERS = 10_000
 
 
 def num_layers(config: ModelConfig) -> int:
-    """The number of decoder layers, without those for multi-token prediction."""
+    """Return the number of decoder layers, excluding multi-token prediction layers."""
     count = config.size("num_hidden_layers")
     if count > _MAX_LAYERS:
         config.refuse("num_hidden_layers", f"must be at most {_MAX_LAYERS:,}, not {count:,}")
@@ -20,18 +20,18 @@ def num_layers(config: ModelConfig) -> int:
 
 
 def optional(config: ModelConfig, key: str, default: int = 0) -> int:
-    """A size that may be 0 or null; `default` where the key is absent."""
+    """Return the integer at `key`, treating null as 0, or `default` if the key is absent."""
     value = config.fields.get(key, default)
     return 0 if value is None or value == 0 else config.size(key) if key in config.fields else default
 
 
 def first_key(config: ModelConfig, *keys: str) -> str:
-    """The first of these spellings that has a value, or else the first."""
+    """Return the first of the alternative `keys` that is set in the config, or `keys[0]` if none is."""
     return next((key for key in keys if config.fields.get(key) is not None), keys[0])
 
 
 def per_layer(config: ModelConfig, key: str, known: Sequence[str], default: list[str]) -> list[str]:
-    """A list with one of `known` for each layer; `default` where the key is absent."""
+    """Return the per-layer list at `key`, whose entries must be in `known`, or `default` if it is absent."""
     value: Any = config.fields.get(key)
     if value is None:
         return default
@@ -44,7 +44,10 @@ def per_layer(config: ModelConfig, key: str, known: Sequence[str], default: list
 
 
 def is_full_attention(config: ModelConfig, other: str, period: int) -> list[bool]:
-    """For each layer, by `layer_types`; without it, every `period`-th layer is, and none if `period` is 0."""
+    """Return whether each layer uses full attention rather than the `other` type, from `layer_types`.
+
+    If that key is absent, every `period`-th layer does, or none if `period` is 0.
+    """
     default = [
         "full_attention" if period and (i + 1) % period == 0 else other for i in range(num_layers(config))
     ]
@@ -54,7 +57,7 @@ def is_full_attention(config: ModelConfig, other: str, period: int) -> list[bool
 def attention(
     config: ModelConfig, *, bias: bool = False, qk_norm: bool = False, gated: bool = False, window: int = 0
 ) -> Mixer:
-    """Grouped-query attention."""
+    """Return the grouped-query attention block that the config describes."""
     hidden, heads = config.size("hidden_size"), config.size("num_attention_heads")
     kv_heads = config.size("num_key_value_heads")
     if heads % kv_heads:
@@ -66,7 +69,7 @@ def attention(
 
 
 def latent_attention(config: ModelConfig) -> Mixer:
-    """Multi-head latent attention."""
+    """Return the multi-head latent attention block that the config describes."""
     if "q_lora_rank" not in config.fields:
         config.refuse("q_lora_rank", "is missing", "use a complete config.json")
     return _layers.latent_attention(
@@ -81,18 +84,18 @@ def latent_attention(config: ModelConfig) -> Mixer:
 
 
 def dense(config: ModelConfig) -> FeedForward:
-    """A gated FFN."""
+    """Return the gated dense FFN that the config describes."""
     return _layers.dense(config.size("hidden_size"), config.size("intermediate_size"))
 
 
 def fused_dense(config: ModelConfig) -> FeedForward:
-    """Return a gated FFN whose gate and input are one matrix."""
+    """Return a gated FFN whose gate and up projections are fused into one matrix."""
     ffn = dense(config)
     return replace(ffn, projections=_layers.fused(ffn.projections, "gate_up_proj", "gate_proj", "up_proj"))
 
 
 def experts(config: ModelConfig, width_key: str, *, shared_width: int = 0, gated: bool = True) -> FeedForward:
-    """Routed experts whose width is under `width_key`."""
+    """Return the config's MoE block, reading the expert width from `width_key`."""
     count_key = first_key(config, "num_local_experts", "n_routed_experts", "num_experts")
     chosen_key = first_key(config, "num_experts_per_tok", "top_k_experts")
     count, chosen = config.size(count_key), config.size(chosen_key)
@@ -103,7 +106,10 @@ def experts(config: ModelConfig, width_key: str, *, shared_width: int = 0, gated
 
 
 def dense_then_experts(config: ModelConfig) -> list[FeedForward]:
-    """DeepSeek's arrangement: `first_k_dense_replace` dense layers, then routed and shared experts."""
+    """Return each layer's FFN, DeepSeek-style: `first_k_dense_replace` dense layers, then MoE layers.
+
+    The MoE layers have routed and shared experts.
+    """
     config.require("moe_layer_freq", 1)
     shared = optional(config, "n_shared_experts", 1) * config.size("moe_intermediate_size")
     routed = experts(config, "moe_intermediate_size", shared_width=shared)
@@ -118,7 +124,10 @@ def dense_then_experts(config: ModelConfig) -> list[FeedForward]:
 def stack(
     config: ModelConfig, mixers: Mixer | list[Mixer], ffns: FeedForward | list[FeedForward], norms: int = 2
 ) -> list[Layer]:
-    """Layers of these blocks, with `norms` norms each. A single block stands for all layers."""
+    """Combine token mixers and FFNs into decoder layers, each with `norms` norms.
+
+    A single block in place of a list is used for every layer.
+    """
     count, norm_params = num_layers(config), norms * config.size("hidden_size")
     pairs = zip(
         mixers if isinstance(mixers, list) else [mixers] * count,

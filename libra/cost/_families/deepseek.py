@@ -1,4 +1,7 @@
-"""DeepSeek-V2 to V3.2, Kimi K2 and Moonlight: latent attention, a few dense layers, then experts."""
+"""The layers of DeepSeek-V2 to V3.2, Kimi K2 and Moonlight.
+
+They use latent attention, with a few dense layers followed by MoE layers.
+"""
 
 from dataclasses import replace
 
@@ -10,13 +13,16 @@ MODEL_TYPES = ("deepseek_v2", "deepseek_v3", "deepseek_v32", "kimi_k2")
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     mixers = sparse_attention(config) if model_type == "deepseek_v32" else _blocks.latent_attention(config)
     return _blocks.stack(config, mixers, _blocks.dense_then_experts(config))
 
 
 def sparse_attention(config: ModelConfig) -> list[Mixer]:
-    """Latent attention with an indexer in each layer. A `shared` layer reuses the choice of an earlier indexer."""
+    """Return each layer's sparse latent attention block, whose indexer selects the tokens to attend to.
+
+    A layer marked `shared` in `indexer_types` reuses an earlier indexer's selection.
+    """
     latent = _blocks.latent_attention(config)
     own = with_indexer(
         latent,

@@ -1,4 +1,8 @@
-"""Gemma 1 to 4: sliding attention with a full layer at intervals. Gemma 4 may add experts beside the dense FFN."""
+"""The layers of Gemma 1 to 4.
+
+From Gemma 2 on, they use sliding-window attention with periodic full-attention layers. Gemma 4 may add
+experts alongside the dense FFN.
+"""
 
 from dataclasses import replace
 
@@ -15,11 +19,11 @@ DEFAULTS = {
     "gemma3": _DEFAULTS | {"vocab_size": 262_208, "num_attention_heads": 8, "num_key_value_heads": 4},
     "gemma4": _DEFAULTS | {"global_head_dim": 512, "vocab_size_per_layer_input": 262_144},
 }
-"""Published files leave out the keys whose values are transformers' defaults."""
+"""The transformers defaults for each model type, which published configs omit."""
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     full = _blocks.attention(config, qk_norm=model_type in ("gemma3", "gemma4"))
     ffn, norms = _blocks.dense(config), 4
     if model_type == "gemma":
@@ -38,7 +42,7 @@ def layers(config: ModelConfig, model_type: str) -> list[Layer]:
 
 
 def _sharing_caches(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
-    """Let an E model's last layers attend to the keys and values of earlier ones. They may get a wider FFN."""
+    """Make the last layers of a Gemma 4 E model reuse earlier layers' KV cache, and optionally widen their FFN."""
     count = _blocks.optional(config, "num_kv_shared_layers")
     if count >= len(layers):
         config.refuse("num_kv_shared_layers", f"must be below num_hidden_layers, {len(layers)}")
@@ -58,7 +62,7 @@ def _sharing_caches(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
 
 
 def _with_embeddings(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
-    """Give each layer of an E model its own token embedding, with three narrow matrices and a norm."""
+    """Add a per-layer token embedding, three narrow matrices and a norm to each Gemma 4 E model layer."""
     if not (width := _blocks.optional(config, "hidden_size_per_layer_input")):
         return layers
     hidden, rows = config.size("hidden_size"), config.size("vocab_size_per_layer_input")
@@ -74,12 +78,15 @@ def _with_embeddings(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
 
 
 def _global_attention(config: ModelConfig, index: int) -> Mixer:
-    """Gemma 4's full layers have wider heads, and may use their keys as values; vLLM caches both."""
+    """Return the block for a Gemma 4 full-attention layer, which has wider heads than the sliding layers.
+
+    It may reuse its keys as values, but vLLM still caches both.
+    """
     keys_are_values = config.flag("attention_k_eq_v")
     own = {"head_dim": config.size("global_head_dim")}
     if keys_are_values and _blocks.optional(config, "num_global_key_value_heads"):
         own["num_key_value_heads"] = config.size("num_global_key_value_heads")
-    saved = config.section("per_layer_config")  # transformers 5 saves these two keys by layer
+    saved = config.section("per_layer_config")  # transformers 5 saves these two keys per layer.
     for key in saved.fields:
         if key.lstrip("0") == str(index).lstrip("0"):
             own = saved.section(key).fields

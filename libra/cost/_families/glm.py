@@ -1,4 +1,8 @@
-"""GLM-4 (dense), GLM-4.5 to 4.7 (experts), GLM-4.7-Flash (latent attention) and GLM-5 (sparse latent attention)."""
+"""The layers of the GLM models.
+
+This covers GLM-4 (dense), GLM-4.5 to 4.7 (MoE), GLM-4.7-Flash (latent attention) and GLM-5 (sparse latent
+attention).
+"""
 
 from libra.cost._families import blocks as _blocks
 from libra.cost._families import deepseek
@@ -9,7 +13,7 @@ MODEL_TYPES = ("glm", "glm4", "glm4v", "glm4_moe", "glm4v_moe", "glm4_moe_lite",
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     if "moe" not in model_type:
         mixer = _blocks.attention(config, bias=config.flag("attention_bias"))
         return _blocks.stack(

@@ -1,4 +1,4 @@
-"""gpt-oss: sliding and full attention in turn, with attention sinks, and experts with biases."""
+"""The layers of gpt-oss: alternating sliding and full attention with sinks, and experts with biases."""
 
 from dataclasses import replace
 
@@ -10,9 +10,9 @@ MODEL_TYPES = ("gpt_oss",)
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     hidden, full = config.size("hidden_size"), _blocks.attention(config, bias=True)
-    full = replace(full, norm_params=full.heads + hidden)  # the sinks, and the output's bias
+    full = replace(full, norm_params=full.heads + hidden)  # The attention sinks and the output bias.
     sliding = replace(full, window=config.size("sliding_window"))
     ffn = _blocks.experts(config, "intermediate_size")
     ffn = replace(

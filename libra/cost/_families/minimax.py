@@ -1,4 +1,4 @@
-"""MiniMax-M2 to M2.7: full attention with a norm over all of Q and of K, and routed experts in every layer."""
+"""The layers of MiniMax-M2 to M2.7: full attention with QK norm across all heads, and routed experts."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Mistral, Ministral and Mixtral: Llama's layers, with an optional sliding window and optional experts."""
+"""The layers of Mistral, Ministral and Mixtral: Llama's, with optional sliding windows and experts."""
 
 from dataclasses import replace
 
@@ -10,7 +10,7 @@ MODEL_TYPES = ("mistral", "ministral", "ministral3", "mixtral")
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     full = _blocks.attention(config)
     sliding = replace(full, window=_blocks.optional(config, "sliding_window"))
     kinds = _blocks.is_full_attention(config, "sliding_attention", 0)

@@ -1,4 +1,4 @@
-"""Nemotron-H and Nemotron 3: each layer is one block, of Mamba-2, attention, an FFN without a gate, or experts."""
+"""The layers of Nemotron-H and Nemotron 3, each one block: Mamba-2, attention, ungated FFN or MoE."""
 
 from dataclasses import replace
 from typing import Any, cast
@@ -20,7 +20,7 @@ _LETTERS = {
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     pattern = _pattern(config)
     made = {letter: _layer(config, letter) for letter in dict.fromkeys(pattern)}
     return [made[letter] for letter in pattern]
@@ -59,7 +59,8 @@ def _layer(config: ModelConfig, letter: str) -> Layer:
     else:
         shared = config.size("moe_shared_expert_intermediate_size")
         ffn = _blocks.experts(config, "moe_intermediate_size", shared_width=shared, gated=False)
-        if latent := _blocks.optional(config, "moe_latent_size"):  # the experts work in a narrower space
+        # The experts operate in a narrower latent space.
+        if latent := _blocks.optional(config, "moe_latent_size"):
             ffn = replace(
                 ffn, params=ffn.params + 2 * hidden * latent, expert_params=2 * latent * ffn.expert_width
             )

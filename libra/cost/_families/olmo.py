@@ -1,4 +1,7 @@
-"""OLMo 2 and 3: Llama's layers with a norm over all of Q and of K. OLMo 3 slides in three layers of four."""
+"""The layers of OLMo 2 and 3, which are Llama's with QK norm across all heads.
+
+OLMo 3 uses sliding-window attention in three of every four layers.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Phi-3 and Phi-4: Llama's layers, stored with one matrix for Q, K and V and one for the FFN's gate and input."""
+"""The layers of Phi-3 and Phi-4, which are Llama's with fused QKV and fused gate and up projections."""
 
 from dataclasses import replace
 

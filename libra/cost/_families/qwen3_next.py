@@ -1,4 +1,4 @@
-"""Qwen3-Next and Qwen3.5: Gated DeltaNet layers with gated attention at intervals, dense or with experts."""
+"""The layers of Qwen3-Next and Qwen3.5: Gated DeltaNet with periodic gated attention, dense or MoE."""
 
 from dataclasses import replace
 
@@ -10,7 +10,7 @@ MODEL_TYPES = ("qwen3_next", "qwen3_5", "qwen3_5_moe")
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """The decoder's layers."""
+    """Return the decoder layers that the config describes."""
     config.require("mlp_only_layers", [], None)
     config.require("decoder_sparse_step", 1)
     hidden = config.size("hidden_size")
@@ -33,7 +33,7 @@ def layers(config: ModelConfig, model_type: str) -> list[Layer]:
     else:
         shared = config.size("shared_expert_intermediate_size")
         ffn = _blocks.experts(config, "moe_intermediate_size", shared_width=shared)
-        ffn = replace(ffn, router_params=ffn.router_params + hidden)  # the shared expert's gate
+        ffn = replace(ffn, router_params=ffn.router_params + hidden)  # The shared expert's gate.
     period = _blocks.optional(config, "full_attention_interval", 4)
     kinds = _blocks.is_full_attention(config, "linear_attention", period)
     return _blocks.stack(config, [full if is_full else linear for is_full in kinds], ffn)

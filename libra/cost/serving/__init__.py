@@ -1,1 +1,1 @@
-"""Step times of inference engines: the cost model and the sources of its coefficients."""
+"""The cost model for inference engine step times, and the sources of its coefficients."""

@@ -1,7 +1,7 @@
-"""What serving a LoRA adapter adds to an engine's steps. Only the launches are fitted to measurements.
+"""The overhead that serving a LoRA adapter adds to engine steps.
 
-vLLM keeps the adapter apart from the weights. For each matrix product of a layer it clears a buffer and runs two more
-kernels, which read the product's input again and add to its output.
+vLLM does not merge the adapter into the weights. For each matmul, it clears a buffer and runs two more
+kernels, which reread the input and add to the output. Only the kernel launch time is fitted to measurements.
 """
 
 from dataclasses import replace
@@ -12,9 +12,11 @@ from libra.cost.serving.analytic import SHARES
 from libra.cost.serving.step_time import ReplicaCost
 
 _KERNELS_S: Final = 10e-6
-"""The three small kernels of one product, inside a CUDA graph. An assumption."""
+"""The assumed time of the three small LoRA kernels per matmul, inside a CUDA graph."""
 _LAUNCHES_S: Final = 250e-6
-"""The host's time to launch them without a graph. Fitted to five logs of verl, with 1.5 to 72 billion parameters."""
+"""The CPU time to launch one matmul's LoRA kernels without a CUDA graph. It is fitted to five verl logs, for
+models with 1.5 to 72 billion parameters.
+"""
 FUSED_WITH: Final = {
     "k_proj": "q_proj",
     "v_proj": "q_proj",
@@ -23,11 +25,11 @@ FUSED_WITH: Final = {
     "in_proj_a": "in_proj_b",
     "kv_a_proj_with_mqa": "q_a_proj",
 }
-"""Matrices that an engine multiplies in one product with another."""
+"""A map from each projection to the one that the engine fuses it with into a single matmul."""
 
 
 def with_adapter(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Return the cost of a replica that serves the model's adapter, given that of the base model."""
+    """Add the overhead of serving the model's LoRA adapter to a replica's base model cost."""
     if model.lora is None:
         return cost
     products = numbers = 0

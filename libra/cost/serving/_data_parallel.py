@@ -1,7 +1,7 @@
-"""Step times of an engine with data-parallel attention, from those of one of its ranks.
+"""The step times of an engine with data-parallel attention, derived from those of one rank.
 
-Each rank holds all weights but the routed experts, and the KV cache of its own sequences. The experts are spread over
-all GPUs, so each of their layers sends tokens to other ranks and back, and the ranks step together.
+Each rank stores all weights except the routed experts, and the KV cache of its own sequences. Experts are
+sharded over all GPUs, so each MoE layer sends tokens to other ranks and back, and the ranks run in lockstep.
 """
 
 from dataclasses import replace
@@ -11,7 +11,7 @@ from libra.cost.hardware import Gpu, Model
 from libra.cost.serving.step_time import ReplicaCost
 
 _EXCHANGED_BYTES: Final = 3
-"""For each number of a token that goes to an expert: FP8 on the way there and bfloat16 back, as in DeepEP."""
+"""The bytes sent per hidden-state element routed to an expert: FP8 out and bfloat16 back, as in DeepEP."""
 _SHARED_OUT: Final = (
     "decode_per_seq_s",
     "decode_per_context_token_s",
@@ -23,13 +23,17 @@ _SHARED_OUT: Final = (
     "decode_host_per_seq_s",
     "admission_per_seq_s",
 )
-"""The coefficients of work that the ranks do side by side."""
+"""The cost coefficients for work that is divided among the data-parallel ranks."""
 
 
 def across_ranks(
     rank: ReplicaCost, gpu: Gpu, model: Model, num_gpus: int, exchange_layer_s: float, gpus_per_node: int
 ) -> ReplicaCost:
-    """Return the cost of the whole engine. rank: that of an engine of one rank's GPUs, with expert parallelism."""
+    """Return the cost of an engine with data-parallel attention, given the cost of one attention rank.
+
+    Args:
+        rank: The cost of an engine that has only one rank's GPUs and uses expert parallelism.
+    """
     dp = model.dp_of(num_gpus)
     each = {name: getattr(rank, name) / dp for name in _SHARED_OUT}
     token_s = _exchange_token_s(gpu, model, num_gpus, gpus_per_node)
@@ -54,12 +58,12 @@ def across_ranks(
 
 
 def crosses_network(gpu: Gpu, num_gpus: int, gpus_per_node: int) -> bool:
-    """Return whether an engine of so many GPUs is larger than a node, and than an NVLink domain."""
+    """Return whether an engine with `num_gpus` GPUs exceeds both a node and an NVLink domain."""
     return num_gpus > max(gpu.nvlink_domain_gpus, gpus_per_node)
 
 
 def _exchange_token_s(gpu: Gpu, model: Model, num_gpus: int, gpus_per_node: int) -> float:
-    """Return what a token adds to a step on the links, of which each GPU has its own."""
+    """Return the communication time per token for expert dispatch and combine, with one link per GPU."""
     far_share = max(0.0, 1 - max(gpu.nvlink_domain_gpus, gpus_per_node) / num_gpus)
     byte_s = max(far_share / gpu.network_bytes_per_s, 1 / gpu.node_bytes_per_s)
     numbers = model.num_expert_layers * model.experts_per_token * model.hidden

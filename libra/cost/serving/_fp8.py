@@ -1,7 +1,7 @@
-"""What FP8 costs an engine beyond half the bytes and twice the FLOP/s.
+"""The overheads that keep FP8 engines from achieving half the memory traffic and twice the FLOP/s.
 
-Unless a constant says otherwise, it is fitted to the kernels of vLLM 0.24 that aiconfigurator-core 0.12.0 timed on
-H100, H200, B200 and GB200. `python -m benchmarks.published.fp8_kernels` repeats the fits.
+Unless noted otherwise, the constants are fitted to aiconfigurator-core 0.12.0's timings of vLLM 0.24 kernels
+on H100, H200, B200 and GB200. `python -m benchmarks.published.fp8_kernels` reproduces the fits.
 """
 
 from typing import Final, NamedTuple
@@ -11,23 +11,26 @@ from libra.cost._layers import Layer
 from libra.cost.hardware import Gpu, Model
 
 _WEIGHTS_SHARE: Final = 0.91
-"""The memory bandwidth that a product reaches in FP8, relative to one in bfloat16."""
+"""The memory bandwidth that an FP8 matmul achieves, relative to a bfloat16 matmul."""
 _PRODUCT_S, _INPUT_S = 2.4e-6, 2.4e-12
-"""Rounding a product's input to FP8: the kernel's fixed time, and that for each number."""
+"""The fixed and per-element time to quantize a matmul's input to FP8."""
 
 _HOPPER_CACHE_BYTES_PER_S: Final = {64: 2.35e12, 128: 2.85e12, 192: 1.78e12, 256: 1.4e12}
-"""By head size. FlashAttention 3 reads an FP8 cache no faster than this, however fast the memory is."""
+"""The maximum rate at which FlashAttention 3 reads an FP8 KV cache, by head size, however fast the memory is."""
 _HOPPER_HEAD_S: Final = 10e-9
-"""What that kernel takes longer for each KV head of a sequence."""
+"""The extra time that FlashAttention 3 takes per sequence and KV head with an FP8 cache."""
 _HOPPER_LAYER_S, _LAYER_S = 4.4e-6, 0.9e-6
-"""What an FP8 cache adds to a layer. vLLM's blog of 2026-04-22 measured Llama-3.1-8B on H100 and on B200."""
+"""The extra time per layer with an FP8 KV cache, on Hopper and on other GPUs. The source is vLLM's blog of
+2026-04-22, which measured Llama-3.1-8B on H100 and B200.
+"""
 
 
 class Overheads(NamedTuple):
-    """What FP8 adds, in seconds, to each step, each decoding sequence and each prefilled token.
+    """The seconds that FP8 adds per engine step, per decoding sequence and per prefilled token.
 
-    weights_share: a factor on the bandwidth at which weights are read. cache_byte_s: the least time for a byte of
-    the KV cache.
+    Attributes:
+        weights_share: A multiplier on the bandwidth for reading weights.
+        cache_byte_s: The minimum time to read one byte of KV cache.
     """
 
     step_s: float = 0.0
@@ -38,12 +41,15 @@ class Overheads(NamedTuple):
 
 
 def has_fp8_products(gpu: Gpu, model: Model) -> bool:
-    """Without FP8 units, an engine converts FP8 weights to bfloat16 as it reads them."""
+    """Return whether the engine runs its matmuls in FP8.
+
+    On a GPU without FP8 support, it converts FP8 weights to bfloat16 as it reads them.
+    """
     return model.weight_dtype == "fp8" and gpu.peak_fp8_flops > 0
 
 
 def overheads(gpu: Gpu, model: Model, tp: int) -> Overheads:
-    """Return the costs of the kernels that multiply in FP8, and of those that attend to an FP8 cache."""
+    """Return the overheads of FP8 matmul kernels and of attention over an FP8 KV cache."""
     step_s = token_s = heads_s = byte_s = 0.0
     share = 1.0
     if has_fp8_products(gpu, model):
@@ -67,7 +73,7 @@ def _hopper_byte_s(model: Model) -> float:
 
 
 def _inputs(layer: Layer, hidden: int, tp: int) -> float:
-    """Return the numbers that a token feeds into a layer's products on one GPU. A block has two products."""
+    """Return the input elements per token of a layer's matmuls on one GPU, at two matmuls per block."""
     ffn = layer.ffn
     mixed = hidden if layer.mixer.params else 0
     return layer.num_blocks * hidden + (mixed + ffn.width + ffn.experts_per_token * ffn.expert_width) / tp

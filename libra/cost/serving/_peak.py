@@ -1,6 +1,7 @@
-"""Keeps a replica's steps within its GPUs' peak FLOP/s and memory bandwidth, whatever the source of its costs.
+"""Roofline bounds that keep a replica's step costs within the GPU's peak FLOP/s and memory bandwidth.
 
-A fit describes the batches that it saw. Beyond them, or on another GPU, it may promise more than the hardware has.
+They apply to costs from any source. A fit may predict impossible speeds outside the measured batch sizes, or
+on another GPU.
 """
 
 from dataclasses import replace
@@ -16,23 +17,29 @@ _ROUNDING: Final = 1 + 1e-12
 
 
 def unread_params(model: Model) -> int:
-    """Return the parameters that are only looked up. A tied input embedding is read as the output layer."""
+    """Return the number of embedding parameters that are only looked up, rather than read in every step.
+
+    A tied input embedding is excluded, because it is read as the output layer.
+    """
     return (0 if model.tied_embeddings else model.embedding_params) + count_lookup_params(model.kinds)
 
 
 def dense_read_bytes(model: Model, tp: int) -> float:
-    """Return the weights that each of `tp` GPUs reads in every step, which leaves out the routed experts."""
+    """Return the weight bytes that each of `tp` GPUs reads in every step, excluding routed experts."""
     unread_bytes = unread_params(model) * BF16_BYTES / model.rank_tp(tp)
     return model.served_bytes(tp) - model.served_expert_bytes(tp) - unread_bytes
 
 
 def prefilled_params(model: Model) -> int:
-    """Return the parameters that a prefilled token passes through. Only a prompt's last needs the output layer."""
+    """Return the active parameters per prefilled token, excluding the embedding and the output layer.
+
+    Only a prompt's last token needs the output layer.
+    """
     return model.num_active_params - model.embedding_params * (1 if model.tied_embeddings else 2)
 
 
 def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Return the cost with no coefficient below the time that its work takes at the GPU's peak rates."""
+    """Return the cost with each coefficient raised to at least its roofline time on this GPU."""
     if is_cpu(gpu):
         return cost
     tp, bandwidth = cost.tp, gpu.memory_bytes_per_s
@@ -45,7 +52,8 @@ def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
         "decode_base_s": weights_s,
         "decode_per_seq_s": state_bytes / bandwidth,
         "decode_per_context_token_s": max(context_bytes / bandwidth, context_flops / attention),
-        # A step with prefill takes at least `decode_base_s`, but the experts add only to this.
+        # A prefill step already takes at least `decode_base_s`, but the experts' time is added only to
+        # `prefill_base_s`.
         "prefill_base_s": weights_s if model.num_experts else 0.0,
         "prefill_per_token_s": 2 * prefilled_params(model) / products + model.mixer_flops / (tp * attention),
         "prefill_per_attention_s": model.attention_flops / (tp * attention),
@@ -58,9 +66,10 @@ def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
 
 
 def with_physical_slope(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Return a fit whose KV reads keep within the bandwidth, and whose steps on a full cache take as long as before.
+    """Raise a fit's KV read time to the bandwidth limit, keeping its step time at a full cache unchanged.
 
-    A log of a saturated engine fixes the sum of a step's fixed part and its KV reads, but hardly their split.
+    A log of a saturated engine determines the sum of a step's fixed time and KV read time, but hardly their
+    split.
     """
     slope_s = within_peak(cost, gpu, model).decode_per_context_token_s
     moved_s = (slope_s - cost.decode_per_context_token_s) * cost.kv_capacity_tokens

@@ -1,9 +1,10 @@
-"""Speculative decoding: its settings, the cost of a step that verifies drafts, and the draft length by batch size.
+"""Speculative decoding settings, the cost of a verification step, and draft lengths by batch size.
 
-A drafted token costs the GPU a decoding sequence or a prefilled token, whichever is more. Before Blackwell it shares
-its sequence's read of the KV cache, until attention is bound by compute. Each constant names its source. Fitted ones
-follow the rows `fit` of benchmarks/data/rollout_ratios.csv, and `python -m benchmarks.gpu --phases speculation`
-measures such steps.
+A drafted token costs as much GPU time as a decoding sequence or a prefilled token, whichever is more. Before
+Blackwell, it shares its sequence's KV cache read until attention becomes compute-bound.
+
+Each constant states its source. Fitted ones use the `fit` rows of benchmarks/data/rollout_ratios.csv. `python
+-m benchmarks.gpu --phases speculation` measures such steps.
 """
 
 from dataclasses import dataclass, field, replace
@@ -21,66 +22,91 @@ from libra.cost.serving.step_time import DraftStep, ReplicaCost, captured_tokens
 KEY: Final = "heterogeneous_rollout.engine.speculation"
 MAX_DRAFT_TOKENS: Final = 32
 _ASSUMED_ACCEPTED: Final = (0.15, 0.25, 0.31, 0.35, 0.38, 0.4, 0.42, 0.43)
-"""A cautious guess for each draft length. benchmarks/published/README.md has measured values."""
+"""A conservative guess of the accepted tokens per step, for draft lengths 1, 2 and so on.
+benchmarks/published/README.md has measured values.
+"""
 _PUBLISHED_ACCEPTED: Final = (0.665, 1.107, 1.4)
-"""For a trained draft. The last is the lowest in arXiv 2604.26779: a frozen EAGLE-3 draft from chat data, on
-Qwen3-8B's reasoning. The others follow if every position is accepted at the same rate."""
+"""The accepted tokens per step for a draft model, at draft lengths 1 to 3. The last value is the lowest in
+arXiv 2604.26779, for a frozen EAGLE-3 draft trained on chat data and run on Qwen3-8B's reasoning. The others
+assume the same acceptance rate at every position.
+"""
 _SUPPORTED_TOKENS: Final = 3
-"""The longest trained draft that Libra chooses. At 5 and 7 tokens that paper measured far less than is priced."""
+"""The longest draft that Libra chooses for a draft model. At 5 and 7 tokens, arXiv 2604.26779 measured far
+less speedup than this cost model predicts.
+"""
 _PASS_HOST_S: Final = 0.4e-3
-"""The host's time to prepare a pass of a trained draft; fitted."""
+"""The fitted CPU time to prepare one forward pass of a draft model."""
 _PASS_WAIT_S: Final = 0.6e-3
-"""What the GPU waits for each such pass with synchronous scheduling; fitted."""
+"""The fitted GPU idle time per draft model pass under synchronous scheduling."""
 _EAGER_PASS_SHARE: Final = 0.2
-"""Launching such a pass without a CUDA graph, as a share of launching the model; fitted to one row."""
+"""The time to launch a draft model pass without a CUDA graph, as a fraction of the main model's launch time.
+It is fitted to one data point.
+"""
 _UNEQUAL_KV_READS: Final = 7.3
-"""On Blackwell vLLM attends with FlashInfer, which hands sequences with unequal drafts to its prefill kernel. This is
-that kernel's time as a multiple of one read of the KV cache; fitted to two rows."""
+"""The attention time on Blackwell if draft lengths differ within a batch, as a multiple of one KV cache read.
+vLLM uses FlashInfer there, which runs such batches on its prefill kernel. It is fitted to two data points.
+"""
 _DRAFTED_KV_READS: Final = 0.4
-"""What each token of equal drafts adds to that read on Blackwell; fitted to four rows. FlashInfer's pull request 2265
-timed as much for its kernel of 2025, and nearly nothing for the next one, which no published rollout confirms."""
+"""The extra KV cache reads per drafted token on Blackwell if draft lengths are equal, fitted to four data
+points. FlashInfer's pull request 2265 measured the same for its 2025 kernel. It measured almost none for the
+next kernel, but no published rollout confirms that.
+"""
 
 _HOST_CALL_S, _HOST_SEQ_S, _HOST_CONTEXT_S = 30e-6, 4e-6, 3.4e-9
-"""vLLM 0.32's `ngram` proposer, timed on one core of an AMD EPYC. It scans no context while the draft length is 0."""
+"""The CPU time of vLLM 0.32's `ngram` proposer per call, per sequence and per context token, measured on one
+AMD EPYC core. It scans no context at draft length 0.
+"""
 _DRAFT_SHARE, _ACCEPTED_SHARE = 0.15, 0.09
-"""What a draft and each accepted token add to the scheduler's time for a sequence, as shares of it. Timed on the same
-core by `python -m benchmarks.draft_scheduling`."""
+"""The fractions by which a draft and each accepted token increase the scheduler's time per sequence. They
+were measured on one AMD EPYC core by `python -m benchmarks.draft_scheduling`.
+"""
 _GPU_PROPOSER_S: Final = 50e-6
-"""Assumed for the two kernels of `ngram_gpu`, which run in every step."""
+"""The assumed time of the two `ngram_gpu` kernels, which run in every step."""
 _UNOVERLAPPED_S: Final = 1e-3
-"""Assumed for the host's fixed work in a step, which only asynchronous scheduling hides."""
+"""The assumed fixed CPU time per step, which only asynchronous scheduling hides."""
 _POOL_GPU_S, _POOL_LAUNCH_S = 150e-6, 200e-6
-"""Assumed for the 40 small kernels that look up group drafts on a GPU, and for launching them."""
+"""The assumed run time and launch time of the 40 small GPU kernels that look up drafts from other rollouts."""
 _POOL_CALL_S, _POOL_SEQ_S = 210e-6, 17e-6
-"""That lookup on CPU tensors, timed as above. Only `ngram` pays for each sequence."""
+"""The time per call and per sequence to look up drafts from other rollouts in CPU tensors, measured on one
+AMD EPYC core. Only `ngram` pays the per-sequence cost.
+"""
 _DELIVERY_S: Final = _UNOVERLAPPED_S + 1e-3
-"""A delivery of group drafts interrupts asynchronous scheduling for a step, and is assumed to take 1 ms itself.
-Storing a chunk in CPU tensors takes 0.33 ms."""
+"""The time per delivery of other rollouts' tokens to an engine for drafting. A delivery interrupts
+asynchronous scheduling for one step, and is assumed to take 1 ms itself. Storing a chunk in CPU tensors takes
+0.33 ms.
+"""
 _DECODED_S, _INDEXED_S = 30e-9, 570e-9
-"""For each delivered token, timed as above. Only `ngram` indexes on the host."""
+"""The CPU time to decode and to index each token delivered for drafting, measured on one AMD EPYC core. Only
+`ngram` indexes on the CPU.
+"""
 _DELIVERED_TOKENS: Final = 16
-"""Assumed for each token that an engine samples: a group of 8 in two epochs, with every member on another replica."""
+"""The number of tokens that an engine receives for drafting per token that it samples. This assumes groups of
+8 over two epochs, with each member on a different replica.
+"""
 _LEAST_GAIN: Final = 0.03
-"""A longer draft is chosen only if it saves this share of a token's time."""
+"""The minimum fraction of the time per token that a longer draft must save to be chosen."""
 _TIERS: Final = (0, 1, 2, 4, 8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024)
-"""The chosen draft length changes only after these batch sizes, and is 0 beyond them."""
+"""The batch sizes after which the automatic draft length may change. It is 0 beyond the last one."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptanceConfig:
-    """How well drafts are accepted on the workload. `python -m sim acceptance` measures all of it."""
+    """The workload's draft acceptance statistics. `python -m sim acceptance` measures all of them."""
 
     accepted_tokens: tuple[float, ...] = ()
-    """Mean drafted tokens that a sequence accepts per step, at draft lengths 1, 2 and so on; empty assumes a low
-    rate, which for a trained draft is a published one."""
+    """The mean number of drafted tokens accepted per sequence and step, at draft lengths 1, 2 and so on. If
+    empty, a low rate is assumed, which for `eagle3` and `mtp` is a published one.
+    """
     draft_rate: float = 1.0
-    """Share of a sequence's steps in which `ngram` finds a draft; `ngram_gpu` verifies one in every step."""
+    """The fraction of a sequence's steps in which `ngram` finds a draft. `ngram_gpu` verifies one in every step."""
     context_tokens: int = 1024
-    """Mean context of a decoding sequence, at which draft lengths are chosen."""
+    """The mean context length of a decoding sequence, which is used to choose draft lengths."""
     measured_on: str = ""
-    """The rollouts that these figures come from; without it, results say that acceptance is assumed."""
+    """A description of the rollouts on which these values were measured. If empty, results state that
+    acceptance is assumed.
+    """
     group_accepted_tokens: tuple[float, ...] = ()
-    """Values of `accepted_tokens` with `group_drafts`; empty assumes that group drafts add nothing."""
+    """The values of `accepted_tokens` when `group_drafts` is on. If empty, that option is assumed to add nothing."""
 
     def __post_init__(self) -> None:
         for name in ("accepted_tokens", "group_accepted_tokens"):
@@ -111,28 +137,35 @@ class AcceptanceConfig:
 
 @dataclass(frozen=True, slots=True)
 class SpeculationConfig:
-    """Speculative decoding with vLLM's proposers, which leaves the sampled distribution unchanged."""
+    """Settings for speculative decoding in vLLM, which leaves the sampling distribution unchanged."""
 
     enabled: bool = False
-    """Draft each sequence's next tokens, and verify them in the next step."""
+    """Whether to draft each sequence's next tokens and verify them in the next step."""
     method: Literal["ngram", "ngram_gpu", "eagle3", "mtp"] = "ngram_gpu"
-    """`ngram_gpu` looks drafts up in the context, and needs a GPU and vLLM 0.32 or later. `ngram` does so on the
-    host, for CPUs and earlier versions. `eagle3` runs `draft_model`, and `mtp` the model's own head, both frozen."""
+    """How drafts are proposed. `ngram_gpu` looks up n-grams in the context, and needs a GPU and vLLM 0.32 or
+    later. `ngram` does so on the host, for CPUs and earlier versions. `eagle3` runs `draft_model`, and `mtp`
+    runs the model's multi-token prediction head; both stay frozen.
+    """
     num_speculative_tokens: int = 4
-    """The longest draft. For `eagle3` and `mtp`, Libra itself chooses at most 3."""
+    """The maximum draft length. For `eagle3` and `mtp`, Libra's automatic choice is at most 3."""
     prompt_lookup_min: int = 1
-    """Fewest last tokens that must occur earlier in the context."""
+    """The minimum number of trailing tokens that must match earlier context for an n-gram draft."""
     prompt_lookup_max: int = 4
-    """Most last tokens that are matched."""
+    """The maximum number of trailing tokens to match for an n-gram draft."""
     num_speculative_tokens_per_batch_size: tuple[tuple[int, int, int], ...] = ()
-    """Rows of first batch size, last batch size and draft length; larger batches do not speculate. Empty chooses
-    the fastest lengths from the costs and the acceptance."""
+    """The draft length schedule, as rows of first batch size, last batch size and draft length. Larger
+    batches do not speculate. If empty, the fastest lengths are chosen from the cost model and the acceptance.
+    """
     acceptance: AcceptanceConfig = field(default_factory=AcceptanceConfig)
     group_drafts: bool = False
-    """Also draft from what a sequence's siblings have sampled on any replica, from its prompt's last epoch, and from
-    other groups of its replica. It acts only with `enabled`, and needs vLLM 0.32 to 0.36."""
+    """Whether to also draft from the output of other rollouts: those of the same group on any replica, those
+    of the same prompt in the previous epoch, and those of other groups on the same replica. It requires
+    `enabled` and vLLM 0.32 to 0.36.
+    """
     draft_model: str = ""
-    """The folder of an EAGLE-3 draft, relative to the experiment file. A simulation assumes one of the usual size."""
+    """The directory of an EAGLE-3 draft model, relative to the experiment file. A simulation assumes a draft
+    model of typical size.
+    """
 
     def __post_init__(self) -> None:
         longest = self.num_speculative_tokens
@@ -167,12 +200,12 @@ class SpeculationConfig:
 
     @property
     def is_trained(self) -> bool:
-        """Whether a model drafts."""
+        """Whether drafts come from a trained model (`eagle3` or `mtp`) rather than n-gram lookup."""
         return self.method in ("eagle3", "mtp")
 
     @property
     def longest(self) -> int:
-        """The longest draft that a batch may get. A trained draft makes that many passes."""
+        """The maximum draft length at any batch size, which is also a draft model's passes per step."""
         if not self.is_trained:
             return self.num_speculative_tokens
         given = (length for _, _, length in self.num_speculative_tokens_per_batch_size)
@@ -185,7 +218,7 @@ class SpeculationConfig:
         return self.acceptance.accepted(length, self.group_drafts)
 
     def check_budget(self, max_num_seqs: int, max_num_batched_tokens: int) -> None:
-        """Raise ValueError if the drafts of a batch would not fit into a step."""
+        """Raise `ValueError` if a batch with its drafted tokens would exceed `max_num_batched_tokens`."""
         for first, last, length in self.num_speculative_tokens_per_batch_size if self.enabled else ():
             batch = min(last, max_num_seqs)
             if first <= batch and batch * (length + 1) > max_num_batched_tokens:
@@ -195,7 +228,7 @@ class SpeculationConfig:
                 )
 
     def caveat(self) -> str:
-        """Return what a reader of a simulated result with speculation must know."""
+        """Return a warning about the assumptions behind simulated speculative decoding results."""
         acceptance = (
             f"acceptance was measured on {self.acceptance.measured_on}"
             if self.acceptance.measured_on
@@ -216,7 +249,7 @@ class SpeculationConfig:
 
 
 class _Drafting(NamedTuple):
-    """What prices a step beside the model's costs. draft: a trained draft's."""
+    """The extra inputs for predicting a speculative step's time. `draft` is the draft model's cost, if any."""
 
     verification_s: float
     draft: ReplicaCost | None
@@ -231,9 +264,13 @@ def with_speculation(
     verification_s: float,
     served: tuple[Gpu, Model] | None = None,
 ) -> ReplicaCost:
-    """Return the cost of a replica that speculates. `cost` has its CUDA graphs set already.
+    """Return a replica's cost with speculative decoding enabled.
 
-    max_num_seqs, budget_tokens: of each attention rank. served: its GPU and model, which a trained draft needs.
+    Args:
+        cost: The cost without speculation, with its CUDA graph settings already applied.
+        max_num_seqs: The maximum batch size per attention rank.
+        budget_tokens: The maximum tokens per step and attention rank.
+        served: The replica's GPU and model, which a draft model requires.
     """
     if cost.capture_tokens:
         each = captured_tokens(max_num_seqs * (config.longest + 1))
@@ -253,7 +290,7 @@ def with_speculation(
 
 
 def schedule_of(cost: ReplicaCost) -> list[tuple[int, int, int]]:
-    """Return the draft lengths as rows of first batch size, last batch size and length, as vLLM takes them."""
+    """Return the draft length schedule in vLLM's format: (first batch size, last batch size, length)."""
     rows: list[tuple[int, int, int]] = []
     for length, same in groupby(step.length for step in cost.draft_steps[1 :: cost.attention_ranks]):
         before = rows[-1][1] if rows else 0
@@ -262,7 +299,10 @@ def schedule_of(cost: ReplicaCost) -> list[tuple[int, int, int]]:
 
 
 def step_ratio(cost: ReplicaCost, batch: int, context_tokens: int) -> tuple[float, float]:
-    """Return a speculating step's time as a multiple of a plain one, and that one's seconds. context_tokens: each."""
+    """Return a speculative step's time relative to a plain decode step, and the plain step's seconds.
+
+    `context_tokens` is the context length of each sequence.
+    """
     step, tokens = cost.draft_steps[batch], batch * context_tokens
     plain_s = max(cost.decode_s(batch, round(tokens * cost.dispersed_kv_factor)), cost.decode_host_s(batch))
     return step.token_s(tokens) * (1 + step.accepted) / plain_s, plain_s
@@ -275,7 +315,7 @@ def _draft_steps(
     ranks = cost.attention_ranks
 
     def step(batch: int, length: int) -> DraftStep:
-        """batch: of each attention rank."""
+        """Return the speculative step's cost for `batch` sequences on each attention rank."""
         return _draft_step(cost, config, ranks * batch, length, drafting)
 
     def fastest(first: int, last: int) -> int:
@@ -310,7 +350,7 @@ def _draft_step(
     each = max(accepted, length * rate) if on_host else length
     drafted = round(batch * each)
     tokens = batch + drafted
-    # Synchronous scheduling puts the host's time into `decode_per_seq_s`, but a rejected token takes none of it.
+    # Under synchronous scheduling, `decode_per_seq_s` includes CPU time, which a rejected token does not use.
     waited_s = 0.0 if cost.async_scheduling else cost.decode_host_per_seq_s
     device = replace(cost, decode_per_seq_s=cost.decode_per_seq_s - waited_s) if waited_s else cost
     gpu_s = device.decode_fixed_s(tokens)
@@ -324,7 +364,7 @@ def _draft_step(
             context_s *= 1 + _DRAFTED_KV_READS * length
         context_s = max(context_s, (1 + each) * cost.prefill_per_attention_s) + on_host * _HOST_CONTEXT_S
         extra_s += drafting.verification_s
-    # The scheduler works for each sequence, but a framework and the API server work for each generated token.
+    # The scheduler's work is per sequence, but the framework's and the API server's is per generated token.
     scheduler_s = (cost.decode_host_per_seq_s or SHARES.decode_host_seq_s) - cost.host_per_token_s
     added_s = scheduler_s * (_DRAFT_SHARE * bool(length) + _ACCEPTED_SHARE * accepted)
     added_s += cost.host_per_token_s * accepted
@@ -338,7 +378,9 @@ def _draft_step(
         bool(cost.decode_host_per_seq_s) * busy_s,
         cost.api_server_per_token_s * batch * (1 + accepted),
     )
-    if on_host:  # Unequal drafts leave the full CUDA graph. Launching its pieces takes no time per sequence.
+    # Unequal draft lengths fall back from the full CUDA graph to piecewise graphs, whose launch has no
+    # per-sequence cost.
+    if on_host:
         host_s = max(host_s, cost.host_s(tokens, 0) + waited_s * batch + extra_s)
     elif tokens > cost.capture_tokens:
         host_s = max(host_s, cost.eager_host_s + extra_s)
@@ -351,9 +393,10 @@ def _draft_step(
 def _with_passes(
     step: DraftStep, cost: ReplicaCost, draft: ReplicaCost, batch: int, passes: int
 ) -> DraftStep:
-    """Add a trained draft's passes. Each samples a token for each sequence, and the first prefills the drafted ones.
+    """Add the time of a draft model's forward passes to a step.
 
-    vLLM 0.26 makes all passes at any draft length. Later versions may save some, which is not priced.
+    Each pass samples one token per sequence, and the first also prefills the drafted tokens. vLLM 0.26 runs
+    all passes at any draft length. Later versions may skip some, which is not modeled.
     """
     sizes = [batch + step.drafted_tokens, *[batch] * (passes - 1)]
     eager_s = _EAGER_PASS_SHARE * cost.eager_host_s
@@ -370,7 +413,10 @@ def _with_passes(
 
 
 def _with_group_drafts(step: DraftStep, batch: int, on_host: bool) -> DraftStep:
-    """Add the lookup, and the deliveries, which go on while the draft length is 0."""
+    """Add the time to receive other rollouts' tokens and to look up drafts in them.
+
+    Tokens are received even at draft length 0.
+    """
     delivered = _DELIVERED_TOKENS * batch * (1 + step.accepted)
     device_s = host_s = delivered * (_DECODED_S + on_host * _INDEXED_S)
     context_s = step.context_s

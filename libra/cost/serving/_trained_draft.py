@@ -1,4 +1,7 @@
-"""The shape, memory and pass of a trained draft: one decoder layer that reads the policy's hidden states."""
+"""The architecture, memory and step cost of a speculative decoding draft model (EAGLE-3 or MTP).
+
+The draft model is one decoder layer that reads the policy model's hidden states.
+"""
 
 from dataclasses import replace
 from functools import lru_cache
@@ -11,11 +14,11 @@ from libra.cost.serving.analytic import SHARES, analytic_cost
 from libra.cost.serving.step_time import ReplicaCost
 
 _EAGLE_VOCABULARY: Final = 32_000
-"""The output layer of the usual EAGLE-3 drafts has only the most frequent tokens."""
+"""The output vocabulary size of typical EAGLE-3 draft models, which keep only the most frequent tokens."""
 
 
 def require_head(model: Model, method: str) -> None:
-    """Raise UserError if the method drafts with a head that the model lacks."""
+    """Raise `UserError` if `method` is `mtp` but the model has no multi-token prediction head."""
     if method == "mtp" and not model.has_mtp_head:
         raise UserError(
             f"speculation.method: mtp, but {model.name} has no multi-token prediction head; use eagle3"
@@ -24,7 +27,7 @@ def require_head(model: Model, method: str) -> None:
 
 @lru_cache(maxsize=64)
 def draft_of(model: Model, method: str) -> Model:
-    """Return the usual draft of this model. Its one embedding stands for the output layer."""
+    """Return a typical one-layer draft model for `model`. Its tied embedding represents the output layer."""
     hidden = model.hidden
     if method == "mtp":
         layer = next(each for each in reversed(model.layers or [model.kinds[0][0]]) if each.mixer.kv_width)
@@ -34,7 +37,7 @@ def draft_of(model: Model, method: str) -> Model:
         mixer = _layers.attention(hidden, heads, kv_heads, width, bias=False, qk_norm=False)
         ffn = 3 * hidden if model.num_experts else model.ffn
         layer = _layers.Layer(mixer, _layers.dense(hidden, ffn), 3 * hidden)
-        # It merges three hidden states, and its attention takes the embedding beside them.
+        # EAGLE-3 merges three hidden states, and its attention also takes the token embedding as input.
         inputs = hidden * (3 * hidden + (heads + 2 * kv_heads) * width)
         vocabulary = min(model.vocabulary, _EAGLE_VOCABULARY)
         own = replace(model, vocabulary=vocabulary, weight_dtype="bf16", num_experts=0, experts_per_token=0)
@@ -43,16 +46,24 @@ def draft_of(model: Model, method: str) -> Model:
 
 
 def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
-    """Return the draft's costs as those of a model, whose decode step is one pass. Raises UserError."""
+    """Return the draft model's cost as a `ReplicaCost`, in which a decode step is one draft pass.
+
+    Raises:
+        UserError: If `method` needs a head that the model lacks.
+    """
     require_head(model, method)
     draft = draft_of(model, method)
     sampling_s = SHARES.seq_s * draft.vocabulary / model.vocabulary
-    # No draft was measured on a B200, so it keeps the lower bandwidth that stored records replay with.
+    # No draft model was measured on a B200, so keep the lower bandwidth, which stored records need to replay.
     return analytic_cost(gpu, draft, tp, 1, replace(SHARES, seq_s=sampling_s, has_full_b200_bandwidth=False))
 
 
 def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cache: bool) -> ReplicaCost:
-    """Return the cost with the KV cache that the draft's weights and its own layer leave. Raises UserError."""
+    """Return the cost with its KV capacity reduced by the draft model's weights and KV cache.
+
+    Raises:
+        UserError: If the model lacks the required head, or no KV cache remains.
+    """
     require_head(model, method)
     draft, tp = draft_of(model, method), cost.tp
     shared = draft.embedding_params * BF16_BYTES / model.rank_tp(tp) if method == "mtp" else 0

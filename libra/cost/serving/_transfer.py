@@ -1,7 +1,7 @@
-"""Carry a measured or tabled cost over to the same model in another precision, or on a variant of its GPU.
+"""The scaling of a measured or tabulated engine cost to another precision or to a variant of its GPU.
 
-Pricing the one by the analytic model and the other by a measurement would show the difference between the two sources
-as a gain or a loss.
+Otherwise, one setup would use the analytic model and the other a measurement, and the gap between those
+sources would look like a speedup or slowdown.
 """
 
 from dataclasses import replace
@@ -28,7 +28,10 @@ def without_fp8(model: Model) -> Model:
 
 
 def transferred(cost: ReplicaCost, known: tuple[Gpu, Model], wanted: tuple[Gpu, Model]) -> ReplicaCost:
-    """Return the cost of `known` with the GPU's times scaled as the analytic model scales them for `wanted`."""
+    """Scale a cost from the `known` GPU and model to the `wanted` ones, by the analytic model's ratios.
+
+    Only the GPU time coefficients are scaled.
+    """
     (known_gpu, known_model), (gpu, model) = known, wanted
     changes: list[str] = []
     if not known_gpu.same_engine_speed(gpu):
@@ -56,12 +59,12 @@ def transferred(cost: ReplicaCost, known: tuple[Gpu, Model], wanted: tuple[Gpu, 
 
 
 def in_precision(cost: ReplicaCost, gpu: Gpu, known: Model, wanted: Model) -> ReplicaCost:
-    """Return `transferred` on one GPU. Version 0.3 released this name."""
+    """Scale a cost to another precision on the same GPU. Kept for compatibility with version 0.3."""
     return transferred(cost, (gpu, known), (gpu, wanted))
 
 
 def capacity_in_precision(tokens: int, known: Model, wanted: Model, tp: int) -> int:
-    """Return the tokens of KV cache that `wanted` has in the memory where `known` has `tokens`."""
+    """Convert a KV cache capacity in tokens from model `known` to `wanted`, at equal total GPU memory."""
     if known.same_shape(wanted):
         return tokens
     cache_bytes = tokens * known.kv_bytes_per_token(tp) + known.served_bytes(tp) - wanted.served_bytes(tp)

@@ -1,6 +1,7 @@
-"""A simulated replica across restarts, including the time between its death and the health check that detects it.
+"""The state of a simulated rollout replica across restarts.
 
-Requests hang during that time. Each then ends with its own failure event (I6).
+Between a replica's crash and the health check that detects it, requests hang. Each then ends with its own
+failure event, as invariant I6 requires.
 """
 
 from collections.abc import Callable
@@ -19,9 +20,12 @@ from sim.model.world.turn_request import TurnRequest, failed_event
 
 
 class Unnoticed:
-    """What such a replica owes an answer, each kind in the order in which it was asked.
+    """The requests that hang on a crashed replica until the crash is detected, in request order.
 
-    turns: those that it was generating. never_begun: those sent since, and when (s). actions: loads, drains, stops.
+    Attributes:
+        turns: The turns that the replica was generating when it crashed.
+        never_begun: The turns submitted after the crash, with their submission times in seconds.
+        actions: The pending weight loads, drains and stops.
     """
 
     __slots__ = ("actions", "never_begun", "turns")
@@ -32,7 +36,7 @@ class Unnoticed:
         self.actions: list[ActionId] = []
 
     def notice(self, replica_id: ReplicaId, now_t: int, emit: Emit) -> None:
-        """The death is known now, and with it the end of everything."""
+        """Emit `ReplicaLost` for the detected crash, then a failure event for each hanging request."""
         emit(ev.ReplicaLost(replica_id))
         for request in self.turns:
             request.end_t = now_t
@@ -44,9 +48,12 @@ class Unnoticed:
 
 
 class Hold:
-    """An evaluation's claim on a replica's weights. waiting: the actions that it holds up.
+    """An evaluation's lock on a replica's weights.
 
-    on_wanted: called for each of those. on_down: called if the replica goes down, which ends the hold.
+    Attributes:
+        waiting: The actions that the lock blocks.
+        on_wanted: Called whenever an action is blocked.
+        on_down: Called if the replica goes down, which releases the lock.
     """
 
     __slots__ = ("on_down", "on_wanted", "waiting")
@@ -58,12 +65,12 @@ class Hold:
 
 
 def went_down(action_id: ActionId, kind: FailureKind) -> ev.ActionFailed:
-    """What else was pending on a replica ends with it."""
+    """Return the failure event for an action that was pending when its replica went down."""
     return ev.ActionFailed(action_id, kind, "the replica went down")
 
 
 class Replica:
-    """A replica over its lives."""
+    """The state of a simulated rollout replica, which persists across crashes and restarts."""
 
     __slots__ = (
         "engine",
@@ -81,19 +88,25 @@ class Replica:
 
     def __init__(self, plan: ReplicaPlan) -> None:
         self.plan = plan
-        self.engine: Engine | None = None  # None while down
+        self.engine: Engine | None = None  # None while the replica is down.
         self.hold: Hold | None = None
-        self.unnoticed: Unnoticed | None = None  # from its death until that is known
-        self.num_ranked = 0  # trajectories that were given one of its attention ranks
+        self.unnoticed: Unnoticed | None = None  # Set from a crash until it is detected.
+        self.num_ranked = 0  # The number of trajectories assigned to an attention rank so far.
         self.slow = False
         self.starting = False
-        self.totals: list[tuple[float, float, Engine]] = []  # (ready, gone, engine) of each life
+        # (ready time, end time, engine) of each past instance of the replica.
+        self.totals: list[tuple[float, float, Engine]] = []
         self.ready_s = 0.0
-        self.since_s: float | None = None  # there since; None before it came and once it was stopped
-        self.present: list[tuple[float, float]] = []  # (came, was stopped), over losses, once that has ended
+        # The start of the current period in the cluster. None before the first start and after a stop.
+        self.since_s: float | None = None
+        # (start, stop) of each completed period in the cluster. A crash does not end a period.
+        self.present: list[tuple[float, float]] = []
 
     def path_on_rank(self, episode: Episode) -> Path:
-        """The trajectory's context under chain ids that only its own attention rank knows. The ranks take turns."""
+        """Return a trajectory's prefix-cache path, with ids private to its data-parallel attention rank.
+
+        Trajectories that are new to this replica are assigned to ranks round-robin.
+        """
         ranks = self.plan.cost.ranks
         if episode.ranked_on != self.plan.replica_id:
             episode.ranked_on = self.plan.replica_id
@@ -102,7 +115,7 @@ class Replica:
         return tuple([(chain * ranks + episode.rank, blocks) for chain, blocks in episode.path])
 
     def check_start(self, action: StartReplica) -> None:
-        """Raise UserError where it cannot be started now."""
+        """Raise `UserError` if the replica is running or starting, or `action` changes its TP size or node."""
         if self.engine or self.starting or self.unnoticed:
             raise UserError("it is running or starting")
         if (action.tp, action.node_id) != (self.plan.tp, self.plan.node_id):
@@ -113,23 +126,23 @@ class Replica:
 
     @property
     def cost(self) -> CostTable:
-        """Of its steps, as fast or slow as it is now."""
+        """The engine's step cost table, which is the slower one while the replica is a straggler."""
         return self.plan.slow_cost if self.slow else self.plan.cost
 
     def set_slow(self, slow: bool) -> None:
-        """It becomes a straggler, or is none any more."""
+        """Make the replica a straggler, or restore its normal speed."""
         self.slow = slow
         if self.engine is not None:
             self.engine.set_cost(self.cost)
 
     def came(self, now_s: float) -> None:
-        """It is up."""
+        """Record the time at which the replica became ready to serve."""
         self.ready_s = now_s
         if self.since_s is None:
             self.since_s = now_s
 
     def left(self, now_s: float) -> None:
-        """It was stopped, or the run is over."""
+        """Record the end of the replica's time in the cluster, at a stop or at the end of the run."""
         if self.since_s is not None:
             self.present.append((self.since_s, now_s))
             self.since_s = None

@@ -1,7 +1,4 @@
-"""Prompts out of a workload: pulled by the controller, or pushed at their own times. The `PromptSource` port.
-
-Chunks are taken from the workload as they are needed, so a long run holds only what is in flight.
-"""
+"""The simulator's source of prompts, which implements the `PromptSource` port."""
 
 from collections.abc import Callable, Container
 from dataclasses import replace
@@ -18,15 +15,20 @@ from sim.model.world.episodes import ChunkLists, Episode, path_of
 from sim.model.world.faults import ToolFaults
 
 Opened: TypeAlias = tuple[float, ev.TrajectoryArrived, Episode]
-"""A trajectory that may arrive: when it may (s), the event of its arrival, and its episode."""
+"""A trajectory that is ready to arrive: (arrival time in seconds, arrival event, episode)."""
 
 
 class SimSource:
-    """See the module.
+    """A prompt source that delivers a workload's trajectories to the controller in a simulation.
 
-    live_groups: those that may still be requeued; without it every chunk is kept. columns_of: a prompt's columns.
-    max_prompts: the supply ends after this many groups, not counting requeued ones.
-    reshape: applied to each chunk before it is played.
+    Prompts are either pulled by the controller or pushed at their arrival times. The workload is read lazily,
+    in chunks, so a long run keeps only in-flight data in memory.
+
+    Args:
+        live_groups: The groups that may still be requeued. If None, every chunk is kept.
+        columns_of: Returns the dataset columns of a prompt id.
+        max_prompts: The number of groups after which the source ends, excluding requeued groups.
+        reshape: A transform applied to each chunk before it is simulated.
     """
 
     def __init__(
@@ -55,13 +57,14 @@ class SimSource:
         self._block_size = block_size
         self._tool_faults = tool_faults
         self._emit = emit
-        self._on_open = on_open  # hears of each chunk as it is taken from the workload, with its faults
-        self._arrivals: list[Opened] = []  # next one last
+        # Called with each chunk that is read from the workload, including its injected tool faults.
+        self._on_open = on_open
+        self._arrivals: list[Opened] = []  # In reverse order, so the next arrival is last.
         self._exhausted = False
         self.supply: Supply = workload.supply
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """See `PromptSource`: whole groups, at least as many trajectories as asked for."""
+        """Deliver whole groups until the requested number of trajectories is reached or the workload ends."""
         if self.supply is Supply.PUSH:
             self._emit(
                 ev.ActionFailed(action_id, FailureKind.REFUSED, "this workload arrives at its own times")
@@ -79,14 +82,14 @@ class SimSource:
         self._emit(ev.PromptsFetched(action_id, count, self._exhausted and not self._arrivals))
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """See `PromptSource`."""
+        """Deliver a group again after its trajectories were dropped."""
         arrivals = self._open(self._resampler.again(action.group_id))
         for each in arrivals:
             self._arrive(each)
         self._emit(ev.PromptsFetched(action_id, len(arrivals), exhausted=False))
 
     def start_pushing(self) -> None:
-        """Schedule the first arrival of a pushed workload; each arrival schedules the next."""
+        """Schedule the first arrival if the workload pushes its prompts. Each arrival schedules the next."""
         if self.supply is Supply.PUSH:
             self._schedule_push()
 
@@ -117,7 +120,7 @@ class SimSource:
                 return False
             self._arrivals = self._within_limit(self._open(chunk))[::-1]
             self._resampler.keep(chunk)
-            if not self._will_forget:  # Once the controller has heard of all arrivals.
+            if not self._will_forget:  # Free old chunks only after the controller has handled all arrivals.
                 self._will_forget = True
                 self._clock.call_later(0, self._forget_chunks)
         return True
@@ -145,7 +148,7 @@ class SimSource:
 
 
 def open_chunk(chunk: Chunk, block_size: int, tool_faults: ToolFaults) -> tuple[list[Opened], ChunkLists]:
-    """A chunk's arrivals in order, and its turns with the tool faults drawn in."""
+    """Return a workload chunk's trajectory arrivals in order, and its turns with tool faults injected."""
     columns = ChunkLists(chunk)
     tool_faults.apply(columns, int(chunk.trajectory_id[0]) if chunk.num_trajectories else 0)
     first_turn: list[int] = chunk.first_turn.tolist()

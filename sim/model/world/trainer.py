@@ -1,11 +1,4 @@
-"""The trainer: one step at a time, then a publication. The `TrainerPort` of the simulator.
-
-A change of its layout waits until nothing is under way. Steps asked for meanwhile begin after it; a publication that
-is asked for before it has begun goes first, since it is short and replicas wait for it. Accumulated gradients are
-lost in a change other than a loan, so their step computes them again.
-
-Broadcasts of weights take turns with steps and changes, and go first. One serves all the replicas that wait for it.
-"""
+"""The simulator's trainer, which implements `TrainerPort`."""
 
 from collections.abc import Callable
 
@@ -23,10 +16,21 @@ from sim.model.world.plan import Cluster, TrainerPlan
 
 
 class SimTrainer:
-    """See the module. `plan` comes from the cost model. cluster: None where the trainer keeps its layout.
+    """A simulated trainer that runs one train step at a time and then publishes the weights.
 
-    prompts: for a plan that prices whole groups (`TrainerPlan.shared_s`). view: the controller's, which has the
-    length of each trajectory of a step.
+    A resize waits until no work is in flight, and steps requested meanwhile start after it. A publication
+    requested before the resize starts goes first, because it is short and replicas are waiting for it. Unless
+    a resize only adds or removes borrowed rollout GPUs, it loses the accumulated gradients, which the step
+    then recomputes.
+
+    Weight broadcasts never overlap with steps or resizes, and have priority. One broadcast serves all waiting
+    replicas.
+
+    Args:
+        plan: The step and publication times from the cost model.
+        cluster: The cluster's layouts and resize costs, or None if the trainer is never resized.
+        prompts: The groups' prompts, needed if `TrainerPlan.shared_s` predicts times from whole groups.
+        view: The controller's cluster view, which provides each trajectory's length.
     """
 
     def __init__(
@@ -41,8 +45,10 @@ class SimTrainer:
         self._prompts = prompts
         self._view = view
         self.hold_end: Callable[[Callable[[], None]], None] | None = None
-        """Gets what ends a step that has been computed, and calls it once no evaluation is in progress."""
-        self._kept_groups: set[GroupId] = set()  # whose accumulated gradients are not lost
+        """An optional hook that delays the report of a finished step. It receives the reporting callback, and
+        calls it once no evaluation is in progress.
+        """
+        self._kept_groups: set[GroupId] = set()  # The groups whose accumulated gradients are still valid.
         self._clock = clock
         self._plan = plan
         self._trainers = None if cluster is None else cluster.trainers
@@ -50,27 +56,29 @@ class SimTrainer:
         self._restart = None if cluster is None else cluster.restart
         self._emit = emit
         self._version = 0
-        self._num_running = 0  # steps and publications
-        self._change: Callable[[], None] | None = None  # prepared, and waiting for them
+        self._num_running = 0  # Steps and publications in flight.
+        # A prepared resize that is waiting for in-flight work to finish.
+        self._change: Callable[[], None] | None = None
         self._changing = self._has_loans = False
-        self._held: list[Callable[[], None]] = []  # asked for, and waiting for the change
+        self._held: list[Callable[[], None]] = []  # Requests that are waiting for the resize.
         self._computing = False
-        self._sending = 0  # replicas in the broadcast under way
-        self._receivers: list[Callable[[Callable[[], None]], None]] = []  # waiting for a broadcast
+        self._sending = 0  # The number of replicas in the current broadcast.
+        # The replicas that are waiting for a broadcast.
+        self._receivers: list[Callable[[Callable[[], None]], None]] = []
         self._after_broadcast: list[Callable[[], None]] = []
-        self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of those that ended
-        self.streamed_s: list[float] = []  # seconds of accumulation before each of them
-        self._accumulated: list[int] = []  # lengths of the trajectories in the next step so far
-        self._num_lost = 0  # the first of them have lost their gradients
+        self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of each finished step.
+        self.streamed_s: list[float] = []  # The gradient accumulation time before each step.
+        self._accumulated: list[int] = []  # The trajectory lengths accumulated for the next step.
+        self._num_lost = 0  # How many leading entries of `_accumulated` have lost their gradients.
         self._accumulated_s = 0.0
         self.published_version = WeightVersion(0)
 
     def resume_at(self, version: WeightVersion) -> None:
-        """Count steps from this version on, which is published."""
+        """Set both the current and the published weight version to `version`, to resume a run."""
         self._version = self.published_version = version
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """See `TrainerPort`."""
+        """Simulate gradient accumulation for part of the next step, then emit `GradientsAccumulated`."""
         if self._changing or self._change is not None:
             self._held.append(lambda: self._accumulate(action_id, action))
         else:
@@ -102,7 +110,7 @@ class SimTrainer:
         self._clock.call_later(max(1, to_ticks(seconds)), done)
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """See `TrainerPort`."""
+        """Simulate a train step, then emit `TrainStepFinished`."""
         if self._changing or self._change is not None:
             self._held.append(lambda: self._step(action_id, action))
         else:
@@ -154,7 +162,7 @@ class SimTrainer:
         self._clock.call_later(max(1, to_ticks(step_s)), done)
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
-        """See `TrainerPort`."""
+        """Simulate publishing a weight version, then emit `WeightsPublished`."""
         if self._changing:
             self._held.append(lambda: self._publish(action_id, action))
         else:
@@ -175,9 +183,15 @@ class SimTrainer:
         self._clock.call_later(to_ticks(self._plan.publish_s), done)
 
     def broadcast(self, begin: Callable[[Callable[[], None]], None]) -> None:
-        """Call `begin(ended)` once the trainer is free to send. It starts a load, at whose end it calls `ended`."""
+        """Queue a replica for the next weight broadcast.
+
+        Args:
+            begin: Starts the replica's weight load once the trainer is free. It receives a callback to call
+                when the load ends.
+        """
         self._receivers.append(begin)
-        self._clock.call_later(0, self._send_if_free)  # Other replicas may ask at the same moment.
+        # Deferred, so that replicas that request weights at the same time share the broadcast.
+        self._clock.call_later(0, self._send_if_free)
 
     def _send_if_free(self) -> None:
         if self._receivers and not (self._computing or self._sending or self._changing):
@@ -189,7 +203,8 @@ class SimTrainer:
     def _sent(self) -> None:
         self._sending -= 1
         if not self._sending:
-            self._clock.call_later(0, self._resume)  # With serial reloads the next replica asks first.
+            # Deferred, so that with serial reloads the next replica can request its weights first.
+            self._clock.call_later(0, self._resume)
 
     def _resume(self) -> None:
         self._send_if_free()
@@ -199,14 +214,17 @@ class SimTrainer:
         self._change_if_free()
 
     def _ended(self, event: ev.Event) -> None:
-        """Whoever hears of it may ask for more, at once."""
+        """Emit an operation's completion event, then start any waiting broadcast or resize.
+
+        The event's handlers may request more work synchronously.
+        """
         self._num_running -= 1
         self._emit(event)
         self._send_if_free()
         self._change_if_free()
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
-        """See `TrainerPort`. New members start while the trainer trains on."""
+        """Simulate a change of the trainer's layout between steps. Training continues while new ranks boot."""
         try:
             if self._trainers is None:
                 raise UserError("this backend's trainer cannot change its layout")

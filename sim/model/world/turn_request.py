@@ -1,4 +1,4 @@
-"""One turn on an engine, and the events that tell how it ended."""
+"""Simulated engine requests for a trajectory's turns, and the events that report their outcomes."""
 
 from collections.abc import Callable
 from operator import truediv
@@ -15,7 +15,10 @@ _END: Final = NextStep.END
 
 
 class TurnRequest(Request):
-    """A request that knows which turn it is. Set after construction: an own constructor costs a call a turn."""
+    """An engine request that also identifies its trajectory, turn, action and replica.
+
+    The fields are set after construction, because a custom constructor would add a call to every turn.
+    """
 
     __slots__ = ("action_id", "episode", "is_limited", "replica_id", "turn")
 
@@ -27,7 +30,7 @@ class TurnRequest(Request):
 
 
 class AsideRequest(Request):
-    """A turn of an evaluation, of which the controller hears nothing."""
+    """An engine request for an evaluation turn, which is not reported to the controller."""
 
     __slots__ = ("ended",)
 
@@ -35,11 +38,11 @@ class AsideRequest(Request):
 
 
 def finished_event(request: TurnRequest) -> ev.TurnFinished:
-    """The turn has all its tokens."""
+    """Return the `TurnFinished` event for a request that has generated all its tokens."""
     episode, turn = request.episode, request.turn
     episode.num_generated = 0
     columns = episode.columns
-    version_first: Any = request.version_first  # `WeightVersion(...)` is a call
+    version_first: Any = request.version_first  # Avoids a call to `WeightVersion(...)`.
     version_last: Any = request.version_last
     return ev.TurnFinished(
         request.action_id,
@@ -54,7 +57,7 @@ def finished_event(request: TurnRequest) -> ev.TurnFinished:
         version_first,
         version_last,
         request.version_token_sum,
-        truediv(request.submitted_t, TICKS_PER_S),  # `to_seconds`, at half its cost
+        truediv(request.submitted_t, TICKS_PER_S),  # Same as `to_seconds`, but twice as fast.
         truediv(request.started_t, TICKS_PER_S),
         truediv(request.first_token_t, TICKS_PER_S),
         truediv(request.end_t, TICKS_PER_S),
@@ -64,7 +67,7 @@ def finished_event(request: TurnRequest) -> ev.TurnFinished:
 
 
 def failed_event(request: TurnRequest, kind: FailureKind) -> ev.TurnFailed:
-    """The turn ended early; what it has generated stays in the episode's context."""
+    """Return the `TurnFailed` event for a request, keeping its partial output in the episode's context."""
     request.episode.num_generated += request.num_emitted
     return ev.TurnFailed(
         request.action_id,
