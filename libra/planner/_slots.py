@@ -1,8 +1,9 @@
-"""The least times that a job's slots for tools and rewards allow, however many GPUs serve.
+"""Lower bounds on rollout time from the concurrency limits (slots) on tool calls and rewards.
 
-The busiest queue lets a trajectory through every `seconds in its slots / slots`. A batch that starts together takes
-longer than that rate says, because its last trajectories leave slots empty, so a few batches are played through the
-queues. Each trajectory's generation and tool time are spread evenly over its turns there.
+These bounds hold for any number of GPUs. The busiest queue passes one trajectory every `seconds in its slots
+/ slots`. A batch that starts together takes longer than this rate implies, because its last trajectories
+leave slots empty, so a few batches are simulated through the queues. The simulation spreads each trajectory's
+generation and tool time evenly over its turns.
 """
 
 import heapq
@@ -18,13 +19,16 @@ from libra.workloads._real_job import EpisodeSlots
 from libra.workloads.table import Floats
 
 _MOST_PLAYED: Final = 1024
-"""Trajectories of all played batches. A larger batch is played in part, on that share of the slots."""
+"""The maximum number of trajectories to simulate. A larger batch is scaled down, and so are the slots."""
 _LEAST_WAIT: Final = 1.02
-"""Queues that lengthen a batch by less than this factor do not count."""
+"""Queueing is ignored unless it lengthens a batch by more than this factor."""
 
 
 def trajectory_s(problem: Problem, sizes: TrajectorySizes) -> float:
-    """Return the least time between two trajectories; 0 without slots."""
+    """Return the minimum seconds per trajectory that tool and reward concurrency limits allow.
+
+    This is the inverse throughput of the busiest queue, or 0 without limits.
+    """
     slots = problem.slots
     if slots is None:
         return 0.0
@@ -39,16 +43,19 @@ def trajectory_s(problem: Problem, sizes: TrajectorySizes) -> float:
 
 
 def batch_s(problem: Problem, sizes: TrajectorySizes, generation_s: Floats) -> float:
-    """Return the time until all that begin together have their rewards, or 0 if they hardly wait for slots.
+    """Estimate the time to finish and score a batch under the tool and reward concurrency limits.
 
-    generation_s: of each trajectory.
+    The batch is all trajectories that start together. Return 0 if queueing is negligible.
+
+    Args:
+        generation_s: The generation time of each trajectory.
     """
     slots, num = problem.slots, problem.cycle.num_beginning
     if slots is None or not trajectory_s(problem, sizes):
         return 0.0
     share = min(1.0, _MOST_PLAYED / num)
     in_flight = ceil(share * problem.max_concurrent_rollouts)
-    # Evenly spread ranks give every batch its share of the long trajectories.
+    # Sample evenly by duration, so that every batch gets its share of the long trajectories.
     by_life = np.argsort(generation_s + sizes.waits_s, kind="stable")
     size = round(share * num)
     places = (np.arange(_MOST_PLAYED // size * size) + 0.5) * GOLDEN % 1.0
@@ -62,11 +69,11 @@ def batch_s(problem: Problem, sizes: TrajectorySizes, generation_s: Floats) -> f
 
 
 _Stage = tuple[str, float]
-"""The name of a queue, or "" for none, and the seconds that it takes."""
+"""A phase of a trajectory: the name of its queue ("" for none) and its duration in seconds."""
 
 
 class _Stages:
-    """What trajectories do, one thing after another."""
+    """Splits trajectories into timed phases: environment start, generation, tool calls and reward."""
 
     def __init__(self, sizes: TrajectorySizes, generation_s: Floats) -> None:
         self._sizes, self._generation_s, self._in_tools_s = sizes, generation_s, sizes.in_tools_s
@@ -86,17 +93,18 @@ class _Stages:
                 yield "rate", 0.0
             yield "calls", call_s
             yield "", turn_s
-        if num_turns == 1:  # Its history may not say what it waited for.
+        if num_turns == 1:  # The history may not say what a single-turn trajectory waited for.
             yield "calls", call_s
         yield "calls" if slots.rewards_are_calls else "rewards", float(sizes.reward_s[row])
 
 
 class _Queue:
-    """Slots that serve in the order of arrival. gap_s: each stays taken for at least this long."""
+    """A FIFO queue served by a fixed number of slots. Each request occupies a slot for at least `gap_s`."""
 
     def __init__(self, num_slots: float, gap_s: float = 0.0) -> None:
         self._free_s = [0.0] * max(1, round(num_slots))
-        # A part of a batch may have a fraction of a slot, so whole ones are held for longer or shorter.
+        # A scaled-down batch may get a fractional slot count, so round it and scale the holding time to
+        # match.
         self._stretch, self._gap_s = len(self._free_s) / num_slots, gap_s
 
     def end_s(self, asked_s: float, duration_s: float) -> float:
@@ -122,7 +130,7 @@ def _queues(problem: Problem, share: float) -> dict[str, _Queue]:
 
 
 def _played_s(trajectories: list[Iterator[_Stage]], queues: dict[str, _Queue], in_flight: int) -> float:
-    """Return when the last of these has ended, if each that ends lets another begin."""
+    """Simulate the trajectories through the queues, `in_flight` at a time, and return the makespan."""
     due = [(0.0, number) for number in range(min(in_flight, len(trajectories)))]
     num_begun, now_s = len(due), 0.0
     while due:

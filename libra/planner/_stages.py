@@ -1,7 +1,7 @@
-"""Prefers a shallow pipeline to a deep one that is predicted to be only a little faster.
+"""Prefers a shallow training pipeline to a deep one that is predicted to be only slightly faster.
 
-The model prices a pipeline's bubble for micro-batches of equal length. Real ones differ, which costs a deep pipeline
-more, and published recipes of even the largest models have at most 16 stages.
+The cost model computes the pipeline bubble for micro-batches of equal length. Real lengths vary, which hurts
+deep pipelines more, and published recipes for even the largest models use at most 16 stages.
 """
 
 from collections.abc import Iterable
@@ -10,12 +10,15 @@ from typing import Final
 from libra.planner.plan import Plan
 
 USUAL_STAGES: Final = 8
-"""Pipelines up to this depth compete on their predicted time alone."""
+"""Pipelines with up to this many stages are compared by predicted time alone."""
 _ABOUT_AS_FAST: Final = 1.03
 
 
 def shallowest(timed: Iterable[tuple[Plan, float]]) -> Plan:
-    """Return the fastest among the shallowest plans whose step is about as short as the best."""
+    """Return the plan with the fewest pipeline stages among those within 3 % of the best step time.
+
+    Depths up to `USUAL_STAGES` count as equal, and the faster plan wins a tie.
+    """
     steps_s = dict(timed)
     most_s = _ABOUT_AS_FAST * min(steps_s.values())
     close = [plan for plan, step_s in steps_s.items() if step_s <= most_s]

@@ -1,4 +1,4 @@
-"""The length by which the planner prices a train step's attention."""
+"""The representative sequence length that the planner uses to estimate attention cost in training."""
 
 import numpy as np
 
@@ -7,7 +7,11 @@ from libra.planner.problem import Problem
 
 
 def priced_tokens(problem: Problem, sizes: TrajectorySizes) -> float:
-    """Return `libra.cost.training._lengths.priced_length` of a whole history."""
+    """Return the mean sequence length from which to estimate the attention cost of training.
+
+    The mean is token-weighted if `weighted_attention` is set, as in
+    `libra.cost.training._lengths.priced_length`.
+    """
     lengths = sizes.context_tokens.astype(np.float64)
     weights = lengths if problem.train_cost.weighted_attention else None
     return float(np.average(lengths, weights=weights))

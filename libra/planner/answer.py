@@ -1,4 +1,7 @@
-"""The search as both worlds ask for it: `functools.partial(answer, problem)` is a `libra.core.ports.Solve`."""
+"""Handles a policy's request for a GPU allocation plan, in both simulated and real runs.
+
+`functools.partial(answer, problem)` implements `libra.core.ports.Solve`.
+"""
 
 from dataclasses import replace
 from typing import Final
@@ -17,15 +20,23 @@ from libra.planner.step_model import Prediction, predict
 from libra.planner.train_options import layout_of, train_layouts
 
 _NOT_WORTH_A_RESTART: Final = 0.01
-"""Share of a step, below the model's error, by which the running layout may be slower than the best of its size."""
+"""The relative slowdown tolerated to keep the running trainer layout over the best layout of the same size.
+It is below the model's error.
+"""
 
 
 def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = None) -> Solution:
-    """The best plan for the trajectories that were named, beside the plan in force.
+    """Find the best GPU allocation for the request's recent trajectories and compare it with the current one.
 
-    rollout_s of the answer is the longer of rollout's two limits: its rate, and the staleness that its longest
-    trajectories allow. evaluation: how plans are simulated before one is chosen. Raises UserError where there is no
-    plan, or no history.
+    Args:
+        evaluation: How to simulate candidate plans before choosing, or None to use only the model.
+
+    Returns:
+        The solution. Its `rollout_s` is the larger of the throughput limit and the staleness limit that the
+            longest trajectories impose.
+
+    Raises:
+        UserError: If no plan is feasible or the request has no trajectories.
     """
     sizes = TrajectorySizes(
         prompt_tokens=np.array(asked.recent_prompt_tokens, dtype=np.int64),
@@ -34,7 +45,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
     ).with_shares(asked.start_share, asked.reward_share)
-    # Only what the numbers leave out comes from these degrees.
+    # This placeholder layout only supplies the settings that `asked.train_layout` omits.
     single = layout_of(problem, Degrees(1, 1, 1, 1, 1), problem.longest_sequence_tokens)
     layout = single.with_numbers(asked.train_layout)
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
@@ -67,7 +78,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
 
 
 def _spares_a_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
-    """Whether `best` would restart the executor's trainer at the same size, though its layout is still allowed."""
+    """Return whether keeping the current, still valid layout avoids a same-size restart of Libra's trainer."""
     layout = kept.train
     if (
         layout.implementation != "libra"
@@ -79,7 +90,10 @@ def _spares_a_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
 
 
 def _with_wanted_split(problem: Problem, asked: SolvePlan, current: Plan) -> Problem:
-    """Only the trainer's layout is left to choose, and a trainer that keeps its size keeps that too."""
+    """Constrain the problem to the requested GPU split, leaving only the trainer's layout to choose.
+
+    If the trainer keeps its size, its layout is fixed too.
+    """
     wanted = {"train_gpus": asked.wanted_train_gpus, "rollout_tp_list": asked.wanted_rollout_tp}
     problem = replace(problem, constraints=replace(problem.constraints, **wanted))
     if asked.wanted_train_gpus != current.train_gpus:

@@ -1,4 +1,4 @@
-"""The section `global_resource_planner` of an experiment, with the cluster manual's names."""
+"""The `global_resource_planner` config section, whose key names follow the cluster manual."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, fields
@@ -35,106 +35,128 @@ _NOT_NEGATIVE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class PlannerConfig(ElasticHybridConfig):
-    """Settings of the planner and the elastic pool. An empty list or a size of 0 leaves the choice to the planner."""
+    """Settings of the planner, which divides GPUs between training and rollout, and of GPU lending.
+
+    An empty list or a size of 0 leaves the choice to the planner.
+    """
 
     enabled: bool = False
-    """Plan during runs; `python -m sim plan` works without it."""
+    """Whether to run the planner during a run. `python -m sim plan` works without this setting."""
     initial_allocation_strategy: Literal["grp", "configured"] = "grp"
-    """Start from the planner's split (`grp`) or the `configured` one. A real run plans with `workload.simulated`."""
+    """Whether a run starts with the planner's GPU split (`grp`) or the `configured` one. A real run plans its
+    initial split from `workload.simulated`.
+    """
     fixed_train_gpus: int = 0
-    """Fixed number of training GPUs; the `grp` strategy ignores it, with a note."""
+    """A fixed number of training GPUs. It is ignored, with a note, if `initial_allocation_strategy` is `grp`."""
     allowed_rollout_tp: tuple[int, ...] = ()
-    """TP sizes that replicas may have; empty allows 1, 2, 4 and 8 where the model fits."""
+    """The TP sizes that rollout replicas may have. An empty list allows 1, 2, 4 and 8, if the model fits."""
     allowed_train_tp: tuple[int, ...] = ()
-    """Trainer TP sizes to search, unless `trainer` sets one."""
+    """The trainer TP sizes to search, unless the `trainer` section sets one."""
     allowed_train_pp: tuple[int, ...] = ()
-    """Trainer PP sizes to search, unless `trainer` sets one."""
+    """The trainer PP sizes to search, unless the `trainer` section sets one."""
     allowed_train_cp: tuple[int, ...] = ()
-    """Trainer CP sizes to search, unless `trainer` sets one."""
+    """The trainer CP sizes to search, unless the `trainer` section sets one."""
     micro_batch_tokens: tuple[int, ...] = ()
-    """Micro-batch sizes to search; empty uses the trainer's."""
+    """The micro-batch sizes to search, in tokens. An empty list uses the trainer's setting."""
     rollout_node_tp_pattern: tuple[int, ...] = ()
-    """TP sizes of the replicas on every rollout node, such as [4, 2, 2]."""
+    """The TP sizes of the replicas on every rollout node, such as [4, 2, 2]."""
     require_heterogeneous_rollout_tp: bool = False
-    """Require at least two TP sizes among the replicas, at the start too."""
+    """Whether rollout replicas must have at least two different TP sizes, including at the start of the run."""
     allocation_granularity_gpus: int = 1
     """The number of training GPUs must be a multiple of this."""
     min_train_gpus: int = 1
-    """Minimum GPUs for training."""
+    """The minimum number of training GPUs."""
     min_rollout_gpus: int = 1
-    """Minimum GPUs for rollout."""
+    """The minimum number of rollout GPUs."""
     force_train_gpus: int = 0
-    """Exact number of training GPUs in every plan."""
+    """The exact number of training GPUs in every plan."""
     force_rollout_tp_list: tuple[int, ...] = ()
-    """Exact TP sizes of the replicas in every plan; leftover GPUs stay idle."""
+    """The exact TP sizes of the rollout replicas in every plan. Leftover GPUs stay idle."""
     evaluate_turns: int = 0
-    """Budget in turns for simulating the best plans of each search; 0 uses only the step time model."""
+    """The number of agent turns that each search may simulate to compare its best plans. With 0, only the
+    step time model is used.
+    """
     evaluate_min_gain_ratio: float = 0.05
-    """Relative gain that a simulated plan needs to replace the model's choice."""
+    """The fraction of step time that a plan must save in simulation to replace the step time model's choice."""
     plan_interval: int = 10
-    """Train steps between planning passes."""
+    """The number of train steps between planning passes."""
     warmup_steps: int = 5
-    """Train steps before the first planning pass."""
+    """The number of train steps before the first planning pass."""
     min_history_size: int = 64
-    """Finished trajectories needed for a planning pass."""
+    """The number of finished trajectories that a planning pass needs."""
     max_history: int = 4096
-    """Maximum trajectories per pass, sampled evenly from the last four times as many."""
+    """The maximum number of trajectories that a planning pass uses. They are sampled evenly from a window of
+    recent trajectories four times this size.
+    """
     min_gain_ratio: float = 0.02
-    """Share of the step time that a new plan must save."""
+    """The fraction of step time that a new plan must save to be applied."""
     reconfiguration_cost_s: float | None = None
-    """Assumed cost of changing the plan; null estimates it from the transition."""
+    """The assumed cost of switching plans, in seconds. With null, it is estimated for each transition."""
     runtime_dynamic_reconfiguration_enabled: bool = True
-    """Apply plans; false only records them."""
+    """Whether to apply new plans. With false, they are only recorded."""
     runtime_online_replanning: bool = True
-    """Also replan between intervals when a threshold is crossed."""
+    """Whether to also replan between the regular passes when a threshold is crossed."""
     runtime_replan_cooldown_steps: int = 5
-    """Minimum train steps between passes that thresholds trigger."""
+    """The minimum number of train steps after a planning pass before a threshold can trigger another."""
     runtime_queue_pressure_threshold: float = 0.75
-    """Replan at this ratio of waiting turns to engine slots."""
+    """Replan when the ratio of queued requests to the engines' sequence slots reaches this value."""
     runtime_active_rollout_pressure_threshold: float = 0.85
-    """Replan when this share of the allowed trajectories is in flight."""
+    """Replan when the trajectories in flight reach this fraction of the concurrency limit."""
     runtime_rejected_rollout_delta_threshold: int = 8
-    """Replan when this many groups were dropped since the last pass."""
+    """Replan when this many groups have been dropped since the last planning pass."""
     runtime_rollout_train_imbalance_threshold: float = 1.25
     """Replan when rollout or training takes this many times as long as the other."""
     runtime_drift_threshold: float = 4.0
-    """Replan when lengths differ from those of the last plan by this many standard errors."""
+    """Replan when trajectory lengths have drifted by this many standard errors since the last planning pass."""
     runtime_rollout_reconfigure_strategy: Strategy = "diff"
-    """Order in which replicas stop and start when a plan is applied."""
+    """The order in which rollout replicas stop and start when a plan is applied."""
     runtime_prewarm_no_spare_fallback_strategy: Literal["diff", "restart_all", "cluster_swap"] = "restart_all"
-    """Strategy that replaces `prewarm` when no GPUs are spare."""
+    """The strategy to use instead of `prewarm` if there are no spare GPUs."""
     runtime_drain_before_reconfigure: bool = True
-    """Drain replicas before stopping them; false aborts their turns, which resume elsewhere."""
+    """Whether to drain replicas before stopping them. With false, their requests are aborted and resume elsewhere."""
     runtime_drain_timeout_s: float = 600.0
-    """Maximum drain time; a replica stops earlier if migrating its turns is cheaper."""
+    """The maximum time to drain a replica. It stops earlier if migrating its requests is cheaper than waiting."""
     force_runtime_reconfigure: bool = False
-    """Apply plans regardless of their gain, for example to try forced sizes."""
+    """Whether to apply plans regardless of their predicted gain, for example to try forced sizes."""
     runtime_manage_rollout_processes: bool = True
-    """Let plans start and stop replicas; false only records such plans."""
+    """Whether plans may start and stop rollout replicas. With false, such plans are only recorded."""
     runtime_reconfigure_training: bool | None = None
-    """Let plans change the trainer's layout, which restarts a real one; null allows it in simulations only."""
+    """Whether plans may change the trainer's parallel layout, which restarts a real trainer. With null, this
+    is allowed only in simulations.
+    """
     runtime_training_pool_plan_only: bool = False
-    """Only record plans that would change the trainer."""
+    """Whether plans that would change the trainer are only recorded instead of applied."""
     runtime_training_pool_target_gpus: int = 0
-    """Training GPUs in every plan, unless `force_train_gpus` is set."""
+    """The number of training GPUs in every plan, unless `force_train_gpus` is set."""
     runtime_cluster_swap_enabled: bool = False
-    """Apply plans by `cluster_swap`, overriding the configured strategy."""
+    """Whether to apply plans with the `cluster_swap` strategy, overriding the configured one."""
     decouple_communication_domains: bool = True
-    """Join lent ranks outside the trainer's own process groups; with false a loan costs a restart, as a swap does."""
+    """Whether GPUs lent by rollout join training outside the trainer's own process groups. With false, each
+    loan restarts the trainer, as a cluster swap does.
+    """
     correct_by_measured_steps: bool | None = True
-    """Scale the predictions for plans and loans to the run's own step times; null does so in real jobs only."""
+    """Whether to calibrate the predictions for plans and GPU loans against the run's measured step times.
+    With null, only real runs do so.
+    """
     plain_gain_ratio: float | None = 0.08
-    """A plan that saves this share of a step may repay its change over the rest of the run, unless lengths drift;
-    null gives every plan only as many steps as the current one has lasted."""
+    """A plan that saves this fraction of step time may amortize its switching cost over the rest of the run,
+    unless trajectory lengths drift. With null, every plan must pay off within as many steps as the current
+    plan has lasted.
+    """
     length_trend: Literal["linear", "exponential"] = "linear"
-    """How growing lengths are expected to continue."""
+    """How to extrapolate the growth of trajectory lengths."""
     spread_after_change: bool = True
-    """After a change, the router places again what has gathered on the replicas that were up meanwhile."""
+    """Whether, after a plan change, the router redistributes the work that piled up on the replicas that were
+    serving.
+    """
     counts_all_work: bool = True
-    """Count recomputed contexts, discarded groups and late batches in predictions; old records have false."""
+    """Whether predictions include recomputed contexts, discarded groups and late batches. Old run records
+    have false.
+    """
     undo_losing_changes: bool = True
-    """Return to an earlier plan whose measured steps were faster, and refuse one whose steps were slower. It needs
-    `correct_by_measured_steps`."""
+    """Whether to revert to an earlier plan that measured faster, and reject a plan that measured slower. This
+    requires `correct_by_measured_steps`.
+    """
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)
@@ -186,7 +208,7 @@ class PlannerConfig(ElasticHybridConfig):
             )
 
     def check_replicas(self, tp_degrees: Collection[int]) -> None:
-        """Raise ValueError where the replicas that a run begins with must not all have one degree, and do."""
+        """Raise ValueError if mixed TP sizes are required but all initial replicas have the same size."""
         if self.require_heterogeneous_rollout_tp and len(set(tp_degrees)) == 1:
             raise ValueError(
                 f"heterogeneous_rollout.instances: all have TP {min(tp_degrees)}, and "
@@ -195,7 +217,11 @@ class PlannerConfig(ElasticHybridConfig):
             )
 
     def check_rollout_only(self) -> None:
-        """Raise ValueError where a run that trains nothing shall plan: no train step is there to be made shorter."""
+        """Validate the settings for a run without training, which has no train step to optimize.
+
+        Raises:
+            ValueError: If planning or GPU lending is enabled.
+        """
         for name in ("enabled", "elastic_hybrid_planning_enabled"):
             if getattr(self, name):
                 raise ValueError(
@@ -204,9 +230,9 @@ class PlannerConfig(ElasticHybridConfig):
                 )
 
     def check_trainer(self, layout: TrainLayout) -> None:
-        """Raise UserError where what is lent would make no whole replicas of the trainer that a run begins with."""
+        """Raise UserError if the configured size of a lent replica does not match the initial trainer layout."""
         if self.enabled and self.initial_allocation_strategy == "grp":
-            return  # it begins with another one, which is checked then
+            return  # The planner picks the initial layout, which is checked then.
         try:
             self.replica_gpus(layout)
         except UserError as error:
@@ -214,7 +240,7 @@ class PlannerConfig(ElasticHybridConfig):
 
     @property
     def ignored(self) -> str:
-        """In one line, what is set and does not count; empty where all of it does."""
+        """A one-line note on the settings that are set but have no effect, or "" if there are none."""
         notes: list[str] = []
         used = self.constraints().train_gpus
         winner = "force_train_gpus" if self.force_train_gpus else "runtime_training_pool_target_gpus"
@@ -239,7 +265,7 @@ class PlannerConfig(ElasticHybridConfig):
 
     @property
     def changes_runs(self) -> bool:
-        """Whether a run has anything for a planning policy to do."""
+        """Whether replanning or GPU lending is enabled, so that the run needs a planning policy."""
         return self.enabled or self.elastic_hybrid_planning_enabled
 
     @property
@@ -247,7 +273,7 @@ class PlannerConfig(ElasticHybridConfig):
         return self.runtime_reconfigure_training is not False and not self.runtime_training_pool_plan_only
 
     def forbidden_by(self, before: Plan, after: Plan) -> str:
-        """The setting by which a run may only record this change of plans; empty where it may make it."""
+        """Return the name of the setting that forbids applying this plan change, or "" if it is allowed."""
         if not self.runtime_dynamic_reconfiguration_enabled:
             return "runtime_dynamic_reconfiguration_enabled"
         if after.rollout_tp != before.rollout_tp and not self.runtime_manage_rollout_processes:
@@ -258,7 +284,7 @@ class PlannerConfig(ElasticHybridConfig):
         return ""
 
     def transition(self) -> TransitionConfig:
-        """How a plan is applied."""
+        """Return the settings that control how a new plan is applied."""
         return TransitionConfig(
             "cluster_swap"
             if self.runtime_cluster_swap_enabled
@@ -268,7 +294,7 @@ class PlannerConfig(ElasticHybridConfig):
         )
 
     def constraints(self) -> Constraints:
-        """For the search."""
+        """Return the constraints that these settings place on the plan search."""
         fixed = 0 if self.initial_allocation_strategy == "grp" else self.fixed_train_gpus
         return Constraints(
             rollout_tp=self.allowed_rollout_tp,

@@ -1,12 +1,12 @@
-"""Simulation in the loop of the search: the model's best plans are played for a while before one of them is taken.
+"""Checks the planner's best candidates by simulating a few train steps before one is chosen.
 
-The model of a step knows three ways in which routers share trajectories and no policy of anybody's own; a simulation
-runs them all. But a few steps with long tails are a noisy measure: where the model is right, the plan that happens to
-simulate fastest is often a worse one. So the model's choice stands unless another plan is faster by `min_gain_ratio`
-(docs/reference/planner.md has the figures).
+The step time model covers only three routing modes and no custom policies, whereas a simulation runs them
+all. But a few long-tailed steps are a noisy measure: if the model is right, the plan that happens to simulate
+fastest is often worse. The model's choice is therefore kept unless another plan is faster by `min_gain_ratio`
+(see docs/reference/planner.md for the numbers).
 
-What simulating may cost is counted in turns, never in seconds: how many plans are simulated follows from the budget
-and the history alone, so a run stays the same to the byte on any machine.
+The simulation budget is counted in turns, never in seconds. The number of simulated plans then depends only
+on the budget and the trajectory history, so runs are byte-identical on any machine.
 """
 
 from collections.abc import Sequence
@@ -21,25 +21,37 @@ from libra.planner.problem import Problem
 from libra.planner.search import Solution, solve
 
 NUM_STEPS: Final = 24
-"""Train steps that each plan is simulated for, the filling of the pipeline included. With half of them noise decides,
-in spite of `min_gain_ratio` (docs/reference/planner.md)."""
+"""The number of train steps to simulate per plan, including pipeline warm-up. With half as many, noise
+decides the outcome despite `min_gain_ratio` (docs/reference/planner.md).
+"""
 
 
 class Evaluator(Protocol):
-    """Plays plans. Only a simulator can: the port is implemented there, and `libra` knows nothing else of it."""
+    """The interface through which the planner simulates candidate plans.
+
+    The simulator implements it, and `libra` has no other knowledge of the simulator.
+    """
 
     def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
-        """Mean seconds of a train step under each plan, in so many steps with trajectories like these, the same ones
-        for all; inf for a plan under which they do not come to their end.
+        """Simulate each plan for `num_steps` train steps and return its mean step time in seconds.
 
-        The same arguments give the same seconds. Raises UserError for a plan that cannot be played.
+        All plans get the same trajectories, modelled on `sizes`, and the result is deterministic. A plan that
+        cannot finish gets infinity.
+
+        Raises:
+            UserError: If a plan cannot be simulated.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """How a search simulates. max_turns: of all plans of one search together. min_gain_ratio: see the module."""
+    """Settings for simulating the best candidates of a plan search.
+
+    Attributes:
+        max_turns: The budget of simulated turns for all plans of one search.
+        min_gain_ratio: The fraction of step time that a plan must save to replace the model's choice.
+    """
 
     evaluate: Evaluator
     max_turns: int
@@ -48,25 +60,27 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class Simulated:
-    """Plans that were simulated, the model's choice first, and the seconds of a step under each."""
+    """The simulated plans and their step times, with the step time model's choice first."""
 
     plans: tuple[Plan, ...]
     step_s: tuple[float, ...]
 
     def step_under(self, plan: Plan) -> float:
-        """Seconds of a step under one of them."""
+        """Return the simulated step time of `plan`, in seconds."""
         return self.step_s[self.plans.index(plan)]
 
     def choice(self, min_gain_ratio: float) -> Plan:
-        """Which one to take; see the module."""
+        """Return the fastest plan if it beats the model's choice by `min_gain_ratio`, else the model's choice."""
         best_s = min(self.step_s)
         is_better = best_s < (1.0 - min_gain_ratio) * self.step_s[0]
         return self.plans[self.step_s.index(best_s) if is_better else 0]
 
 
 def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes, num_steps: int = NUM_STEPS) -> float:
-    """Turns that simulating one plan takes at most: when the last step ends, batches that staleness has let begin are
-    under way."""
+    """Estimate the maximum number of agent turns needed to simulate one plan.
+
+    This includes the batches that the staleness bound allows to be in flight when the last step ends.
+    """
     num_batches = num_steps + problem.batches_ahead
     return num_batches * problem.batch_size * float(sizes.num_turns.mean())
 
@@ -74,9 +88,10 @@ def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes, num_steps: int = N
 def simulated(
     evaluate: Evaluator, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int = NUM_STEPS
 ) -> Simulated:
-    """Simulate these plans, the model's choice first; a plan that is there twice counts once.
+    """Simulate each distinct plan and return the step times. Pass the model's choice first.
 
-    Raises UserError where trajectories come to their end under none of them.
+    Raises:
+        UserError: If no plan completes `num_steps` train steps.
     """
     plans = tuple(dict.fromkeys(plans))
     step_s = tuple(evaluate(plans, sizes, num_steps))
@@ -88,9 +103,14 @@ def simulated(
 def solve_and_simulate(
     problem: Problem, sizes: TrajectorySizes, current: Plan | None, evaluation: Evaluation | None
 ) -> tuple[Solution, Simulated | None]:
-    """What the model finds, and what simulation says of its best plans and of the present one.
+    """Search with the step time model, then simulate the best plans and the current one.
 
-    None without an evaluation, or where its budget is not enough for two plans. Raises UserError, as `solve` does.
+    Returns:
+        The model's solution and the simulation results. The results are None if `evaluation` is None or its
+            budget covers fewer than two plans.
+
+    Raises:
+        UserError: If no plan is feasible.
     """
     num_plans = 0 if evaluation is None else int(evaluation.max_turns / turns_of_a_plan(problem, sizes))
     if evaluation is None or num_plans < 2:

@@ -1,7 +1,8 @@
-"""What recently finished trajectories were like: the only thing that a plan is made from beside the cluster.
+"""The lengths of recently finished trajectories, which are the planner's only view of the workload.
 
-Guarantees that nothing without a length gets in: a planner that reads a zero as a short trajectory plans for a
-workload that does not exist. Columns only; the few statistics that the model of a step needs follow from them.
+Trajectories without a length are rejected, because the planner would treat a zero as a short trajectory and
+plan for the wrong workload. Only raw columns are stored, and the step time model's statistics are derived
+from them.
 """
 
 from dataclasses import dataclass, field, replace
@@ -13,24 +14,32 @@ from libra.core.errors import UserError
 from libra.workloads.table import Floats, Ints, WorkloadSource
 
 MAX_HISTORY: Final = 4096
-"""Trajectories that a plan is made from, as many as the planner of Libra's public artifact remembers."""
+"""The number of trajectories to plan from. It matches the planner in Libra's public artifact."""
 
 LEAST_KEPT_SHARE: Final = 0.02
 """Plans assume that dynamic sampling keeps at least this share of the groups."""
 
 GOLDEN: Final = 0.6180339887498949
-"""For samples without chance: its multiples fall evenly between whole numbers, and in step with no size of groups."""
+"""The golden ratio minus 1, used for deterministic sampling. Its multiples modulo 1 are evenly spread and do
+not align with any group size.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TrajectorySizes:
-    """One entry a trajectory, oldest first, [n].
+    """Token counts and wait times of finished trajectories, as arrays ordered oldest first.
 
-    prompt_tokens: of the first prompt. context_tokens: at the end: prompts, payloads of tools and outputs.
-    output_tokens: generated. num_turns: requests to an engine. waits_s: seconds in which it was under way and nothing
-    was generated for it: start of the environment and all tools, without waits for their slots. start_s, reward_s:
-    the parts of that before the first turn and after the last; by default 0.
-    Raises UserError for lengths that no finished trajectory has, naming the first of them.
+    Attributes:
+        prompt_tokens: The length of the first prompt.
+        context_tokens: The final context length, including prompts, tool results and outputs.
+        output_tokens: The number of generated tokens.
+        num_turns: The number of engine requests.
+        waits_s: The time spent in environment start-up and tools, excluding queueing for their slots.
+        start_s: The part of `waits_s` before the first turn. Defaults to 0.
+        reward_s: The part of `waits_s` after the last turn. Defaults to 0.
+
+    Raises:
+        UserError: If a value is impossible for a finished trajectory. The message gives the first such entry.
     """
 
     prompt_tokens: Ints
@@ -77,35 +86,35 @@ class TrajectorySizes:
         return len(self.prompt_tokens)
 
     def newest(self, count: int) -> "TrajectorySizes":
-        """The last `count` of them, or all."""
+        """Return the last `count` trajectories, or all if there are fewer."""
         return TrajectorySizes(*(getattr(self, name)[-count:] for name in self.__dataclass_fields__))
 
     def with_shares(self, start_share: float, reward_share: float) -> "TrajectorySizes":
-        """The same, with these parts of every trajectory's waits as its start and its reward."""
+        """Return a copy with `start_s` and `reward_s` set to the given fractions of `waits_s`."""
         return replace(self, start_s=start_share * self.waits_s, reward_s=reward_share * self.waits_s)
 
     @property
     def in_tools_s(self) -> Floats:
-        """The seconds of each in the tool calls between its turns."""
+        """The seconds that each trajectory spent in tool calls between its turns."""
         return np.maximum(self.waits_s - self.start_s - self.reward_s, 0.0)
 
     @property
     def fresh_tokens(self) -> Floats:
-        """Tokens of each that were not generated: its first prompt and what tools returned."""
+        """The number of non-generated tokens in each trajectory: the first prompt and the tool results."""
         return (self.context_tokens - self.output_tokens).astype(np.float64)
 
     @property
     def decode_context_tokens(self) -> Floats:
-        """Mean context of each while it generates: it grows from the first prompt to the end."""
+        """Each trajectory's mean context length during decoding, midway between its first and final length."""
         return (self.prompt_tokens + self.context_tokens) / 2.0
 
     def mean_context_tokens(self) -> float:
-        """Mean context under a generated token: long trajectories generate most of them."""
+        """Return the mean context length per generated token, which long trajectories dominate."""
         return float(np.average(self.decode_context_tokens, weights=self.output_tokens))
 
 
 def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes:
-    """The first trajectories of a workload, at most so many. They are the same under every plan and policy."""
+    """Return the sizes of a workload's first `most` trajectories, which no plan or policy affects."""
     columns: list[tuple[Ints, Ints, Ints, Ints, Floats, Floats, Floats]] = []
     count = 0
     while count < most and (chunk := source.next_chunk()) is not None:
@@ -114,7 +123,8 @@ def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes
         columns.append(
             (
                 prompts,
-                # An agent that rewrote its history may end with less context than its first prompt and its outputs.
+                # If an agent rewrote its history, its final context may be shorter than its prompt plus
+                # outputs.
                 np.maximum(chunk.prompt_tokens[last] + chunk.output_tokens[last], prompts + outputs),
                 outputs,
                 np.diff(chunk.first_turn),
@@ -130,9 +140,9 @@ def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes
 
 
 def chance_of_longest(values: Floats, num_draws: float) -> Floats:
-    """With what probability each of `values` is the largest of so many draws from them, with replacement, [n].
+    """Return the probability that each value is the maximum of `num_draws` draws with replacement.
 
-    Of n values in rising order the largest draw is at most the i-th with probability (i / n) ** num_draws.
+    Of n values in ascending order, the maximum is at most the i-th with probability (i / n) ** num_draws.
     """
     rank = np.empty(len(values))
     rank[np.argsort(values, kind="stable")] = np.arange(1, len(values) + 1)
@@ -140,5 +150,5 @@ def chance_of_longest(values: Floats, num_draws: float) -> Floats:
 
 
 def expected_longest(values: Floats, num_draws: float) -> float:
-    """E[max of `num_draws` draws from `values`]: of a batch of so many trajectories, say."""
+    """Return the expected maximum of `num_draws` draws from `values`, such as a batch's longest trajectory."""
     return float(chance_of_longest(values, num_draws) @ values)

@@ -1,8 +1,8 @@
-"""Why no plan is possible: the constraint that is in the way, and the nearest value with which there is one.
+"""Explains why no plan is feasible, giving the blocking constraint and the nearest value that works.
 
-Each constraint is dropped in turn, the ones that a person sets for a single run first. The first without which plans
-exist is named. Where it takes more than that, the answer is how many GPUs would do, or what the trainer's memory
-lacks.
+Constraints are relaxed one at a time, starting with those typically set for a single run, and the first whose
+removal allows a plan is reported. If none does, the error says how many GPUs would suffice, or how the
+trainer falls short of memory.
 """
 
 from bisect import bisect_left
@@ -19,20 +19,21 @@ from libra.planner.replica_sets import ReplicaSets
 from libra.planner.train_options import train_layouts
 
 Nearest: TypeAlias = Callable[[Problem, Sequence[int], Any], str]
-"""From the problem without a constraint, the numbers of train GPUs that are then possible, and the value of the
-constraint: what would do instead."""
+"""A function that suggests a feasible value for a constraint. It takes the problem without the constraint,
+the trainer GPU counts that are then feasible, and the constraint's value.
+"""
 
 MAX_TIMES_NODES: Final = 16
 
 
 def require_plan(problem: Problem) -> None:
-    """Raise UserError, as a search would, where no plan is possible whatever trajectories are like."""
+    """Raise UserError, as a search would, if no plan is feasible regardless of the workload."""
     if not _has_split(problem):
         raise why_not(problem)
 
 
 def why_not(problem: Problem) -> UserError:
-    """The error for a problem that has no plan."""
+    """Return an error that explains why the problem has no feasible plan."""
     limits = problem.constraints
     start = f"no plan for {problem.num_gpus} GPUs"
     for name, (setting, nearest) in _NAMED.items():
@@ -61,13 +62,16 @@ def why_not(problem: Problem) -> UserError:
 
 
 def _larger(problem: Problem) -> Problem | None:
-    """With the fewest GPUs that would do: more of a node that is only used in part, or more nodes."""
+    """Return the problem on the smallest larger cluster that makes it feasible, or None.
+
+    Try more GPUs of a partly used node first, then more nodes.
+    """
     whole = problem.whole_node_gpus or problem.gpus_per_node
     for size in range(problem.gpus_per_node + 1, whole):
         larger = replace(problem, gpus_per_node=size)
         if not problem.constraints.misfit(size) and _has_split(larger):
             return larger
-    # More nodes never take a plan away. Large clusters are slow to look at, so the steps start small and double.
+    # Adding nodes never removes a plan. Large clusters are slow to check, so use an exponential search.
     first = problem.num_nodes + (problem.gpus_per_node == whole)
     sizes = [
         replace(problem, num_nodes=num, gpus_per_node=whole)
@@ -81,19 +85,19 @@ def _larger(problem: Problem) -> Problem | None:
 
 
 def _least_needs(problem: Problem) -> str:
-    """What takes the GPUs of a problem that has plans."""
+    """Describe the minimum GPUs that the trainer and one replica need in a feasible problem."""
     sets = ReplicaSets.of(problem)
     why = "memory" if problem.constraints == Constraints() else "memory and constraints"
     return f"by {why} the trainer needs {_splits(problem)[0]} and a replica {sets.tp[sets.allowed[0]]}"
 
 
 def _shown(value: Any) -> str:
-    """As a YAML file has it."""
+    """Format a value as it would appear in YAML."""
     return str(value).lower() if isinstance(value, int) else str(list(value))
 
 
 def _splits(problem: Problem) -> list[int]:
-    """Numbers of train GPUs that leave room for replicas, rising."""
+    """Return the trainer GPU counts that leave enough GPUs for rollout replicas, in ascending order."""
     sets = ReplicaSets.of(problem)
     if not sets.mixes:
         return []
@@ -102,7 +106,7 @@ def _splits(problem: Problem) -> list[int]:
 
 
 def _has_split(problem: Problem) -> bool:
-    """Whether `_splits` has any. It stops at the first."""
+    """Return whether any trainer size leaves enough GPUs for rollout, stopping at the first match."""
     sets = ReplicaSets.of(problem)
     layouts = train_layouts(problem, problem.num_gpus - 1)
     is_possible = cache(sets.is_possible)
@@ -132,7 +136,7 @@ def _what_lacks(problem: Problem, start: str) -> UserError:
 
 
 def _free_gpus(problem: Problem, splits: Sequence[int]) -> int:
-    """GPUs that replicas can use beside the smallest trainer."""
+    """Return how many GPUs rollout replicas can use alongside the smallest trainer."""
     sets = ReplicaSets.of(problem)
     found = sets.all(splits[0])
     return problem.num_gpus - splits[0] if found is None else int((found @ sets.tp).max())
@@ -150,7 +154,7 @@ def _instead_of_list(problem: Problem, splits: Sequence[int], value: Any) -> str
 
 
 def _instead_of_degrees(problem: Problem, splits: Sequence[int], value: Any) -> str:
-    """The fewest degrees that do, and of those the nearest."""
+    """Suggest the smallest feasible set of rollout TP sizes, preferring sizes near the requested ones."""
     sets = ReplicaSets.of(problem)
     mixes = [tuple(sets.tp[list(mix)].tolist()) for mix in sets.mixes]
     mixes.sort(key=lambda mix: (len(mix), sum(_distance(degree, value) for degree in mix)))
@@ -164,7 +168,10 @@ def _distance(degree: int, asked: Sequence[int]) -> int:
 
 
 def _nearest(name: str) -> Nearest:
-    """Of the degrees that possible trainers have, the nearest to one that was asked for; the smaller of two."""
+    """Build a function that suggests the feasible value of layout field `name` nearest to a requested one.
+
+    The smaller value wins a tie.
+    """
 
     def nearest(problem: Problem, splits: Sequence[int], value: Any) -> str:
         layouts = train_layouts(problem, problem.num_gpus - 1)
@@ -211,7 +218,7 @@ _NAMED: Final[dict[str, tuple[str, Nearest]]] = {
         ),
     ),
 }
-"""Constraints by name: their setting (none: it is not a setting of the planner), and what would do instead."""
+"""For each constraint, its planner config key ("" if it has none) and a function that suggests a feasible value."""
 
 SETTINGS: Final = {name: setting for name, (setting, _) in _NAMED.items() if setting}
-"""Of `global_resource_planner`, by constraint."""
+"""The `global_resource_planner` key that sets each constraint."""

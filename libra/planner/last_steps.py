@@ -1,19 +1,21 @@
-"""When to lend replicas in the last steps of a run, when every trajectory that they will train on has begun.
+"""Decides when to lend rollout GPUs to the trainer once all of a run's trajectories have started.
 
-The steady state of `libra.planner.step_model` is over then: replicas run empty, while the trainer has up to
-max_head_offpolicyness batches before it. A loan that comes too soon holds up batches that are not complete; one that
-comes too late leaves GPUs idle. So the question is not how many, but how many from which step on.
+The steady state of `libra.planner.step_model` no longer holds then: replicas run out of work while the
+trainer has up to max_head_offpolicyness batches left. Lending too early delays incomplete batches, and
+lending too late leaves GPUs idle. The decision is therefore how many replicas to lend at which step.
 
-Trajectories under way go on side by side, so one number says how far rollout is: the *progress* x that each has made
-since now, in outputs of a mean trajectory. A unit of it takes as long as a mean trajectory lives among those that
-have more than x left (`StepModel.life_s`), and a batch is complete when x has reached its longest rest. What a
-trajectory has left is drawn from those of the history that got further than it is; several times, since a few
-stragglers decide, and times are means over the draws.
+Trajectories in flight advance together, so one number describes rollout: the *progress* x that each has made
+from now, in units of the mean output length. One unit takes the latency of a mean trajectory running
+alongside those with more than x left (`StepModel.life_s`). A batch is complete when x reaches its longest
+remaining length. Remaining lengths are sampled from the past trajectories that were longer. Because a few
+stragglers dominate, times are averaged over several samples.
 
-Replicas that are lent after a step serve no more, and train from the next step but one. None comes back, since there
-is ever less to serve. The least time until the end follows by backward induction over steps, loans and a grid of x:
+Replicas lent after a step stop serving, and start training in the step after next. They never return, since
+the rollout load only falls. Backward induction over steps, loans and a grid of x gives the minimum time to
+finish:
 
-    left(step, lent, x)  =  min over more >= lent of   wait for the batch + train(lent) + left(step + 1, more, x')
+    left(step, lent, x)  =  min over more >= lent of   wait for the batch + train(lent) + left(step + 1, more,
+        x')
 """
 
 from collections.abc import Sequence
@@ -32,8 +34,12 @@ _NUM_DRAWS: Final = 8
 
 
 class LastSteps:
-    """See the module. batches: for each step that is left, at least one, the tokens that its unfinished trajectories
-    have generated so far."""
+    """Predicts how lending rollout GPUs to the trainer changes the duration of a run's final steps.
+
+    Args:
+        batches: For each remaining step (at least one), the tokens generated so far by each of its unfinished
+            trajectories.
+    """
 
     def __init__(self, model: StepModel, sizes: TrajectorySizes, batches: Sequence[Sequence[int]]) -> None:
         self._model = model
@@ -44,10 +50,16 @@ class LastSteps:
         ]
 
     def remaining_s(self, plans: Sequence[Plan], join: JoinTime) -> Floats:
-        """Until the last step has ended if each plan is asked for now, and later ones when that is best, [plans].
+        """Return the time until the run ends for each plan, if it is adopted now and later loans are optimal.
 
-        plans: the one in force, then those with ever more on loan. join: what it takes to grow the trainer.
-        Linear in steps, quadratic in plans. Raises UserError for a degree whose cost is not known.
+        The cost is linear in the number of steps and quadratic in the number of plans.
+
+        Args:
+            plans: The current plan, followed by plans that lend more and more rollout GPUs to the trainer.
+            join: The time needed to grow the trainer.
+
+        Raises:
+            UserError: If a plan uses a TP size that has no cost model.
         """
         train_s = np.array([self._model.train_s(plan.train) for plan in plans])
         return np.mean(
@@ -55,7 +67,10 @@ class LastSteps:
         )
 
     def _rollout(self, rests: Sequence[Floats], plans: Sequence[Plan]) -> tuple[Floats, Floats]:
-        """When each plan's replicas would reach each x, [plans, grid], and complete each batch, [steps, plans]."""
+        """Return when rollout under each plan reaches each progress grid point and completes each batch.
+
+        The two arrays have shapes [plans, grid] and [steps, plans].
+        """
         longest = [float(rest.max(initial=0.0)) for rest in rests]
         progress = np.linspace(0.0, max(longest) or 1.0, _GRID_POINTS)
         everybody = np.sort(np.concatenate(rests))
@@ -69,12 +84,15 @@ class LastSteps:
 
 
 def _least_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinTime) -> Floats:
-    """The induction of the module: from the first plan and x = 0, by the plan that is asked for now, [plans]."""
+    """Compute the minimum time to finish for each plan that could be adopted now, by backward induction.
+
+    The run starts under the first plan, at progress x = 0.
+    """
     left_s, from_now_s = np.zeros_like(reached_s), np.zeros_like(train_s)
     for batch_s in complete_s[::-1]:
         later_s, left_s = left_s, np.full_like(left_s, np.inf)
         for asked, at_s in enumerate(reached_s):
-            # Rows: the plan in force, whose trainer still makes this step. Columns: x.
+            # Rows are the plan in effect, whose trainer still runs this step. Columns are the progress x.
             step_s = np.maximum(batch_s[asked] - at_s, 0.0) + train_s[: asked + 1, None]
             step_s[:asked] = np.maximum(step_s[:asked], join.boot_s) + join.stall_s
             total_s = step_s + cast("Floats", np.interp(at_s + step_s, at_s, later_s[asked]))
@@ -84,7 +102,10 @@ def _least_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinT
 
 
 def _rest_tokens(rising: Ints, done_tokens: Sequence[int], draw: int) -> Floats:
-    """Spread evenly over the outputs that are longer; one token for a trajectory that is beyond all of them."""
+    """Estimate each trajectory's remaining tokens by sampling evenly from the longer past outputs.
+
+    A trajectory that already exceeds all past outputs gets one token.
+    """
     done = np.array(done_tokens, dtype=np.float64)
     first = np.minimum(np.searchsorted(rising, done, side="right"), len(rising) - 1)
     quantiles = (np.arange(len(done)) * GOLDEN + (draw + 0.5) / _NUM_DRAWS) % 1.0

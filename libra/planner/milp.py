@@ -1,10 +1,12 @@
-"""The best set of replicas for pools too large to write all sets out, by HiGHS (`scipy.optimize.milp`).
+"""Chooses rollout replicas by MILP when there are too many combinations to enumerate.
 
-The question asked is: with which set does a step take no more than S seconds? For a given S everything is linear in
-the numbers of replicas. One of degree t finishes `max(0, Y - base_t) / work_t` trajectories in Y seconds
-(`libra.planner.step_model`), and Y follows from S; so the sum over all replicas has to reach what a cycle holds, and
-likewise what is decoded at once. Where there is such a set, the question is asked again with less; where there is
-none, S is proved to be a lower bound. KV caches that overflow are not linear, so a set may be slower than was asked.
+Each call to HiGHS (`scipy.optimize.milp`) looks for a set of replicas with a step time of at most S seconds.
+For a fixed S, all constraints are linear in the replica counts. A replica of TP size t finishes `max(0, Y -
+base_t) / work_t` trajectories in Y seconds (`libra.planner.step_model`), and S determines Y. The sum over all
+replicas must cover the trajectories of one staleness cycle, and likewise those that decode concurrently.
+
+If a set exists, the caller retries with a smaller S. Otherwise S is a proven lower bound. KV cache overflow
+is not linear, so a set may be slower than S.
 """
 
 from itertools import combinations
@@ -25,23 +27,22 @@ from libra.workloads.table import Floats, Ints
 def set_within(
     model: StepModel, sets: ReplicaSets, train_gpus: int, train_s: float, step_s: float
 ) -> Ints | None:
-    """Replicas by degree, [d], with which a step takes no more than `step_s` beside this trainer; None if no set
-    does.
+    """Find replica counts per TP size that achieve a step time of at most `step_s`, or return None.
 
-    Of several sets the one with the most to spare, so that few questions are needed.
+    Of the feasible sets, return the one with the most slack, so that the search needs few calls.
     """
     problem, num = model.problem, len(sets.tp)
     allowed = np.isin(np.arange(num), sets.allowed)
     places = sets.places(np.array([train_gpus]))[0]
     most = np.where(allowed, places, 0).astype(np.float64)
-    # Variables: how many replicas of each degree there are, and whether there are any, [2 d].
+    # Variables: for each TP size, the replica count and a binary presence flag, [2 d].
     rows = _Rows(num)
     finished = model.cycle.finished(model.longest_cycle_s(step_s, train_s))
     if problem.routing == "by_length":
         value = finished / model.num_in_cycle
         rows.add(value, 1.0)
     else:
-        # Each degree that there is has to finish its share: num_in_cycle * shares / sum(counts * shares).
+        # Each TP size in use must finish its share: num_in_cycle * shares / sum(counts * shares).
         value = model.shares
         most[finished == 0.0] = 0.0
         for i in np.flatnonzero(most):
@@ -60,14 +61,15 @@ def set_within(
         rows.add(np.where(np.arange(num) == i, 1.0, 0.0), 0.0, present={i: -1.0})
     for size in range(len(sets.allowed) + 1):
         for mix in combinations(sets.allowed, size):
-            if mix not in sets.mixes:  # something is there that is not in it, or something of it is not
+            # Exclude this mix: require a TP size outside it, or the absence of one in it.
+            if mix not in sets.mixes:
                 others = {i: -1.0 if i in mix else 1.0 for i in sets.allowed}
                 rows.add(np.zeros(num), 1.0 - size, present=others)
     return rows.best(value, most)
 
 
 class _Rows:
-    """Constraints as they are gathered."""
+    """A builder for MILP constraints of the form `coefficients @ variables >= least`."""
 
     def __init__(self, num: int) -> None:
         self._num = num
@@ -75,7 +77,7 @@ class _Rows:
         self._least: list[float] = []
 
     def add(self, counts: Any, least: float, present: dict[int, float] | None = None) -> None:
-        """Coefficients of the counts, and of whether there are any."""
+        """Add a constraint, given the coefficients of the replica counts and of their presence flags."""
         row = np.concatenate([np.asarray(counts, dtype=np.float64), np.zeros(self._num)])
         for i, coefficient in (present or {}).items():
             row[self._num + i] = coefficient
@@ -83,7 +85,7 @@ class _Rows:
         self._least.append(least)
 
     def best(self, value: Floats, most: Floats) -> Ints | None:
-        """The counts that keep to all of it and are worth most."""
+        """Return the feasible replica counts that maximize `value @ counts`, or None if there are none."""
         upper = np.concatenate([most, np.minimum(most, 1.0)])
         found: Any = milp(
             np.concatenate([-value, np.zeros(self._num)]),

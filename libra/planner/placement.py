@@ -1,8 +1,8 @@
-"""Assigns GPUs to the trainer and the replicas of a plan, moving as little as possible.
+"""Assigns GPUs to a plan's trainer and rollout replicas, moving as little as possible.
 
-GPUs are numbered node by node. A `Placement` raises ValueError if a GPU has two owners or a replica spans nodes. The
-trainer's share of a node is a multiple of TP x CP, or of the part that fits a node. Replicas common to the old and
-new plan keep their ids and GPUs, as does the trainer, unless they block something larger.
+GPUs are numbered node by node. The trainer's GPU count on a node is a multiple of TP x CP, or of the part of
+it that fits a node. The trainer and the replicas common to the old and new plan keep their GPUs and ids,
+unless they block something larger.
 
 `place` is deterministic best-fit decreasing. It finds a placement whenever one exists if the sizes divide one
 another, as powers of two do. With other sizes it may miss one.
@@ -23,22 +23,22 @@ from libra.planner.plan import Plan
 
 
 class Machines(Protocol):
-    """Nodes with equally many GPUs: the experiment's `cluster`, or a `Placement`."""
+    """A cluster of equally sized nodes, such as the experiment's `cluster` or a `Placement`."""
 
     @property
     def num_nodes(self) -> int:
-        """Nodes."""
+        """The number of nodes."""
         ...
 
     @property
     def gpus_per_node(self) -> int:
-        """GPUs of each."""
+        """The number of GPUs on each node."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class PlacedReplica:
-    """A serving replica and its GPUs, ascending."""
+    """A rollout replica with its node and its GPU indices in ascending order."""
 
     replica_id: ReplicaId
     node_id: NodeId
@@ -46,21 +46,28 @@ class PlacedReplica:
 
     @property
     def tp(self) -> int:
-        """TP degree: its number of GPUs."""
+        """The replica's TP size, which is its number of GPUs."""
         return len(self.gpus)
 
     def __str__(self) -> str:
-        """`replica 3 (TP 4, node 1)`."""
+        """Format the replica, as in `replica 3 (TP 4, node 1)`."""
         return f"replica {self.replica_id} (TP {self.tp}, node {self.node_id})"
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """See the module. Replicas stand by ascending id, the trainer's GPUs by number.
+    """An assignment of the cluster's GPUs to the trainer and the rollout replicas.
 
-    layout: of the trainer. It owns that many GPUs, and more only while it changes its size, when it holds the old and
-    the new ones. next_replica_id: no replica had this id or a higher one; ids are never used twice, so that nothing
-    said of a replica that is gone can be taken for another.
+    Attributes:
+        layout: The trainer's parallel layout.
+        trainer: The trainer's GPUs, in ascending order. During a resize, both its old and new GPUs.
+        replicas: The replicas, in ascending order of id.
+        next_replica_id: An id above all used so far. Ids are never reused, so a message about a removed
+            replica cannot be attributed to another.
+
+    Raises:
+        ValueError: If the assignment is invalid, for example if a GPU has two owners or a replica is not on
+            its node.
     """
 
     num_nodes: int
@@ -97,35 +104,35 @@ class Placement:
             yield f"replica {replica.replica_id}", replica.gpus
 
     def __str__(self) -> str:
-        """`trainer on nodes 2-3; replica 0 (TP 4, node 0), ...; 4 idle`."""
+        """Summarize the placement, as in `trainer: 8 on node 1; replica 0 (TP 4, node 0); 4 idle`."""
         nodes = ", ".join(f"{len(gpus)} on node {node}" for node, gpus in self.trainer_by_node().items())
         replicas = ", ".join(map(str, self.replicas)) or "no replica"
         return f"trainer: {nodes}; {replicas}; {len(self.idle)} idle"
 
     @property
     def num_gpus(self) -> int:
-        """All GPUs of the cluster."""
+        """The total number of GPUs in the cluster."""
         return self.num_nodes * self.gpus_per_node
 
     @property
     def idle(self) -> tuple[int, ...]:
-        """GPUs that nobody owns, ascending."""
+        """The unassigned GPUs, in ascending order."""
         owned = {gpu for _, gpus in self._owners() for gpu in gpus}
         return tuple(gpu for gpu in range(self.num_gpus) if gpu not in owned)
 
     @property
     def plan(self) -> Plan:
-        """The plan that this is a placement of. Raises UserError while there is no replica."""
+        """The plan that this placement implements. Raises UserError if there is no replica."""
         return Plan(self.layout, tuple(sorted((replica.tp for replica in self.replicas), reverse=True)))
 
     @property
     def train_gpus_by_node(self) -> tuple[int, ...]:
-        """How many GPUs the trainer has of each node."""
+        """The number of trainer GPUs on each node."""
         by_node = self.trainer_by_node()
         return tuple(len(by_node.get(NodeId(node), ())) for node in range(self.num_nodes))
 
     def trainer_by_node(self) -> dict[NodeId, tuple[int, ...]]:
-        """The trainer's GPUs, by node."""
+        """Return the trainer's GPU indices, grouped by node."""
         by_node: dict[NodeId, tuple[int, ...]] = {}
         for gpu in self.trainer:
             node = NodeId(gpu // self.gpus_per_node)
@@ -136,10 +143,14 @@ class Placement:
 def place(
     plan: Plan, cluster: Machines, current: Placement | None = None, *, beside: bool = False
 ) -> Placement:
-    """The plan on the GPUs of `cluster`, near to `current`.
+    """Assign the cluster's GPUs to a plan's trainer and replicas, staying close to `current`.
 
-    beside: new replicas get only GPUs that no replica has now, so that they can start while the old ones serve.
-    Raises UserError, in one line, where that cannot be.
+    Args:
+        beside: Give new replicas only GPUs that no current replica uses, so that they can start while the old
+            ones serve.
+
+    Raises:
+        UserError: If the plan does not fit.
     """
     packing = _Packing(plan.train, Counter(plan.rollout_tp), cluster, beside=beside)
     if plan.num_gpus > packing.num_gpus:
@@ -153,9 +164,10 @@ def place(
 
 
 def first_fit(tp_list: list[int], gpus_per_node: int) -> list[NodeId]:
-    """Node of each replica: largest first into the first node with room, so that none is split.
+    """Assign each replica to a node by first-fit decreasing, and return the node ids.
 
-    A replica larger than a node takes consecutive whole nodes, and is known by the first of them.
+    A replica is split only if it is larger than a node. It then takes consecutive whole nodes and gets the id
+    of the first.
     """
     nodes = [NodeId(0)] * len(tp_list)
     free: list[int] = []
@@ -176,7 +188,13 @@ def train_gpus_at_start(
     *,
     colocate: bool,
 ) -> tuple[int, ...]:
-    """The trainer's GPUs on each node: beside the replicas, or those of the first ones. Raises UserError."""
+    """Return the number of trainer GPUs on each node at the start of a run.
+
+    A colocated trainer shares the first replicas' GPUs. Otherwise it uses GPUs that the replicas leave free.
+
+    Raises:
+        UserError: If the replicas or the trainer do not fit.
+    """
     if not colocate:
         return adopt(layout, cluster, replicas).train_gpus_by_node
     by_node = [0] * cluster.num_nodes
@@ -192,9 +210,13 @@ def train_gpus_at_start(
 def adopt(
     layout: TrainLayout, cluster: Machines, replicas: Iterable[tuple[ReplicaId, int, NodeId]]
 ) -> Placement:
-    """What runs already, by (id, TP degree, node) of each replica; the trainer has the emptiest nodes.
+    """Build a placement from already running replicas, putting the trainer on the emptiest nodes.
 
-    Raises UserError where a node would have to hold more than it has, or the trainer does not fit beside them.
+    Args:
+        replicas: The id, TP size and node of each replica.
+
+    Raises:
+        UserError: If a node is oversubscribed or the trainer does not fit on the remaining GPUs.
     """
     packing = _Packing(layout, Counter(), cluster, beside=True)
     taken = [node * cluster.gpus_per_node for node in range(cluster.num_nodes)]
@@ -210,10 +232,15 @@ def adopt(
 
 
 class _Packing:
-    """GPUs of each node while a plan is laid out. Only their numbers count, until `placement` says which.
+    """The bin-packing state while a plan is placed, as GPU counts per node.
 
-    granule: GPUs that the trainer takes or leaves together. missing: GPUs that it still has to get. wanted: replicas
-    still to be placed, by TP degree. leaving: GPUs on each node that old replicas or the trainer give up.
+    Specific GPUs are chosen last, by `placement`.
+
+    Attributes:
+        granule: The number of GPUs that the trainer acquires or releases as a unit.
+        missing: The number of GPUs that the trainer still needs.
+        wanted: The number of replicas still to place, by TP size.
+        leaving: The number of GPUs on each node that old replicas or the trainer will release.
     """
 
     def __init__(self, layout: TrainLayout, wanted: Counter[int], cluster: Machines, *, beside: bool) -> None:
@@ -231,30 +258,30 @@ class _Packing:
         self.staying: list[list[PlacedReplica]] = [[] for _ in self.nodes]
         self.coming: list[list[int]] = [[] for _ in self.nodes]
 
-    # What is there
+    # Existing assignments
 
     def keep(self, current: Placement) -> None:
-        """Keep of the trainer and the replicas what the plan has too; the rest is leaving."""
+        """Keep the trainer GPUs and replicas that the new plan still needs, and release the rest."""
         had = [0] * len(self.nodes)
         for node, gpus in current.trainer_by_node().items():
             had[node] = len(gpus)
             self.trainer[node] = len(gpus) - len(gpus) % self.granule
         surplus = sum(self.trainer) - self.layout.num_gpus
-        for node in sorted(self.nodes, key=lambda node: (self.trainer[node], node)):  # whole nodes last
+        for node in sorted(self.nodes, key=lambda node: (self.trainer[node], node)):  # Full nodes last.
             given_up = max(0, min(surplus, self.trainer[node]))
             self.trainer[node] -= given_up
             surplus -= given_up
         self.missing -= sum(self.trainer)
         for node in self.nodes:
             self.free[node] -= had[node]
-            if self.missing:  # it moves, which can only be when old replicas have made room
+            if self.missing:  # The trainer moves, which must wait until old replicas have freed their GPUs.
                 self.leaving[node] += had[node] - self.trainer[node]
             else:
                 self.free[node] += had[node] - self.trainer[node]
         self._keep_replicas(current)
 
     def _keep_replicas(self, current: Placement) -> None:
-        """Where there are too many of a TP degree, those go that together free the most of a node."""
+        """Keep the needed replicas, and remove surplus ones from the nodes that would end up emptiest."""
         surplus = Counter(replica.tp for replica in current.replicas) - self.wanted
         on_node: list[list[PlacedReplica]] = [[] for _ in self.nodes]
         for replica in current.replicas:
@@ -276,7 +303,7 @@ class _Packing:
                     self.stay(replica)
 
     def stay(self, replica: PlacedReplica) -> None:
-        """This replica keeps its GPUs."""
+        """Keep a replica on its current GPUs."""
         self.staying[replica.node_id].append(replica)
         self._take(replica.node_id, replica.tp)
 
@@ -284,10 +311,10 @@ class _Packing:
         for each, count in node_shares(node, tp, self.cluster.gpus_per_node):
             self.free[each] -= count
 
-    # What comes
+    # New assignments
 
     def fill(self) -> None:
-        """Find room for everything that is wanted."""
+        """Allocate GPUs to all replicas and trainer ranks that are not yet placed."""
         if self.beside:
             for tp in sorted(self.wanted, reverse=True):
                 self._put_replicas(tp)
@@ -322,7 +349,7 @@ class _Packing:
                 self.wanted[tp] -= num
 
     def _put_trainer(self) -> None:
-        """As few nodes as there can be, the last ones first: replicas fill from the other end."""
+        """Place the trainer on as few nodes as possible, preferring the last, as replicas fill from the first."""
         while self.missing > 0:
             usable = [free - free % self.granule for free in self.free]
             part = min(self.missing, max(usable))
@@ -336,10 +363,13 @@ class _Packing:
             self.free[node] -= part
             self.missing -= part
 
-    # What has to move
+    # Evictions
 
     def _make_room(self, size: int, what: str) -> int:
-        """Free `size` GPUs of the node where that moves the least. What moves is smaller, so its turn comes later."""
+        """Free `size` GPUs on the node that needs the least eviction, and return that node.
+
+        Only smaller items are evicted, so they are placed again later.
+        """
         moves = [(*move, node) for node in self.nodes if (move := self._move(node, size)) is not None]
         if self.beside or not moves:
             where = "beside the old replicas" if self.beside else "though there are enough GPUs in all"
@@ -355,7 +385,12 @@ class _Packing:
         return node
 
     def _move(self, node: int, size: int) -> tuple[int, int, list[PlacedReplica]] | None:
-        """GPUs of the trainer and of replicas, and these, that make room; None if what is smaller is not enough."""
+        """Choose what to evict from `node` so that `size` GPUs are free.
+
+        Returns:
+            The number of trainer GPUs, the number of replica GPUs and the replicas to evict, or None if
+                evicting smaller items is not enough.
+        """
         short = size - self.free[node]
         moved: list[PlacedReplica] = []
         smaller = sorted((each for each in self.staying[node] if each.tp < size), key=lambda each: -each.tp)
@@ -364,7 +399,7 @@ class _Packing:
                 moved.append(replica)
                 short -= replica.tp
         rest = [replica for replica in smaller if replica not in moved]
-        if short > 0 and rest:  # one too large by itself
+        if short > 0 and rest:  # Evict one replica that is larger than the shortfall.
             moved.append(rest[-1])
             short -= rest[-1].tp
         from_trainer = 0
@@ -374,10 +409,14 @@ class _Packing:
             return None
         return from_trainer, sum(replica.tp for replica in moved), moved
 
-    # Which GPUs
+    # GPU indices
 
     def placement(self, current: Placement | None) -> Placement:
-        """Numbers for all: who stays keeps his; new replicas, the largest first, prefer GPUs that no replica has."""
+        """Turn the per-node counts into specific GPU indices and return the placement.
+
+        Owners that stay keep their GPUs. New replicas choose largest first, and prefer GPUs that no old
+        replica uses.
+        """
         per_node = self.cluster.gpus_per_node
         next_id = 0 if current is None else current.next_replica_id
         had = {} if current is None else current.trainer_by_node()

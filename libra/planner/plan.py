@@ -1,4 +1,4 @@
-"""A plan: how the GPUs of a run are shared between its trainer and its serving replicas."""
+"""The `Plan` type, which divides a run's GPUs between the trainer and the rollout replicas."""
 
 from dataclasses import dataclass
 
@@ -9,9 +9,11 @@ from libra.cost.training.layout import TrainLayout
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """See the module. rollout_tp: GPUs of each replica, largest first; GPUs that it names none for stay idle.
+    """A division of a run's GPUs into a trainer layout and rollout replicas. Unused GPUs stay idle.
 
-    attention_dp: those of these sizes that are not plain TP, each with its data-parallel ranks.
+    Attributes:
+        rollout_tp: The GPU count of each replica, largest first.
+        attention_dp: The replica sizes that use data-parallel attention, each with its number of DP ranks.
     """
 
     train: TrainLayout
@@ -28,20 +30,20 @@ class Plan:
 
     @property
     def train_gpus(self) -> int:
-        """GPUs of the trainer."""
+        """The number of training GPUs."""
         return self.train.num_gpus
 
     @property
     def rollout_gpus(self) -> int:
-        """GPUs of all replicas."""
+        """The total number of GPUs of the rollout replicas."""
         return sum(self.rollout_tp)
 
     @property
     def num_gpus(self) -> int:
-        """GPUs that it uses."""
+        """The number of training and rollout GPUs combined."""
         return self.train_gpus + self.rollout_gpus
 
     def __str__(self) -> str:
-        """`32 train (TP 4 x DP 8), 16 roll out (2 x TP 4, 4 x TP 2)`."""
+        """Format the plan, as in `32 train (TP 4 x DP 8), 16 roll out (2 x TP 4, 4 x TP 2)`."""
         replicas = ", ".join(counted_layouts(self.rollout_tp, self.attention_dp))
         return f"{self.train_gpus} train ({self.train}), {self.rollout_gpus} roll out ({replicas})"

@@ -1,8 +1,7 @@
-"""What the planner has to decide on: the GPUs, what they may be used for, and what everything costs.
+"""The inputs of the GPU planner: the cluster, the constraints and the cost models.
 
-Guarantees that a problem holds all that a plan depends on beside the history of trajectories, and nothing that
-changes while it is solved: the same problem and the same history give the same plan in the simulator and on a
-cluster.
+A `Problem` is immutable and contains everything that a plan depends on except the trajectory history. The
+same problem and history therefore give the same plan in the simulator and on a cluster.
 """
 
 from dataclasses import dataclass, field
@@ -16,26 +15,33 @@ from libra.cost._memory_plan import EngineMemory
 from libra.cost.hardware import Gpu, Model
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
-from libra.cost.training.layout_search import CONTEXT_DEGREES as CONTEXT_DEGREES  # released under this module
+from libra.cost.training.layout_search import (
+    CONTEXT_DEGREES as CONTEXT_DEGREES,
+)  # Re-exported for compatibility.
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.step_time import TrainCostConfig
 from libra.workloads._real_job import EpisodeSlots
 
 Routing: TypeAlias = Literal["by_length", "by_size", "evenly"]
-"""How the router shares trajectories between replicas: long ones go where they end soonest; each replica has as many
-as its GPUs; each has as many."""
+"""How the router distributes trajectories: long ones to the replica that finishes them soonest (`by_length`),
+in proportion to GPU count (`by_size`), or equally (`evenly`).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Constraints:
-    """What a plan may look like; an empty tuple or 0 leaves it open.
+    """Restrictions on the plans that the search may return. An empty tuple or 0 means no restriction.
 
-    rollout_tp, train_tp, train_pp, train_cp: degrees. mixes: which degrees replicas may have together, each rising; a
-    router with a bucket for large replicas cannot do without any. micro_batch_tokens: of the trainer, to choose from.
-    node_pattern: TP degrees of the replicas of one node; all replicas come in such sets. heterogeneous: at least two
-    different degrees among the replicas. granularity_gpus: the trainer gets a multiple of it. min_train_gpus,
-    min_rollout_gpus: at least so many are used for either. train_gpus, rollout_tp_list: exactly these.
-    copy_gpus: of a whole copy of the model in the trainer, which is what loans are made of.
+    Attributes:
+        rollout_tp, train_tp, train_pp, train_cp: The allowed parallel sizes.
+        mixes: The allowed combinations of replica TP sizes, each ascending. For example, a router with a
+            bucket for large replicas needs at least one of them.
+        micro_batch_tokens: The trainer micro-batch sizes to choose from.
+        node_pattern: The TP sizes of one node's replicas. All replicas come in such sets.
+        heterogeneous: Whether replicas must have at least two different TP sizes.
+        granularity_gpus: The trainer's GPU count must be a multiple of this.
+        train_gpus, rollout_tp_list: The exact trainer size and replica TP sizes.
+        copy_gpus: The GPU count of one model copy in the trainer, which is the unit of GPU lending.
     """
 
     rollout_tp: tuple[int, ...] = ()
@@ -55,29 +61,34 @@ class Constraints:
 
     @property
     def named_tp(self) -> tuple[int, ...]:
-        """TP degrees that replicas may have; empty for any."""
+        """The TP sizes that rollout replicas may have, or an empty tuple if any size is allowed."""
         return self.rollout_tp_list or self.node_pattern or self.rollout_tp
 
     @property
     def is_free(self) -> bool:
-        """Whether the number of replicas of each degree is the planner's choice."""
+        """Whether the planner may choose the number of replicas of each TP size."""
         return not (self.rollout_tp_list or self.node_pattern)
 
     def misfit(self, gpus_per_node: int) -> tuple[int, int] | None:
-        """Of the TP degrees that are named for replicas and a node's GPUs, the first that does not divide the next
-        larger, and that; None where all do, as a search wants it."""
+        """Return the first pair of sizes in which the smaller does not divide the next larger, or None.
+
+        The sizes are the specified rollout TP sizes and the node size. The search requires each to divide the
+        next.
+        """
         named = {*self.rollout_tp, *self.node_pattern, *self.rollout_tp_list, gpus_per_node}
         return next(((small, large) for small, large in pairwise(sorted(named)) if large % small), None)
 
 
 @dataclass(frozen=True, slots=True)
 class TrainerAbilities:
-    """What the world's trainer can do.
+    """The capabilities of the training backend that limit which layouts the planner may choose.
 
-    transformer_engine: whether it splits sequences over CP and TP ranks, as Libra's trainer always does.
-    uneven_batches: whether data-parallel replicas may get different numbers of trajectories; one that may not wants a
-    batch that DP divides. layout: the only one that it has (`libra.core.events.LAYOUT`), where that cannot
-    change while it runs; empty for any.
+    Attributes:
+        transformer_engine: Whether it can split sequences over CP and TP ranks, as Libra's trainer always
+            can.
+        uneven_batches: Whether DP replicas may get different numbers of trajectories. If not, DP must divide
+            the batch size.
+        layout: Its fixed layout (`libra.core.events.LAYOUT`) if that cannot change during a run, or empty.
     """
 
     transformer_engine: bool = True
@@ -87,12 +98,15 @@ class TrainerAbilities:
 
 @dataclass(frozen=True, slots=True)
 class Cycle:
-    """From a publication of weights until all trajectories that it let begin have been trained on.
+    """The period from a weight publication until all trajectories that it admits have been trained on.
 
-    num_steps: train steps of it: as many as a token may be old and one, up to the next publication. num_closing:
-    those that begin only when the longest trajectory has ended. num_trajectories: of all steps. num_beginning: that
-    begin together, when the publication opens the gate. num_queued: those of them that have to wait for others to
-    end, because of the limit on trajectories under way.
+    Attributes:
+        num_steps: The train steps in the cycle: the allowed staleness plus 1, rounded up to the next
+            publication.
+        num_closing: The steps that can start only after the longest trajectory has finished.
+        num_trajectories: The trajectories of all these steps.
+        num_beginning: The trajectories that the publication admits at once.
+        num_queued: How many of those must wait because of the concurrency limit.
     """
 
     num_steps: int
@@ -104,20 +118,28 @@ class Cycle:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """See the module.
+    """All inputs to the GPU planner except the trajectory history: cluster, job, costs and constraints.
 
-    replicas: cost of a replica of each TP degree that is known, in any order. trainer: how the trainer shares the
-    model; what it gives is kept and what it leaves open is chosen. batch_size, max_concurrent_rollouts: trajectories.
-    max_head_offpolicyness, sync_interval: train steps. max_num_seqs: of one engine.
-    longest_sequence_tokens: that a trajectory may reach; trainer and every replica must hold one. whole_node_gpus: of
-    the machines, where the problem has a part of one only; 0 for `gpus_per_node`. stream_training: the trainer
-    accumulates gradients as groups of `group_size` trajectories complete. train_scale, rollout_scale: factors on the
-    predicted times of training and of rollout, which a run finds from its measured steps. max_batches_ahead: None
-    for `max_head_offpolicyness`. waits_for_old: the trainer waits for groups that would pass that limit.
-    filters_groups: dynamic sampling is on. kept_share: of the groups that it keeps. recomputes_after_load:
-    trajectories in flight lose their KV cache in a weight load. max_num_batched_tokens: of an engine's step.
-    counts_all_work: see `PlannerConfig`. engine_memory: for plans that colocate.
-    dispersed_kv: see `RolloutCostConfig`. slots: of tools and rewards; None where all run at once.
+    Attributes:
+        replicas: The cost model of a replica of each known TP size, in any order.
+        trainer: The trainer's parallelism settings. The planner chooses only those left unset.
+        batch_size, max_concurrent_rollouts: Counted in trajectories.
+        max_head_offpolicyness, sync_interval: Counted in train steps.
+        max_num_seqs, max_num_batched_tokens: The limits of one engine step.
+        longest_sequence_tokens: The maximum trajectory length, which must fit the trainer and every replica.
+        whole_node_gpus: The physical node size if only part of a node is used, or 0 for `gpus_per_node`.
+        stream_training: Whether the trainer accumulates gradients as groups of `group_size` trajectories
+            complete.
+        train_scale, rollout_scale: Correction factors for predicted times, fitted to a run's measured steps.
+        max_batches_ahead: How far rollout may run ahead of training, or None for `max_head_offpolicyness`.
+        waits_for_old: Whether the trainer waits for groups that would otherwise exceed the staleness bound.
+        filters_groups: Whether dynamic sampling is on.
+        kept_share: The fraction of groups that dynamic sampling keeps.
+        recomputes_after_load: Whether in-flight trajectories lose their KV cache when weights are loaded.
+        counts_all_work: See `PlannerConfig`.
+        engine_memory: The engines' memory settings, for colocated plans.
+        dispersed_kv: See `RolloutCostConfig`.
+        slots: The concurrency limits on tool calls and rewards, or None if unlimited.
     """
 
     gpu: Gpu
@@ -178,28 +200,31 @@ class Problem:
 
     @property
     def num_gpus(self) -> int:
-        """All GPUs."""
+        """The total number of GPUs."""
         return self.num_nodes * self.gpus_per_node
 
     @property
     def micro_batch_tokens(self) -> tuple[int, ...]:
-        """Of the trainer, to choose from; 0 leaves it to the memory plan."""
+        """The candidate trainer micro-batch sizes. A size of 0 is chosen automatically by the memory planner."""
         only = self.abilities.layout[-1:]
         return self.constraints.micro_batch_tokens or only or (self.trainer.micro_batch_tokens,)
 
     @property
     def batches_ahead(self) -> float:
-        """The work that may start beyond the batch of the next step."""
+        """The number of batches that rollout may start beyond the next train step's batch."""
         return batches_ahead(self)
 
     @property
     def has_two_limits(self) -> bool:
-        """Whether the work ahead differs from the age limit, so that younger groups take the place of stragglers."""
+        """Whether rollout's run-ahead limit is positive and differs from the staleness bound.
+
+        If so, newer groups take the place of stragglers in a batch.
+        """
         return self.batches_ahead > 0 and self.batches_ahead != self.max_head_offpolicyness
 
     @property
     def cycle(self) -> Cycle:
-        """What the limit on the work ahead makes of the steps."""
+        """The step and trajectory counts of one staleness cycle, given how far rollout may run ahead."""
         in_time = ceil(self.batches_ahead) + 1
         num_steps = -(-in_time // self.sync_interval) * self.sync_interval
         beginning = self.sync_interval * self.batch_size
@@ -214,7 +239,7 @@ class Problem:
         )
 
     def replica(self, tp: int) -> ReplicaCost:
-        """The cost of a replica of this degree. Raises UserError where it is not known."""
+        """Return the cost model of a replica of TP size `tp`, or raise UserError if there is none."""
         for cost in self.replicas:
             if cost.tp == tp:
                 return cost

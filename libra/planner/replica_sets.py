@@ -1,9 +1,10 @@
-"""Which replicas fit beside a trainer: sets of them, as counts by TP degree.
+"""Enumerates the sets of rollout replicas that fit alongside a trainer, as counts per TP size.
 
-Guarantees that each replica lies on one node or fills whole ones, and that no set is left out that could be better
-than all returned. The trainer fills nodes one after another, so one node at most is shared. Of the degrees each
-divides the next larger, and the node; so it wastes no room in which order replicas are placed, and a set fits if,
-for each degree t, the replicas of degree t and larger take no more than all the places of size t.
+Each replica lies within one node or fills whole nodes, and no omitted set can beat all returned sets.
+
+The trainer fills nodes in sequence, so at most one node is shared. Each TP size divides the next larger one
+and the node size, so the placement order wastes no GPUs. A set therefore fits if, for each size t, the
+replicas of size t and larger need no more GPUs than all the size-t positions provide.
 """
 
 from dataclasses import dataclass
@@ -17,15 +18,21 @@ from libra.planner.problem import Problem
 from libra.workloads.table import Ints
 
 MAX_SETS: Final = 50_000
-"""More than these are not written out: `libra.planner.milp` looks for the best one. It takes more than 256 GPUs."""
+"""The maximum number of replica sets to enumerate. Above it, which takes more than 256 GPUs,
+`libra.planner.milp` finds the best set.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ReplicaSets:
-    """Of one problem.
+    """The combinations of rollout replicas that a planning problem allows, as counts per TP size.
 
-    tp: degrees whose cost is known, rising, [d]. allowed: which of them a plan may have, rising. mixes: which of
-    these it may have together.
+    In array shapes, d is the number of TP sizes, n of sets and p of trainer sizes.
+
+    Attributes:
+        tp: The TP sizes that have a cost model, ascending, [d].
+        allowed: The indices into `tp` that a plan may use, ascending.
+        mixes: The combinations of these indices that a plan may use together.
     """
 
     problem: Problem
@@ -35,7 +42,7 @@ class ReplicaSets:
 
     @classmethod
     def of(cls, problem: Problem) -> "ReplicaSets":
-        """Allowed are the degrees that the constraints name and that hold the longest trajectory."""
+        """Build the sets from the TP sizes that meet the constraints and can fit the longest trajectory."""
         costs = sorted(problem.replicas, key=lambda cost: cost.tp)
         named = problem.constraints.named_tp
         allowed = [
@@ -47,7 +54,7 @@ class ReplicaSets:
             >= problem.longest_sequence_tokens + problem.model.state_tokens(cost.tp)
         ]
         if not problem.constraints.is_free and len(allowed) < len(set(named)):
-            allowed = []  # the list wants all of its degrees
+            allowed = []  # A forced list or pattern needs all of its TP sizes.
         limits = problem.constraints
         mixes = [
             mix
@@ -58,34 +65,37 @@ class ReplicaSets:
         return cls(problem, np.array([cost.tp for cost in costs]), tuple(allowed), tuple(mixes))
 
     def places(self, train_gpus: Ints) -> Ints:
-        """How many replicas of each degree alone fit beside trainers of so many GPUs, [p, d]."""
+        """Return how many replicas of each TP size alone would fit alongside each trainer size, [p, d]."""
         full, shared = np.divmod(self.problem.num_gpus - train_gpus, self.problem.gpus_per_node)
         return full[:, None] * self.problem.gpus_per_node // self.tp + shared[:, None] // self.tp
 
     def fit(self, counts: Ints, places: Ints) -> npt.NDArray[np.bool_]:
-        """Whether sets fit and keep to the constraints, [n], from counts and places, both [n, d]."""
+        """Return whether each replica set fits on the free GPUs and meets the constraints, [n].
+
+        Both arguments have shape [n, d].
+        """
         taken = np.cumsum((counts * self.tp)[:, ::-1], axis=1)[:, ::-1]
         enough = taken[:, 0] >= self.problem.constraints.min_rollout_gpus
         mixes = [sum(1 << i for i in mix) for mix in self.mixes]
         return (taken <= places * self.tp).all(axis=1) & enough & np.isin(self.degrees(counts), mixes)
 
     def degrees(self, counts: Ints) -> Ints:
-        """Which degrees each set has, as bits, [n]."""
+        """Return a bitmask of the TP sizes that each replica set uses, [n]."""
         bits = np.array([1 << i for i in range(counts.shape[1])], dtype=np.int64)
         return (counts > 0) @ bits
 
     def is_possible(self, train_gpus: int) -> bool:
-        """Whether there is any set beside a trainer of so many GPUs."""
+        """Return whether any valid replica set fits alongside a trainer of `train_gpus` GPUs."""
         train = np.array([train_gpus])
         some = self.filled(train)[0] if self.problem.constraints.is_free else self.all(train_gpus)
         return some is not None and bool(self.fit(some, self.places(train)).any())
 
     def all(self, train_gpus: int) -> Ints | None:
-        """Sets beside a trainer of so many GPUs of which one is the best, [n, d]; None where they are too many.
+        """Enumerate the candidate replica sets for a trainer size, [n, d], or return None if there are too many.
 
-        A further replica of a degree that a set has never makes it slower. So only full sets count: those without
-        room for one more of their smallest degree. (One of a still smaller degree may: where the router looks at no
-        lengths, long trajectories go there too.)
+        The best set is always included. Adding a replica of a TP size already in a set never slows it down,
+        so only maximal sets are listed, which cannot fit another replica of their smallest size. Adding a
+        still smaller size can hurt, because a length-unaware router sends it long trajectories too.
         """
         places = self.places(np.array([train_gpus]))
         found = [np.zeros((0, len(self.tp)), dtype=np.int64)]
@@ -102,10 +112,11 @@ class ReplicaSets:
         return sets[self.fit(sets, places)]
 
     def filled(self, train_gpus: Ints) -> Ints:
-        """For each trainer, mix and degree of it: as many replicas of that degree as fit, one of each larger, and the
-        rest by smaller ones, [p, m, d].
+        """Build greedy replica sets for each trainer size, as quick baselines for the search, [p, m, d].
 
-        Good sets at once, by which others can be measured. Where any set keeps to all constraints, one of these does.
+        There is one set for each allowed mix of TP sizes and each size in it. The set has one replica of each
+        larger size, as many of this size as fit, and smaller replicas on the remaining GPUs. If any set meets
+        all constraints, one of these does.
         """
         places, free = self.places(train_gpus), self.problem.num_gpus - train_gpus
         found: list[Ints] = []
@@ -113,7 +124,8 @@ class ReplicaSets:
             for most in mix:
                 counts, taken = np.zeros_like(places), np.zeros_like(free)
                 for i in reversed(mix):
-                    kept = self.tp[[j for j in mix if j < i]].sum()  # for one of each smaller degree
+                    # Reserve one replica of each smaller size.
+                    kept = self.tp[[j for j in mix if j < i]].sum()
                     room = np.minimum(places[:, i] - taken // self.tp[i], (free - taken - kept) // self.tp[i])
                     counts[:, i] = np.minimum(np.maximum(room, 0), 1 if i > most else room)
                     taken += counts[:, i] * self.tp[i]
@@ -121,7 +133,7 @@ class ReplicaSets:
         return np.stack(found, axis=1) if found else np.zeros((len(free), 0, len(self.tp)), dtype=np.int64)
 
     def _given(self, places: Ints) -> Ints:
-        """The one set that a forced list leaves, or a pattern repeated as often as it fits."""
+        """Return the only set that a forced TP list allows, or the node pattern repeated as often as it fits."""
         limits = self.problem.constraints
         listed = limits.rollout_tp_list or limits.node_pattern
         counts = np.array([listed.count(tp) for tp in self.tp.tolist()], dtype=np.int64)
@@ -131,8 +143,7 @@ class ReplicaSets:
         return counts[None]
 
     def _full(self, places: Ints, smallest: int) -> Ints | None:
-        """Sets whose smallest degree this is and that have no room for another of it; None where they are too
-        many."""
+        """Enumerate the maximal sets whose smallest TP size has index `smallest`, or return None if too many."""
         counts = np.zeros((1, len(self.tp)), dtype=np.int64)
         taken = np.zeros(1, dtype=np.int64)
         for i in reversed([i for i in self.allowed if i > smallest]):

@@ -1,9 +1,9 @@
-"""Finds the optimal split of GPUs between trainer and replicas by branch and bound.
+"""Finds the optimal split of GPUs between the trainer and the rollout replicas by branch and bound.
 
-For each number of training GPUs only the fastest layout matters (`libra.planner.train_options`). The remaining GPUs
-are bounded by the best uniform set of fractional replicas. Splits are visited in the order of that bound until none
-can win. The replica sets of a split are evaluated as one array, or by MILP when there are too many. The `Solution`
-also says why the runners-up lost.
+For each number of training GPUs, only the fastest layout matters (`libra.planner.train_options`). A lower
+bound for the remaining GPUs comes from the best uniform set of fractional replicas. Splits are visited in
+order of that bound until none can win. The replica sets of a split are evaluated as one array, or by MILP if
+there are too many. The `Solution` also says why the runners-up lost.
 """
 
 from dataclasses import dataclass, replace
@@ -31,7 +31,7 @@ _DOES = {
 
 @dataclass(frozen=True, slots=True)
 class RunnerUp:
-    """A plan that is not the best, and why in a few words."""
+    """A plan that lost the search, with its predicted step time and a short reason why it lost."""
 
     plan: Plan
     prediction: Prediction
@@ -40,13 +40,17 @@ class RunnerUp:
 
 @dataclass(frozen=True, slots=True)
 class Solution:
-    """The best plan of a problem.
+    """The result of a plan search: the best plan, a bound on its optimality and the runners-up.
 
-    lower_bound_s: no plan has a shorter step, as far as the model goes; equal to the plan's own where all others
-    were excluded. idle_gpus: that the plan has no use for. runners_up: the best ones with fewer and with more train
-    GPUs and with other degrees of replicas, the fastest first. num_plans: sets of replicas and layouts that were
-    evaluated; the others were excluded by bounds. current: of the plan that was given as the present one. best: as
-    many of the fastest plans as were asked for, this one first.
+    Attributes:
+        lower_bound_s: A lower bound on any plan's modelled step time. It equals this plan's time if all other
+            plans were ruled out.
+        idle_gpus: The number of GPUs that the plan leaves unused.
+        runners_up: The best plans with fewer training GPUs, more training GPUs and other replica TP sizes,
+            fastest first.
+        num_plans: The number of replica sets and layouts evaluated. The rest were pruned by bounds.
+        current: The prediction for the current plan, if one was given.
+        best: Up to `num_best` of the fastest plans, starting with `plan`.
     """
 
     plan: Plan
@@ -60,12 +64,12 @@ class Solution:
 
     @property
     def gap(self) -> float:
-        """By what share of its step the plan might be beaten."""
+        """The optimality gap: the largest fraction of step time that another plan could save."""
         return 1.0 - self.lower_bound_s / self.prediction.step_s
 
 
 def reason_lost(winner: Prediction, loser: Prediction) -> str:
-    """What made the step of `loser` longer, beside the same of the winner."""
+    """Explain in a few words why `loser` ranks below `winner`, comparing the times of its bottleneck."""
     limit = loser.limit
     seconds = {"training": "train_s", "rollout": "rollout_s", "staleness": "staleness_s"}[limit]
     ours, theirs = getattr(winner, seconds), getattr(loser, seconds)
@@ -77,18 +81,23 @@ def reason_lost(winner: Prediction, loser: Prediction) -> str:
 
 
 EXACT: Final = 1e-9
-"""A plan counts as faster from this share on."""
+"""The minimum relative gain for a plan to count as faster."""
 
 CLOSE_ENOUGH: Final = 1e-3
-"""The same where sets are too many to be written out; it is part of the gap that a solution states."""
+"""The minimum relative gain if there are too many replica sets to enumerate. It is included in `Solution.gap`."""
 
 
 NUM_RUNNERS_UP: Final = 5
 
 
 class _Found(NamedTuple):
-    """Plans that were evaluated, [n]: index of the train option, counts by degree [n, d], the seconds of a step, and
-    those of its rollout side alone, which tell plans apart that wait for training."""
+    """The evaluated plans, as arrays with one row per plan.
+
+    Attributes:
+        option: The index of the trainer layout.
+        counts: The replica counts per TP size, [n, d].
+        rest_s: The step time of the rollout side alone, which breaks ties between training-bound plans.
+    """
 
     option: Ints
     counts: Ints
@@ -99,10 +108,14 @@ class _Found(NamedTuple):
 def solve(
     problem: Problem, sizes: TrajectorySizes, current: Plan | None = None, *, num_best: int = 1
 ) -> Solution:
-    """The fastest plan that the problem's constraints allow.
+    """Find the GPU allocation with the shortest predicted step time under the problem's constraints.
 
-    current: a plan to compare with. num_best: of how many plans the solution shall tell, the fastest and those that
-    follow. Raises UserError where no plan is possible, with the constraint that is to blame.
+    Args:
+        current: A plan to predict for comparison.
+        num_best: How many of the fastest plans to list in `Solution.best`.
+
+    Raises:
+        UserError: If no plan is feasible. The message gives the constraint responsible.
     """
     search = _Search(problem, sizes)
     search.run()
@@ -110,7 +123,11 @@ def solve(
 
 
 class _Search:
-    """One search. `lower_s` is what no plan undercuts among those that were neither evaluated nor proved slower."""
+    """The state of one branch-and-bound search.
+
+    Attributes:
+        lower_s: A lower bound on the step time of the plans neither evaluated nor proved slower.
+    """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
         self.problem = problem
@@ -126,7 +143,7 @@ class _Search:
         self.best_s = self.lower_s = np.inf
 
     def run(self) -> None:
-        """Fill `found`. Raises UserError where nothing is possible."""
+        """Run the search and store the evaluated plans in `found`. Raises UserError if none is feasible."""
         if not self.layouts or not self.sets.mixes:
             raise why_not(self.problem)
         self._begin()
@@ -143,7 +160,7 @@ class _Search:
             raise why_not(self.problem)
 
     def _begin(self) -> None:
-        """Evaluate a few good sets beside every trainer, so that the bounds have something to exclude by."""
+        """Evaluate a few good replica sets for every trainer size, to get an initial best time for pruning."""
         counts = self.sets.filled(self.train_gpus)
         option = np.repeat(np.arange(len(counts)), counts.shape[1])
         counts = counts.reshape(-1, counts.shape[2])
@@ -155,7 +172,10 @@ class _Search:
             self._evaluate(option[good], counts[good])
 
     def _bounds(self) -> Floats:
-        """Least step time beside each trainer: each part of rollout at the degree that is best for it, [p]."""
+        """Return a lower bound on the step time for each trainer size.
+
+        Each rollout term is taken at the TP size that is best for it.
+        """
         free = self.problem.num_gpus - self.train_gpus
         allowed = list(self.sets.allowed)
         uniform = np.eye(len(self.sets.tp))[allowed] / self.sets.tp
@@ -163,13 +183,14 @@ class _Search:
         return self.model.step_s(rows.reshape(3, len(free), len(allowed)).min(axis=2), self.train_s)
 
     def _evaluate(self, option: Ints, counts: Ints) -> None:
-        """Keep the best plan of each trainer and each choice of degrees."""
+        """Predict the candidates' step times, and keep the best for each trainer and mix of TP sizes."""
         rows = self.model.rollout(counts.astype(np.float64))
         train_s = self.train_s[option]
         step_s = self.model.step_s(rows, train_s)
         rest_s = self.model.rollout_side_s(rows, train_s)
         if (is_limited := self.model.slots_limit(step_s, train_s)).any():
-            # Where slots make plans equally fast, neither side should get GPUs that the other could use better.
+            # If tool and reward limits make plans tie, rank them by their time without those limits, so that
+            # neither side gets GPUs that the other could use better.
             unlimited_s = self.model.step_s(self.model.rollout_of_gpus(counts.astype(np.float64)), train_s)
             rest_s = np.where(is_limited, unlimited_s, rest_s)
         degrees = self.sets.degrees(counts)
@@ -181,8 +202,9 @@ class _Search:
         self.best_s = min(self.best_s, float(step_s.min()))
 
     def _ask(self, option: int, bound_s: float) -> None:
-        """Ask for faster and faster sets beside this trainer until there is none."""
-        from libra.planner.milp import set_within  # scipy.optimize takes longer to load than a small search
+        """Query the MILP solver for ever faster replica sets for one trainer layout, until none exists."""
+        # Imported lazily, because loading scipy.optimize takes longer than a small search.
+        from libra.planner.milp import set_within
 
         while bound_s < (target_s := self.best_s * (1 - CLOSE_ENOUGH)):
             train_gpus, train_s = int(self.train_gpus[option]), float(self.train_s[option])
@@ -193,7 +215,7 @@ class _Search:
             before_s = self.best_s
             self._evaluate(np.array([option]), counts[None])
             if self.best_s >= before_s:
-                # The solver's tolerance means that it had nothing better. An overflowing KV cache proves nothing.
+                # No gain, within the solver's tolerance, proves the bound, unless a KV cache overflows.
                 one = counts[None].astype(np.float64)
                 if np.array_equal(self.model.rollout(one), self.model.least_rollout(one)):
                     bound_s = target_s
@@ -201,7 +223,7 @@ class _Search:
         self.lower_s = min(self.lower_s, bound_s)
 
     def solution(self, current: Plan | None, num_best: int) -> Solution:
-        """What was found."""
+        """Build the `Solution` from the evaluated plans."""
         found = _Found(*(np.concatenate(column) for column in zip(*self.found, strict=True)))
         order = np.lexsort((found.rest_s, found.step_s))
         best = int(order[0])
@@ -231,7 +253,7 @@ class _Search:
         )
 
     def _with_fewer_stages(self, plan: Plan, step_s: float) -> Plan:
-        """Return the plan, or its replicas beside a shallower pipeline that is about as fast."""
+        """Return the plan, switching to a trainer with fewer pipeline stages if that is about as fast."""
         if plan.train.pp <= USUAL_STAGES:
             return plan
         rows = self.model.rollout(self.model.counts(plan.rollout_tp)[None])
@@ -250,7 +272,7 @@ class _Search:
         return Plan(layout, tuple(reversed(replicas)), self.sets.problem.model.attention_dp)
 
     def _others(self, found: _Found, order: Ints) -> list[int]:
-        """Rows of the best plans with fewer and with more train GPUs, and with each other choice of degrees."""
+        """Return the rows of the runners-up: the best plans with fewer or more training GPUs or other TP sizes."""
         train_gpus = self.train_gpus[found.option]
         side = np.sign(train_gpus - train_gpus[order[0]])
         degrees = self.sets.degrees(found.counts)
@@ -258,7 +280,7 @@ class _Search:
         for place, row in enumerate(order.tolist()):
             first.setdefault(("side", int(side[row])), place)
             first.setdefault(("degrees", int(degrees[row])), place)
-        # Both sides are always told; of the other choices of degrees the best ones.
+        # Always report a smaller and a larger trainer, then the best of the other TP mixes.
         sides = [first[kind] for kind in (("side", -1), ("side", 1)) if kind in first]
         places = dict.fromkeys([*sides, *sorted(first.values())])
         places.pop(0)
@@ -266,8 +288,11 @@ class _Search:
 
 
 def _first_that_differ(found: _Found, order: Ints, num: int) -> list[int]:
-    """Rows of the fastest plans. Beside each trainer, one of those that are as fast as each other: they have the same
-    large replicas, and which small ones stand beside them makes no difference."""
+    """Return the rows of the `num` fastest plans, skipping near-duplicates.
+
+    Plans with the same trainer and step time count once. They have the same large replicas, and their small
+    replicas make no difference.
+    """
     rows: dict[tuple[int, int], int] = {}
     for row in order.tolist():
         step_s = float(found.step_s[row])

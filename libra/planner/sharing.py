@@ -1,8 +1,9 @@
-"""Predicts and searches plans whose trainer shares the replicas' GPUs (`colocate: true`).
+"""Predicts and searches colocated plans, whose trainer shares the rollout GPUs (`colocate: true`).
 
-Such a plan lists all replicas, and its trainer has the GPUs of some or all of them. The rollout is that of
-`libra.planner.step_model`, on as many replicas as the trainer leaves on average. A trainer on all GPUs also pauses
-it for the part of each step that streaming does not hide. The smaller KV caches are left out.
+Such a plan lists all replicas, and its trainer uses the GPUs of some or all of them. Rollout is modelled by
+`libra.planner.step_model`, on the average number of replicas that the trainer leaves awake. A trainer on all
+GPUs also pauses rollout for the part of each step that streaming does not hide. The model ignores that KV
+caches are smaller under colocation.
 """
 
 from collections.abc import Iterator
@@ -31,13 +32,13 @@ from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel, shar
 from libra.planner.train_options import memory_plan_of, train_layouts
 
 _SHARES: Final = (1.0, 0.875, 0.75, 0.5)
-"""Of all GPUs: the sizes of the trainer that are tried."""
+"""The trainer sizes to try, as fractions of all GPUs."""
 _ROUNDS: Final = 12
-"""Of the fixed-point iteration between the length of a cycle and the trainer's share of it."""
+"""The number of fixed-point iterations between the rollout cycle's duration and the trainer's share of it."""
 
 
 class SharedModel:
-    """The objective for shared GPUs, streamed if the problem says so."""
+    """The step time model for colocated training and rollout, with streaming training if enabled."""
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
         self._model, self._problem = StepModel(problem, sizes), problem
@@ -46,7 +47,7 @@ class SharedModel:
         self._longest_tokens = round(expected_longest(sizes.context_tokens.astype(float), problem.batch_size))
 
     def predict(self, plan: Plan) -> Prediction:
-        """Raises UserError for a TP degree whose cost the problem does not have."""
+        """Predict a colocated plan's step time. Raises UserError if a TP size has no cost model."""
         model = self._model
         # With dynamic sampling, one step may take several cycles.
         num_steps, num_cycles = max(1.0, model.steps_in_a_cycle), max(1.0, 1 / model.steps_in_a_cycle)
@@ -54,7 +55,7 @@ class SharedModel:
         train_s, last_s = self._train_s(plan)
         # Before the batch is complete, one set of replicas stays awake.
         speed = 1.0 if share < 1 else 1.0 - max(plan.train.copy_gpus, plan.rollout_tp[0]) / plan.train_gpus
-        # Replicas that all sleep take their weights as they wake, which `train_s` already counts.
+        # If all replicas sleep, they load weights as they wake, which `train_s` already includes.
         is_counted_twice = share == 1 and self._problem.counts_all_work
         load_s = float(((counts > 0) * model.full.base_s).max()) if is_counted_twice else 0.0
         loads_s = load_s * self._problem.cycle.num_steps
@@ -71,7 +72,10 @@ class SharedModel:
         return Prediction(max(train_s, rollout_s, staleness_s), train_s, rollout_s, cycle_s, staleness_s)
 
     def _train_s(self, plan: Plan) -> tuple[float, float]:
-        """A whole step with its handover; and the least of it that follows the batch's longest trajectory."""
+        """Return the train step's time, and the minimum part of it that follows the batch's longest trajectory.
+
+        Both include the handover of GPUs between rollout and training.
+        """
         problem, tp = self._problem, plan.rollout_tp[-1]
         cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
         transitions = TransitionCost(problem.sync)
@@ -83,7 +87,10 @@ class SharedModel:
         return whole_s + handover_s, part_s(cost, [self._longest_tokens], 1, last=True) + handover_s
 
     def plans(self) -> Iterator[Plan]:
-        """Equal replicas on all GPUs, with trainers that share whole ones and can stream if they should."""
+        """Yield the candidate colocated plans, which fill all GPUs with replicas of one TP size.
+
+        Each trainer covers whole replicas, and supports streaming training if the problem requires it.
+        """
         problem, sets = self._problem, ReplicaSets.of(self._problem)
         trainers = _shared_layouts(problem)
         for tp in (int(sets.tp[mix[0]]) for mix in sets.mixes if len(mix) == 1):
@@ -102,12 +109,16 @@ class SharedModel:
                     or plan.train_gpus < plan.rollout_gpus
                     or _num_blocks(plan) > 1
                 ):
-                    with suppress(UserError):  # The engines are told to pause, and have no room for that.
+                    # The engines are configured to pause, but lack the memory for it.
+                    with suppress(UserError):
                         yield _as_planned(problem, plan)
 
 
 def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Prediction] | None:
-    """The fastest plan with shared GPUs; None where there is none, or the constraints fix the replicas."""
+    """Return the fastest colocated plan and its prediction.
+
+    Return None if no such plan exists or the constraints fix the replicas.
+    """
     if problem.sync_interval > 1 or problem.sync.config.mode == "none" or not problem.constraints.is_free:
         return None
     model = SharedModel(problem, sizes)
@@ -119,24 +130,24 @@ def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Predict
 
 
 def _memory_plan(problem: Problem, plan: Plan, micro_batch_tokens: int) -> MemoryPlan:
-    """Return the memory plan of a colocated trainer with this plan's sizes. Raises UserError."""
+    """Return the memory plan of this plan's colocated trainer. Raises UserError if there is none."""
     per_gpu = problem.max_concurrent_rollouts / plan.rollout_gpus
     engines = SharedEngines(problem.engine_memory, tuple(sorted(set(plan.rollout_tp))), per_gpu)
     return memory_plan_of(problem, degrees_of(plan.train), micro_batch_tokens, engines)
 
 
 def _as_planned(problem: Problem, plan: Plan) -> Plan:
-    """Return the plan with its trainer as it would run beside its engines. Raises UserError."""
+    """Return the plan with the trainer's memory settings adapted to colocation. May raise UserError."""
     is_open = problem.micro_batch_tokens == (0,)
     tokens = 0 if is_open else plan.train.micro_batch_tokens
     return replace(plan, train=_memory_plan(problem, plan, tokens).layout)
 
 
 def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
-    """Return the layouts that fit at their leanest, with the GiB that each then keeps on a GPU between steps.
+    """Map each trainer layout that fits with minimal memory use to its resident GiB per GPU between steps.
 
-    The executor's trainer then has its optimizer state on the host. If it can, it leaves room for NCCL's buffers and
-    a sleeping engine.
+    For Libra's own trainer, this means offloading the optimizer state to the host. If possible, headroom is
+    left for NCCL's buffers and a sleeping engine.
     """
     tried = [problem]
     if problem.trainer.implementation == "libra":
@@ -150,7 +161,7 @@ def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
 
 
 def _has_cache(problem: Problem, tp: int, idle_gib: float) -> bool:
-    """Return whether an engine beside the idle trainer has room for the longest sequence."""
+    """Return whether an engine's KV cache fits the longest sequence while the idle trainer keeps `idle_gib`."""
     lost_tokens = idle_gib * GIB / problem.model.kv_bytes_per_token(tp)
     cost = problem.replica(tp)
     return cost.kv_capacity_tokens - lost_tokens >= cost.attention_ranks * problem.longest_sequence_tokens

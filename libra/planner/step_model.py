@@ -1,26 +1,30 @@
-"""Predicts the step time of a plan, which is the planner's objective. docs/reference/planner.md gives its limits.
+"""Predicts a plan's step time, which the planner minimizes. docs/reference/planner.md gives its limits.
 
-A decode step of n sequences takes `base + n * each` seconds, so m concurrent trajectories occupy a replica for
+A decode step of n sequences takes `base + n * each` seconds, so m concurrent trajectories occupy a replica
+for
 
     base * (steps until the longest has ended)  +  work * m
 
-where `work` is what one trajectory adds by its tokens and prefills. Solving for m gives a replica's throughput, and
-throughputs add up. The work includes groups that are discarded, and contexts that are computed again after a weight
+where `work` is the time that one trajectory's tokens and prefills add. Solving for m gives a replica's
+throughput, and throughputs add up. The work includes discarded groups, and contexts recomputed after a weight
 load or an eviction (`libra.planner._contexts`).
 
 Rollout and training overlap, so a step takes the longest of three times:
 
 - Training: the train step and the weight publication.
-- Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines' capacity.
-- Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end while the
-  longest trajectory is generated, trained on and published. With streaming, only the training that is left
-  when the batch is complete counts here (`libra.planner.streaming`). Above K = 0, and with dynamic sampling,
-  `libra.planner._pace` refines this term by how much the lives of groups and batches differ.
+- Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines'
+  capacity.
+- Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end
+  while the longest trajectory is generated (the cycle), trained on and published. With streaming, only the
+  training left when the batch is complete counts (`libra.planner.streaming`). For K > 0 or dynamic sampling,
+  `libra.planner._pace` refines this term with the variation in group and batch durations.
 
-Slots for tools and rewards put a floor under the rollout and under the cycle (`libra.planner._slots`).
+Concurrency limits on tools and rewards put a lower bound on the rollout and cycle times
+(`libra.planner._slots`).
 
-A cycle must finish K + 1 batches, and any replica may hold a longest trajectory. A length-aware router gives each
-replica what it can finish in the cycle. Other routers give fixed shares, and the slowest replica counts.
+A cycle must finish K + 1 batches, and the longest trajectory may be on any replica. A length-aware router
+gives each replica what it can finish in the cycle. Other routers assign fixed shares, so the slowest replica
+sets the time.
 """
 
 from dataclasses import dataclass, replace
@@ -49,27 +53,33 @@ from libra.workloads.table import Floats
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SideBySide:
-    """base_s, work_s: by degree, [d]. counts: replicas by degree, [n, d], in whole numbers or not."""
+    """A linear latency model in which a replica finishes m concurrent trajectories in `base_s + m * work_s`.
+
+    Both fields have one entry per TP size, [d]. The methods take `counts`, the possibly fractional replica
+    counts per TP size of n replica sets, [n, d].
+    """
 
     base_s: Floats
     work_s: Floats
 
     def finished(self, seconds: float) -> Floats:
-        """What one replica of each degree finishes in so many seconds, [d]."""
+        """Return how many trajectories one replica of each TP size finishes in `seconds`, [d]."""
         return np.maximum(seconds - self.base_s, 0.0) / self.work_s
 
     def seconds(self, counts: Floats, num: Floats | float) -> Floats:
-        """Until so many (a number, or [n, 1]) are finished, [n]; infinite without replicas."""
+        """Return the time that each replica set needs to finish `num` trajectories, [n].
+
+        `num` is a scalar or [n, 1]. An empty set takes infinitely long.
+        """
         speed, lost = self.running_sums(counts)
         with np.errstate(divide="ignore", invalid="ignore"):
             return np.where(speed > 0, (num + lost) / speed, np.inf).min(axis=1)
 
     def running_sums(self, counts: Floats) -> tuple[Floats, Floats]:
-        """What is finished a second, and what base costs of it, by the degree of least base, the 2 least, ..., [n,
-        d].
+        """Return the cumulative throughput, and trajectories lost to base time, over TP sizes sorted by `base_s`.
 
-        Degrees whose base is longer than Y finish nothing. So those that do are some of least base, and of all such
-        choices the right one is that which is finished first.
+        Both have shape [n, d]. A TP size whose base time exceeds the time available finishes nothing, so the
+        contributing sizes form a prefix of this order. The correct prefix is the one that finishes first.
         """
         order = np.argsort(self.base_s, kind="stable")
         speed = counts[:, order] / self.work_s[order]
@@ -79,7 +89,9 @@ class SideBySide:
 _BISECTIONS: Final = 50
 _EXACT: Final = 1e-9
 _NOTABLE_WAIT: Final = 1.05
-"""A rare late batch lengthens the mean step a little, even where training or rollout sets the pace."""
+"""The factor by which the staleness time must exceed the others to count as the bottleneck. Rare late batches
+lengthen the mean step slightly even if training or rollout dominates.
+"""
 
 
 Limit: TypeAlias = Literal["training", "rollout", "staleness"]
@@ -87,11 +99,15 @@ Limit: TypeAlias = Literal["training", "rollout", "staleness"]
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """Seconds a step, and what they come from; see the module.
+    """A plan's predicted step time and the training, rollout and staleness limits that determine it.
 
-    train_s: with the publication. rollout_s: a batch at the rate of all replicas. cycle_s: until the longest of the
-    trajectories that the staleness bound lets be under way has ended. staleness_s: a step, by that.
-    waits_for_slots: the slots of tools and rewards set the step, so more replicas would not shorten it.
+    Attributes:
+        train_s: The train step's time, including the weight publication.
+        rollout_s: The time to generate a batch at the combined throughput of all replicas.
+        cycle_s: The time to finish the longest of the trajectories that the staleness bound allows in flight.
+        staleness_s: The step time that `cycle_s` imposes.
+        waits_for_slots: Whether concurrency limits on tools and rewards set the step time, so that more
+            replicas would not help.
     """
 
     step_s: float
@@ -103,7 +119,7 @@ class Prediction:
 
     @property
     def limit(self) -> Limit:
-        """What a step mostly waits for."""
+        """The step's bottleneck: training, rollout throughput or the staleness bound."""
         parts: tuple[tuple[float, Limit], ...] = (
             (self.train_s, "training"),
             (self.rollout_s, "rollout"),
@@ -113,21 +129,24 @@ class Prediction:
 
 
 CYCLE, UNDER_WAY, FULL = range(3)
-"""Rows of `StepModel.rollout`."""
+"""Row indices into the result of `StepModel.rollout`."""
 
 ROLLOUT: Final = slice(UNDER_WAY, FULL + 1)
-"""Those of them that are a step's."""
+"""The rows of `StepModel.rollout` that give the time to generate one batch."""
 
 
 def modelled_train_s(problem: Problem, layout: TrainLayout, num_tokens: float, mean_tokens: float) -> float:
-    """Price a train step and its share of a weight sync, before any correction."""
+    """Return the uncalibrated predicted time of a train step, including its amortized weight sync."""
     cost = TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
     sync_s = problem.sync.publish_s(layout.num_gpus) + problem.sync.trainer_wait_s(1, layout)
     return cost.step_s(num_tokens, mean_tokens) + sync_s / problem.sync_interval
 
 
 def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes) -> float:
-    """Return what is left of `modelled_train_s` where prompts are computed once, judged by one typical group."""
+    """Return the fraction of training time that remains if each group's shared prompt is computed only once.
+
+    The estimate is based on one typical group.
+    """
     if not problem.trainer.share_prompts:
         return 1.0
     count, prompt = problem.group_size, round(float(sizes.prompt_tokens.mean()))
@@ -141,12 +160,17 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
 
 
 class StepModel:
-    """The objective for one problem and one history: what does not depend on the plan is computed once.
+    """Predicts the step times of plans for one planning problem and trajectory history.
 
-    tp: degrees whose cost is known, rising, [d]. counts: replicas of each, [n, d], in whole numbers or not.
-    cycle, decoding, full: trajectories side by side: all of a cycle; those that are decoded at once; those that pass
-    through engines which always hold as many as they can. num_in_cycle, num_started: the trajectories whose work a
-    cycle and a step hold.
+    Everything independent of the plan is computed once. The methods take `counts`, the possibly fractional
+    replica counts per TP size of n replica sets, [n, d].
+
+    Attributes:
+        tp: The TP sizes that have a cost model, ascending, [d].
+        cycle: The latency model for all trajectories of a staleness cycle.
+        decoding: The latency model for the trajectories that decode concurrently.
+        full: The latency model for engines that always run at capacity.
+        num_in_cycle, num_started: The number of trajectories generated per cycle and per step.
     """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
@@ -170,7 +194,7 @@ class StepModel:
         self.shares = np.ones(len(rates.tp)) if problem.routing == "evenly" else rates.tp.astype(np.float64)
         self._sizes, self._mean_tokens = sizes, float(sizes.context_tokens.mean())
         self._length = priced_tokens(problem, sizes)
-        # Replicas take new weights once a step, and a trajectory is under way for so many steps.
+        # Replicas load new weights once per step, and a trajectory is in flight for this many steps.
         steps_under_way = problem.max_concurrent_rollouts / self.num_started
         self.cycle = SideBySide(
             rates.longest_s + rates.load_s * problem.cycle.num_steps, rates.work_s * rates.overlap
@@ -181,47 +205,54 @@ class StepModel:
         if problem.stream_training:
             self.arrivals = degrees[-1].arrivals(flow.company)
         self._pace = flow.pace
-        self._floors_s = np.zeros((3, 1))  # by row of `rollout`
+        self._floors_s = np.zeros((3, 1))  # Lower bounds for the rows of `rollout`.
         if problem.slots is not None:
             generation_s = degrees[len(degrees) // 2].queued_generation_s(flow.company)
             self._floors_s[CYCLE] = scale * batch_s(problem, sizes, generation_s)
             self._floors_s[UNDER_WAY] = scale * self.num_started * trajectory_s(problem, sizes)
 
     def slots_limit(self, step_s: Floats | float, train_s: Floats | float) -> Any:
-        """Return whether the slots alone make a step as long as this, beside such a trainer."""
+        """Return whether the concurrency limits on tools and rewards alone force a step time of `step_s`."""
         if not self._floors_s.any():
             return np.zeros(np.shape(step_s), dtype=np.bool_)
         return self.rollout_side_s(self._floors_s, train_s) >= step_s * (1 - _EXACT)
 
     @property
     def steps_in_a_cycle(self) -> float:
-        """The steps that may end while the longest trajectory is generated, if training takes no time."""
+        """The number of train steps that can end while the longest trajectory is generated, if training is free."""
         return self._pace.steps_in_a_cycle if self._pace else self.problem.cycle.num_steps
 
     def train_s(self, layout: TrainLayout) -> float:
-        """A train step and its share of a weight sync."""
+        """Return the predicted time of a train step in `layout`, including its amortized weight sync."""
         problem, mean_tokens = self.problem, self._mean_tokens
         scale = problem.train_scale * shared_fraction(problem, layout, self._sizes)
         return scale * modelled_train_s(problem, layout, problem.batch_size * mean_tokens, self._length)
 
     def rollout(self, counts: Floats) -> Floats:
-        """Seconds by row, [3, n]: the CYCLE; a batch as far as trajectories UNDER_WAY allow, and as FULL engines
-        do."""
+        """Return three predicted rollout times for each replica set, in seconds, [3, n].
+
+        Row CYCLE is the time to finish all trajectories that the staleness bound allows in flight. Rows
+        UNDER_WAY and FULL are the time per batch allowed by the concurrency limit and by engine capacity.
+        """
         return np.maximum(self.rollout_of_gpus(counts), self._floors_s)
 
     def rollout_of_gpus(self, counts: Floats) -> Floats:
-        """The same if no tool call or reward waited for a slot."""
+        """Return the times of `rollout`, assuming that tool calls and rewards never queue."""
         rows = self._linear_rollout(counts)
         if not self.problem.counts_all_work:
             return rows
         rows += self._evictions_s(counts)
         if self.problem.cycle.num_steps == 1 and self.problem.kept_share == 1:
-            # No next batch keeps full engines busy, so the longest of those that they admit last ends on its own.
+            # No later batch keeps saturated engines busy, so the longest of the last admitted trajectories
+            # finishes alone.
             rows[CYCLE] = np.maximum(rows[CYCLE], rows[FULL] + ((counts > 0) * self._tail_s).max(axis=1))
         return rows
 
     def least_rollout(self, counts: Floats) -> Floats:
-        """The same if no KV cache overflowed. Only these rows are linear, as the bounds of a search need them."""
+        """Return the times of `rollout`, assuming that no KV cache overflows.
+
+        Only these times are linear, as the search's lower bounds require.
+        """
         return np.maximum(self._linear_rollout(counts), self._floors_s)
 
     def _linear_rollout(self, counts: Floats) -> Floats:
@@ -231,7 +262,7 @@ class StepModel:
         return np.stack([self._cycle_s(counts), under_way_s, full_s])
 
     def _evictions_s(self, counts: Floats) -> Floats:
-        """What overflowing KV caches add to each row, on the replica where that is most."""
+        """Return the time that KV cache evictions add to each row of `rollout`, on the worst replica."""
         shares = self.tp if self.problem.routing == "by_length" else self.shares
         each = shares / np.maximum(counts @ shares, 1e-9)[:, None]
         held = self._peak.on_replica(each, self._num_ranks, self.problem.group_size) / self._capacity_tokens
@@ -242,20 +273,26 @@ class StepModel:
         return nums[:, None] * added_s.max(axis=1)
 
     def life_s(self, counts: Floats, num_under_way: Floats) -> Floats:
-        """Of a mean trajectory among so many, [n], on one set of replicas, [d]: decoding, waits and queueing."""
+        """Return a mean trajectory's latency on one replica set, for each concurrency in `num_under_way`.
+
+        The latency includes decoding, tool waits and queueing. Here `counts` has shape [d].
+        """
         counts, num = counts[None], num_under_way[:, None]
         return np.maximum(self._unqueued_life_s(counts, num), self.full.seconds(counts, num))
 
     def step_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
-        """Seconds of a step, [n], from the rows of `rollout`."""
+        """Return the step time of each replica set, given its `rollout` times and the training time."""
         return np.maximum(self.rollout_side_s(rollout, train_s), train_s)
 
     def rollout_side_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
-        """The same if training alone did not count, [n]."""
+        """Return the step time imposed by rollout throughput and staleness, ignoring the training limit."""
         return np.maximum(rollout[ROLLOUT].max(axis=0), self._staleness_s(rollout[CYCLE], train_s))
 
     def _staleness_s(self, cycle_s: Any, train_s: Any) -> Any:
-        """A step's part of a cycle and of the train steps that close it."""
+        """Return the step time that the staleness bound imposes, given the rollout cycle and training times.
+
+        The cycle and the train steps that must follow it are amortized over the cycle's steps.
+        """
         steps = self.problem.cycle
         if self._pace is not None:
             return self._pace.step_s(cycle_s, self._left_s(cycle_s, train_s))
@@ -264,14 +301,14 @@ class StepModel:
         return (self.arrivals.end_s(cycle_s, train_s) + (steps.num_closing - 1) * train_s) / steps.num_steps
 
     def _left_s(self, cycle_s: Any, train_s: Any) -> Any:
-        """The training that is left when a batch is complete."""
+        """Return the training time that remains once a batch is fully generated."""
         if not self.problem.stream_training:
             return train_s
         finite_s = np.nan_to_num(cycle_s, posinf=0.0)
         return self.arrivals.end_s(finite_s, train_s) - finite_s
 
     def longest_cycle_s(self, step_s: float, train_s: float) -> float:
-        """The longest cycle with which the staleness bound allows a step of `step_s`."""
+        """Return the longest rollout cycle for which the staleness bound still allows a step time of `step_s`."""
         if self._pace is not None:
             low_s, high_s = 0.0, step_s * self.steps_in_a_cycle
             for _ in range(_BISECTIONS):
@@ -285,17 +322,17 @@ class StepModel:
         )
 
     def counts(self, rollout_tp: tuple[int, ...]) -> Floats:
-        """How many replicas of each degree, [d]. Raises UserError for a degree whose cost is not known."""
+        """Count the replicas of each TP size, [d]. Raises UserError if a size has no cost model."""
         for tp in set(rollout_tp):
             self.problem.replica(tp)
         return np.array([rollout_tp.count(tp) for tp in self.tp.tolist()], dtype=np.float64)
 
     def predict(self, plan: Plan) -> Prediction:
-        """See `predict`."""
+        """Predict a plan's step time, without checking that the plan is feasible."""
         return self.prediction(self.train_s(plan.train), self.counts(plan.rollout_tp))
 
     def prediction(self, train_s: float, counts: Floats) -> Prediction:
-        """Of one plan, from its training time and its replicas, [d]."""
+        """Predict one plan's step time from its training time and its replica counts per TP size."""
         rows = self.rollout(counts[None])
         cycle_s, step_s = float(rows[CYCLE, 0]), float(self.step_s(rows, train_s)[0])
         return Prediction(
@@ -316,8 +353,11 @@ class StepModel:
         return np.where(counts > 0, life_s, 0.0).max(axis=1)
 
     def _unqueued_life_s(self, counts: Floats, num: Floats | float) -> Floats:
-        """Y = decoding time of a mean trajectory: `speed * Y - lost` of them are decoded at once, and by Little's law
-        that is Y / (Y + waits) of all `num` under way."""
+        """Return a mean trajectory's latency with `num` in flight, excluding queueing in the engines.
+
+        Solve for the decoding time Y: `speed * Y - lost` trajectories decode concurrently, and by Little's
+        law this equals `num * Y / (Y + waits)`.
+        """
         speed, lost = self.decoding.running_sums(counts)
         waits_s = self.waits_s
         half = (speed * waits_s - num - lost) / 2
@@ -328,8 +368,9 @@ class StepModel:
 
 
 def predict(problem: Problem, plan: Plan, sizes: TrajectorySizes) -> Prediction:
-    """How long a step takes under `plan`. Whether the plan fits the problem's GPUs and constraints is not asked.
+    """Predict a plan's step time, without checking that it fits the problem's GPUs and constraints.
 
-    Raises UserError for a TP degree whose cost the problem does not have.
+    Raises:
+        UserError: If the plan uses a TP size that has no cost model.
     """
     return StepModel(problem, sizes).predict(plan)

@@ -1,7 +1,8 @@
-"""How much of a streamed train step is left when its batch is complete.
+"""Models how much of a train step overlaps with rollout under streaming training.
 
-If group j of a batch completes at `done[j]` of the cycle, and groups from j on are `later[j]` of the step's work, the
-step ends at the largest `done[j] * cycle + later[j] * train`. Without streaming that is `cycle + train`.
+Suppose that group j of a batch completes at fraction `done[j]` of the rollout cycle, and groups j and later
+make up fraction `later[j]` of the training work. The step then ends at the maximum of `done[j] * cycle +
+later[j] * train`. Without streaming, this is `cycle + train`.
 """
 
 from dataclasses import dataclass
@@ -18,21 +19,27 @@ _MOST_POINTS: Final = 16
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Arrivals:
-    """Shares of the cycle and of the train step, [g], as in the module; the default is a batch that arrives whole."""
+    """A profile of when a batch's groups reach the trainer, for modelling streaming training.
+
+    Attributes:
+        done: The fraction of the rollout cycle at which each group completes.
+        later: The fraction of the training work in that group and all later ones.
+    """
 
     done: Floats
     later: Floats
 
     @classmethod
     def whole(cls) -> Self:
-        """Without streaming."""
+        """Return the profile of a batch that arrives all at once, as it does without streaming."""
         return cls(np.ones(1), np.ones(1))
 
     @classmethod
     def of(cls, life_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
-        """Means over batches drawn evenly from these trajectories.
+        """Estimate the arrival profile by averaging over batches sampled evenly from the given trajectories.
 
-        A history does not say which were siblings, so they count as independent, which makes groups complete later.
+        The history does not record group membership, so a group's samples are treated as independent, which
+        overestimates its completion time.
         """
         num_groups = max(1, batch_size // group_size)
         draws = np.arange(_NUM_BATCHES * num_groups * group_size, dtype=np.float64)
@@ -45,10 +52,10 @@ class Arrivals:
         return cls((done_s / done_s[-1])[points], (np.cumsum(work[::-1])[::-1] / work.sum())[points])
 
     def end_s(self, cycle_s: Any, train_s: Any) -> Any:
-        """From the start of the cycle to the end of its train step; numbers or arrays."""
+        """Return the time from the start of rollout to the end of the train step, for scalars or arrays."""
         ends_s = [done * cycle_s + later * train_s for done, later in zip(self.done, self.later, strict=True)]
         return np.maximum.reduce(np.broadcast_arrays(*ends_s))
 
     def longest_cycle_s(self, end_s: float, train_s: float) -> float:
-        """The inverse of `end_s`."""
+        """Return the longest rollout time with which the train step still ends by `end_s`."""
         return float(((end_s - self.later * train_s) / self.done).min())

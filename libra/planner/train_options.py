@@ -1,8 +1,8 @@
-"""What the trainer can be: for each number of GPUs the layout that trains fastest.
+"""Finds the fastest trainer layout for each number of GPUs.
 
-Guarantees that every layout returned can be built and fits in memory with the longest trajectory. Only the fastest
-for its GPUs is kept, and only where no smaller trainer is as fast: what training takes is all that the rest of a
-plan sees of a layout, and GPUs that it does not take are free for replicas or stay idle.
+Every returned layout is valid and fits in memory with the longest trajectory. A layout is kept only if it is
+the fastest of its size and no smaller trainer is as fast. Nothing is lost, because a layout affects the rest
+of a plan only through its training time, and unused GPUs can serve rollout or stay idle.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from libra.planner.step_model import StepModel
 
 @dataclass(frozen=True, slots=True)
 class TrainOption:
-    """A layout and the seconds that a step and its publication take in it."""
+    """A trainer layout and its predicted time per train step, including the weight publication."""
 
     layout: TrainLayout
     train_s: float
@@ -27,8 +27,13 @@ class TrainOption:
 
 @dataclass(frozen=True, slots=True)
 class TrainOptions:
-    """undominated: rising in GPUs, falling in time. num_layouts: that fit and were timed. by_stages: the fastest
-    for each number of GPUs and of pipeline stages."""
+    """The candidate trainer layouts for a plan search.
+
+    Attributes:
+        undominated: The Pareto front, in order of increasing GPU count and decreasing time.
+        num_layouts: The number of layouts that fit and were evaluated.
+        by_stages: The fastest layout for each GPU count and pipeline depth.
+    """
 
     undominated: tuple[TrainOption, ...]
     num_layouts: int
@@ -36,7 +41,7 @@ class TrainOptions:
 
 
 def train_options(model: StepModel, most_gpus: int) -> TrainOptions:
-    """Of the model's problem, with at most so many GPUs."""
+    """Evaluate all feasible trainer layouts of up to `most_gpus` GPUs and return the fastest ones."""
     by_stages: dict[tuple[int, int], TrainOption] = {}
     fastest: dict[int, TrainOption] = {}
     num_layouts = 0
@@ -55,9 +60,9 @@ def train_options(model: StepModel, most_gpus: int) -> TrainOptions:
 
 
 def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:
-    """All layouts that the constraints allow and that fit in memory.
+    """Yield every trainer layout of up to `most_gpus` GPUs that meets the constraints and fits in memory.
 
-    TP lies within a node. A data-parallel replica gets at least one trajectory of a batch.
+    TP stays within a node, and each data-parallel replica gets at least one trajectory per batch.
     """
     for micro_batch_tokens in problem.micro_batch_tokens:
         for shares in _models(problem, most_gpus):
@@ -70,27 +75,29 @@ def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:
                     continue
                 if problem.constraints.copy_gpus not in (0, layout.copy_gpus):
                     break
-                if problem.abilities.layout:  # its memory is checked where the trainer starts
+                if problem.abilities.layout:  # A fixed layout's memory is checked when the trainer starts.
                     fits = problem.abilities.layout == layout.numbers
-                else:  # more replicas split the optimizer further, so what fits once fits from there on
+                # More DP replicas shard the optimizer further, so once a DP size fits, all larger ones do.
+                else:
                     fits = fits or _fits(problem, layout)
                 if fits:
                     yield layout
 
 
 def layout_of(problem: Problem, degrees: Degrees, micro_batch_tokens: int) -> TrainLayout:
-    """The problem's trainer in these degrees, on GPUs of its own. Raises UserError where they cannot be built."""
+    """Build a non-colocated trainer layout with the given parallel sizes. Raises UserError if invalid."""
     return memory_plan_of(problem, degrees, micro_batch_tokens).layout
 
 
 def memory_plan_of(
     problem: Problem, degrees: Degrees, micro_batch_tokens: int, engines: SharedEngines | None = None
 ) -> MemoryPlan:
-    """The memory plan of the problem's trainer in these degrees. Raises UserError as `plan_memory` does."""
+    """Plan the trainer's memory use for the given parallel sizes. Raises UserError as `plan_memory` does."""
     able = problem.abilities.transformer_engine and problem.trainer.sequence_parallel
     config = replace(problem.trainer, micro_batch_tokens=micro_batch_tokens, sequence_parallel=able)
     longest = problem.longest_sequence_tokens
-    if config.implementation != "libra":  # It has no plan, and a search builds thousands of layouts.
+    # Other trainers have no memory plan. Return early, because a search builds thousands of layouts.
+    if config.implementation != "libra":
         return MemoryPlan(layout_with(config, degrees, longest))
     num_gpus = degrees.tp * degrees.pp * degrees.cp * degrees.dp
     pool = TrainerPool(problem.gpu, num_gpus, problem.gpus_per_node, longest)
@@ -98,7 +105,10 @@ def memory_plan_of(
 
 
 def _fits(problem: Problem, layout: TrainLayout) -> bool:
-    """A plan that the executor's trainer can build must also fit in it, whichever trainer is priced."""
+    """Return whether the layout fits in GPU memory with the longest sequence.
+
+    A layout that Libra's own trainer can build must also fit in that trainer, whichever one is modelled.
+    """
     gpu, model, longest = problem.gpu, problem.model, problem.longest_sequence_tokens
     if not feasibility(gpu, model, layout, longest_sequence_tokens=longest).fits:
         return False
@@ -113,7 +123,7 @@ def _fits(problem: Problem, layout: TrainLayout) -> bool:
 
 
 def _models(problem: Problem, most_gpus: int) -> Iterator[Degrees]:
-    """How many GPUs may share one copy of the model, by dimension; DP is 1."""
+    """Yield the candidate TP, PP, CP and EP sizes for one copy of the model, with DP set to 1."""
     trainer, limits, model = problem.trainer, problem.constraints, problem.model
     cp_given = trainer.train_cp_size if trainer.train_cp_size > 1 else 0
     splits_sequences = problem.abilities.transformer_engine
@@ -133,7 +143,7 @@ def _models(problem: Problem, most_gpus: int) -> Iterator[Degrees]:
 
 
 def _degrees(name: str, given: int, allowed: tuple[int, ...], otherwise: tuple[int, ...]) -> tuple[int, ...]:
-    """The degree that the trainer is given, or those that are allowed."""
+    """Return the candidate sizes for one parallel dimension: the configured, allowed or default ones."""
     if given and allowed and given not in allowed:
         raise UserError(
             f"{given} is not in global_resource_planner.allowed_train_{name} {list(allowed)}; "
@@ -144,7 +154,7 @@ def _degrees(name: str, given: int, allowed: tuple[int, ...], otherwise: tuple[i
 
 
 def _data_parallel(problem: Problem, most_gpus: int, shares: Degrees) -> Iterator[int]:
-    """Numbers of copies of the model, rising."""
+    """Yield the data-parallel sizes that the constraints allow, in ascending order."""
     limits, gpus = problem.constraints, shares.tp * shares.pp * shares.cp
     most = min(problem.batch_size, most_gpus // gpus)
     given = problem.trainer.train_dp_size

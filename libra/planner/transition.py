@@ -1,23 +1,19 @@
-"""Plans and runs the transition between two placements, with rollback.
+"""Plans and runs the transition between two GPU placements, with rollback.
 
-`plan_transition` orders the steps (`Drain`, `Stop`, `Start`, `Resize`), each of which is one driver action, and
-estimates their cost. Only `restart_all` touches replicas that both plans have.
+`plan_transition` orders the steps (`Drain`, `Stop`, `Start`, `Resize`), each of which is one driver action,
+and estimates their cost. Only `restart_all` touches replicas that both plans have.
 
 | strategy | order |
 |---|---|
-| `diff` | what has room beside the old replicas starts first; then these go, and the rest starts on their GPUs |
-| `prewarm` | all new replicas start beside the old ones, which serve until then; without room, another strategy |
-| `blue_green` | the same, but the old ones take no more turns from the beginning; refused without room |
-| `restart_all` | every replica stops, then every replica of the new plan starts |
-| `cluster_swap` | the trainer gives GPUs up, old replicas stop, new ones start, the trainer gets GPUs |
+| `diff` | New replicas that fit on spare GPUs start, then old ones stop, then the rest start on the freed GPUs |
+| `prewarm` | All new replicas start while the old ones still serve; without spare GPUs, a fallback is used |
+| `blue_green` | Like `prewarm`, but old replicas stop taking requests at once; rejected without spare GPUs |
+| `restart_all` | Every replica stops, then every replica of the new plan starts |
+| `cluster_swap` | The trainer releases GPUs, old replicas stop, new ones start, and the trainer acquires GPUs |
 
-A new owner holds its GPUs from the start of its step, an old one until the end of its step. `Schedule` makes a step
-wait for those that free its GPUs, and `Holdings` rejects a second owner.
-
-`TransitionRun` returns the steps to begin from `start`, `done` and `failed`. After a failure it lets running steps
-end and undoes the finished ones in reverse order, which restores the old GPUs and ids. If an undo fails
-`UNDO_ATTEMPTS` times, it undoes what it still can and ends as `broken`; `placement` is then the start of the next
-transition.
+A new owner has its GPUs from the start of its step, and an old owner until the end of its step. `Schedule`
+makes a step wait for the steps that free its GPUs, and `Holdings` rejects a second owner. `TransitionRun`
+tracks the execution and the rollback.
 """
 
 from collections import Counter
@@ -35,33 +31,36 @@ from libra.planner.plan import Plan
 
 NO_GPUS: Final[frozenset[int]] = frozenset()
 STEP_OF_PLAN: Final = "plan "
-"""With the plan's version, the `reason` of each action of a transition."""
+"""The prefix of the `reason` of each action in a transition. The plan's version follows it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """The replica finishes its turns and gets no more."""
+    """A transition step in which a replica finishes its current requests and accepts no new ones."""
 
     replica: PlacedReplica
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The replica's engine ends, and its GPUs are free; turns still on it are aborted and taken up elsewhere."""
+    """A transition step that shuts down a replica and frees its GPUs.
+
+    Its remaining requests are aborted and resume elsewhere.
+    """
 
     replica: PlacedReplica
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """An engine comes up on these GPUs."""
+    """A transition step that starts a replica's engine on its GPUs."""
 
     replica: PlacedReplica
 
 
 @dataclass(frozen=True, slots=True)
 class TrainerShare:
-    """A trainer's layout and its GPUs, ascending."""
+    """A trainer's layout and its GPU indices in ascending order."""
 
     layout: TrainLayout
     gpus: tuple[int, ...]
@@ -69,7 +68,7 @@ class TrainerShare:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """The trainer goes from one layout or set of GPUs to another, between two train steps."""
+    """A transition step that changes the trainer's layout or GPUs between two train steps."""
 
     before: TrainerShare
     after: TrainerShare
@@ -80,9 +79,12 @@ Change: TypeAlias = Drain | Stop | Start | Resize
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A change that may begin when the steps numbered `after` are done; those whose `after` is done run together.
+    """One change in a plan transition, with its dependencies. Steps that are ready run concurrently.
 
-    version: of the plan that it belongs to; 0 before a run of it gives it one. duration_s: expected.
+    Attributes:
+        after: The numbers of the steps that must finish first.
+        duration_s: The expected duration.
+        version: The version of the step's plan, or 0 until a `TransitionRun` assigns one.
     """
 
     number: int
@@ -93,7 +95,7 @@ class Step:
 
 
 def taken_by(change: Change) -> frozenset[int]:
-    """GPUs that have to be free for it."""
+    """Return the GPUs that must be free before the change can begin."""
     match change:
         case Start(replica):
             return frozenset(replica.gpus)
@@ -106,7 +108,7 @@ def taken_by(change: Change) -> frozenset[int]:
 
 
 def freed_by(change: Change) -> frozenset[int]:
-    """GPUs that are free after it."""
+    """Return the GPUs that the change releases."""
     match change:
         case Stop(replica):
             return frozenset(replica.gpus)
@@ -119,7 +121,10 @@ def freed_by(change: Change) -> frozenset[int]:
 
 
 def taken_back_by(change: Change) -> tuple[Change, ...]:
-    """What undoes it, in order. A drained replica takes no turns any more, so it has to start again."""
+    """Return the sequence of changes that undoes `change`.
+
+    A drained replica accepts no more requests, so undoing a drain requires a restart.
+    """
     match change:
         case Drain(replica):
             return Stop(replica), Start(replica)
@@ -134,7 +139,7 @@ def taken_back_by(change: Change) -> tuple[Change, ...]:
 
 
 class Holdings:
-    """Who owns which GPU, step by step, from a placement on."""
+    """Tracks the owner of each GPU while the steps of a plan transition are executed."""
 
     def __init__(self, placement: Placement) -> None:
         self._start = placement
@@ -144,11 +149,11 @@ class Holdings:
         self._next_replica_id = placement.next_replica_id
 
     def can_begin(self, change: Change) -> bool:
-        """Whether all GPUs that it takes are free."""
+        """Return whether all GPUs that the change needs are free."""
         return taken_by(change) <= self._free
 
     def begin(self, change: Change) -> None:
-        """What comes owns its GPUs from now on. Raises ValueError where somebody else does."""
+        """Reserve the GPUs that the change needs. Raises ValueError if any of them is not free."""
         taken = taken_by(change)
         if not taken <= self._free:
             raise ValueError(f"{change} takes GPUs {sorted(taken - self._free)}, which are not free")
@@ -164,7 +169,7 @@ class Holdings:
                 pass
 
     def done(self, change: Change) -> None:
-        """What goes owns its GPUs no more."""
+        """Record that the change succeeded, and release the GPUs that it frees."""
         self._free |= freed_by(change)
         match change:
             case Stop(replica):
@@ -175,7 +180,7 @@ class Holdings:
                 pass
 
     def failed(self, change: Change) -> None:
-        """Nothing of it took effect: all is as before its begin."""
+        """Restore GPU ownership to its state before the failed change began."""
         self._free |= taken_by(change)
         match change:
             case Start(replica):
@@ -186,12 +191,12 @@ class Holdings:
                 pass
 
     def has(self, replica_id: ReplicaId) -> bool:
-        """Whether the replica owns GPUs."""
+        """Return whether the replica currently owns GPUs."""
         return replica_id in self._replicas
 
     @property
     def placement(self) -> Placement:
-        """All of it at this moment."""
+        """A snapshot of the current GPU assignment."""
         return Placement(
             self._start.num_nodes,
             self._start.gpus_per_node,
@@ -203,10 +208,13 @@ class Holdings:
 
 
 class Schedule:
-    """Orders the steps of a transition. Each step begins as early as it may.
+    """Schedules each step of a plan transition as early as possible, and estimates the total cost.
 
-    remaining_s: expected seconds that the turns on each replica still take. Engines start with a compile cache, as
-    the simulator's do; a stop takes what an engine needs to give its memory back.
+    Engines are assumed to start with a warm compile cache, as in the simulator. A stop lasts as long as an
+    engine needs to release its memory.
+
+    Args:
+        remaining_s: The expected remaining time of each request, by replica.
     """
 
     def __init__(self, costs: TransitionCost, remaining_s: Mapping[ReplicaId, Sequence[float]]) -> None:
@@ -216,12 +224,12 @@ class Schedule:
         self._remaining_s = remaining_s
         self._end_s: list[float] = []
         self._freed_by: dict[int, int] = {}
-        self._owned: list[tuple[float, int]] = []  # when how many GPUs find an owner or lose one
-        self._away_since_s: dict[int, float] = {}  # GPUs that worked before
+        self._owned: list[tuple[float, int]] = []  # (time, change in the number of owned GPUs)
+        self._away_since_s: dict[int, float] = {}  # When each previously busy GPU stopped working.
         self._lost_gpu_s = 0.0
 
     def add(self, change: Change, after: Iterable[int] = ()) -> int:
-        """The number of the new step, which waits for those numbered `after` and for its GPUs."""
+        """Add a step that waits for the steps in `after` and for its GPUs, and return its number."""
         number = len(self.steps)
         taken = taken_by(change)
         waits_for = {*after, *(self._freed_by[gpu] for gpu in taken if gpu in self._freed_by)}
@@ -244,13 +252,13 @@ class Schedule:
         after: Iterable[int] = (),
         stop_after: Iterable[int] = (),
     ) -> int:
-        """The replica goes, after its last turn where `drain`. The number of its stop."""
+        """Schedule a replica's shutdown, after a drain if requested, and return the stop step's number."""
         if drain:
             return self.add(Stop(replica), [self.add(Drain(replica), after), *stop_after])
         return self.add(Stop(replica), [*after, *stop_after])
 
     def _count(self, change: Change, begin_s: float) -> float:
-        """Seconds that it takes; notes which GPUs do not work meanwhile."""
+        """Return the expected duration of a change, and account for the GPU downtime that it causes."""
         match change:
             case Drain(replica):
                 drained = self._costs.drain(self._remaining_s.get(replica.replica_id, ()), replica.tp)
@@ -281,11 +289,11 @@ class Schedule:
         )
 
     def lost_gpu_s(self) -> float:
-        """GPU-seconds of GPUs that worked before and do not, until they work again or all is over."""
+        """Return the GPU-seconds of downtime of previously busy GPUs, up to the end of the transition."""
         return self._lost_gpu_s + sum(self.duration_s - since_s for since_s in self._away_since_s.values())
 
     def peak_gpus(self, num_owned: int) -> int:
-        """Most GPUs that have an owner at any moment, if `num_owned` have one before."""
+        """Return the peak number of GPUs in use during the transition, given `num_owned` at its start."""
         peak = num_owned
         for _, change in sorted(self._owned):
             num_owned += change
@@ -298,11 +306,14 @@ Strategy: TypeAlias = Literal["diff", "restart_all", "blue_green", "prewarm", "c
 
 @dataclass(frozen=True, slots=True)
 class TransitionConfig:
-    """How a plan is applied, with the manual's names.
+    """Settings that control how a new plan is applied. The names follow the cluster manual.
 
-    runtime_rollout_reconfigure_strategy: see the module. runtime_prewarm_no_spare_fallback_strategy: what `prewarm`
-    does where new replicas have no room beside the old ones. runtime_drain_before_reconfigure: old replicas finish
-    their turns before they stop; without it these are aborted and taken up elsewhere.
+    Attributes:
+        runtime_rollout_reconfigure_strategy: The order in which replicas stop and start.
+        runtime_prewarm_no_spare_fallback_strategy: The strategy that replaces `prewarm` if new replicas do
+            not fit alongside the old ones.
+        runtime_drain_before_reconfigure: Whether old replicas finish their requests before stopping. If not,
+            the requests are aborted and resume elsewhere.
     """
 
     runtime_rollout_reconfigure_strategy: Strategy = "diff"
@@ -312,12 +323,16 @@ class TransitionConfig:
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """Steps from one placement to the next; each stands behind those that it has to wait for.
+    """The steps that lead from one GPU placement to another, in dependency order, with their cost.
 
-    strategy: the one taken. duration_s: expected, all steps begun as early as they may. lost_gpu_s: GPU-seconds of
-    GPUs that worked before and do not, until they work again or the change is over. peak_gpus: most that are owned at
-    any moment. touched: replicas that stop, start or both. resizes_trainer: whether the trainer gets another layout
-    or other GPUs. note: one line on what the strategy could not do, or nothing.
+    Attributes:
+        strategy: The strategy actually used.
+        duration_s: The expected duration if each step starts as early as possible.
+        lost_gpu_s: The idle GPU-seconds of previously busy GPUs, until they work again or the transition ends.
+        peak_gpus: The maximum number of GPUs owned at once.
+        touched: The replicas that stop, start or both.
+        resizes_trainer: Whether the trainer's layout or GPUs change.
+        note: A one-line note on what the strategy could not do, or "".
     """
 
     strategy: Strategy
@@ -339,10 +354,13 @@ def plan_transition(
     config: TransitionConfig = TransitionConfig(),
     remaining_s: Mapping[ReplicaId, Sequence[float]] | None = None,
 ) -> Transition:
-    """Steps from `current` to `plan`.
+    """Compute the steps that take the cluster from the `current` placement to `plan`, and their cost.
 
-    remaining_s: expected seconds that the turns on each replica still take; replicas left out are idle.
-    Raises UserError where the plan does not fit, or where `blue_green` finds no room.
+    Args:
+        remaining_s: The expected remaining time of each request, by replica. Omitted replicas are idle.
+
+    Raises:
+        UserError: If the plan does not fit, or `blue_green` lacks spare GPUs.
     """
     strategy, after, note = _choose(current, plan, config)
     schedule = Schedule(costs, remaining_s or {})
@@ -366,7 +384,7 @@ def plan_transition(
 
 
 def _choose(current: Placement, plan: Plan, config: TransitionConfig) -> tuple[Strategy, Placement, str]:
-    """The strategy that can be taken, the placement that it leads to, and a note if it is another one."""
+    """Return the strategy to use, the target placement, and a note if the strategy is a fallback."""
     strategy = config.runtime_rollout_reconfigure_strategy
     if strategy in ("restart_all", "cluster_swap"):
         return strategy, place(plan, current, current), ""
@@ -391,8 +409,8 @@ def _choose(current: Placement, plan: Plan, config: TransitionConfig) -> tuple[S
 def _order(
     strategy: Strategy, before: Placement, after: Placement, schedule: Schedule, *, drain: bool
 ) -> int:
-    """The steps of a strategy. Returns how many GPUs of new replicas wait for old ones to stop."""
-    in_turn = strategy in ("restart_all", "cluster_swap")  # all stop, then all start
+    """Add the strategy's steps to `schedule`, and return how many new replica GPUs wait for old ones to stop."""
+    in_turn = strategy in ("restart_all", "cluster_swap")  # Old replicas all stop before new ones start.
     kept: set[PlacedReplica] = set()
     if strategy != "restart_all":
         kept = set(before.replicas) & set(after.replicas)
@@ -402,13 +420,13 @@ def _order(
     gets, gives = taken_by(resize), freed_by(resize)
     resized = {schedule.add(resize)} if resize.before != resize.after and not gets else set[int]()
 
-    # What needs no GPU of an old replica starts beside them.
+    # New replicas that need none of the old replicas' GPUs start while those still run.
     in_use = (gives if gets else NO_GPUS).union(*(replica.gpus for replica in old))
     beside = [replica for replica in new if not in_turn and in_use.isdisjoint(replica.gpus)]
     late = [replica for replica in new if replica not in beside]
     started = {schedule.add(Start(replica)) for replica in beside}
 
-    # Old replicas go; with `diff` first those whose GPUs somebody waits for.
+    # Retire the old replicas. `diff` first retires only those whose GPUs are needed.
     wanted = gets.union(*(replica.gpus for replica in late))
     in_the_way = [each for each in old if strategy != "diff" or not wanted.isdisjoint(each.gpus)]
     go_after = {"cluster_swap": resized, "diff": started, "prewarm": started}.get(strategy, ())
@@ -417,7 +435,7 @@ def _order(
         schedule.retire(each, drain=drain, after=go_after, stop_after=stop_after) for each in in_the_way
     }
 
-    # Their GPUs find new owners.
+    # Hand the freed GPUs to their new owners.
     resizes_last = strategy == "cluster_swap" and not gives
     if gets and not resizes_last:
         schedule.add(resize)
@@ -434,7 +452,7 @@ UNDO_ATTEMPTS: Final = 3
 
 
 class Outcome(StrEnum):
-    """How far a run is, or how it ended."""
+    """The status of a plan transition: running, applied, rolled back, or broken by a failed rollback."""
 
     RUNNING = "running"
     APPLIED = "applied"
@@ -453,21 +471,27 @@ class _Status(StrEnum):
 
 
 _TAKEN_BACK: Final = (_Status.WAITING, _Status.FAILED, _Status.UNDONE, _Status.STUCK)
-"""Nothing of such a step is left, or nothing can be done about it."""
+"""The statuses of steps that need no further rollback, because they have no effect or cannot be undone."""
 
 
 @dataclass(frozen=True, slots=True)
 class ActivePlan:
-    """The plan that runs, and its version: higher for each plan that anybody tried to apply."""
+    """The plan in effect and its version, which increases with every attempt to apply a plan."""
 
     version: int
     plan: Plan
 
 
 class TransitionRun:
-    """A transition in progress. Steps of another version, and those that ended before, are not heard.
+    """A state machine that tracks the execution of a plan transition and rolls it back on failure.
 
-    A drain that takes too long is ended by calling `done` for it: the stop that follows aborts what is left.
+    `start`, `done` and `failed` return the steps that the caller should begin next. Reports on steps that
+    have already ended or belong to another version are ignored. To cut a slow drain short, call `done` for
+    it. The following stop aborts the remaining requests.
+
+    After a failure, running steps finish and completed steps are undone in reverse order, which restores the
+    old GPUs and ids. If an undo fails `UNDO_ATTEMPTS` times, the rollback undoes what it still can and ends
+    as `broken`. The next transition then starts from `placement`.
     """
 
     def __init__(self, transition: Transition, active: ActivePlan, version: int) -> None:
@@ -484,7 +508,8 @@ class TransitionRun:
                 self._followers[number].append(step.number)
         self._holdings = Holdings(transition.before)
         self._next_number = len(self._steps)
-        self._under_way: dict[int, int] = {}  # numbers of steps, and those of the transition's that they undo
+        # Maps each in-flight step's number to that of the planned step that it executes or undoes.
+        self._under_way: dict[int, int] = {}
         self._way_back: dict[int, list[Change]] = {}
         self._failures: Counter[int] = Counter()
         self._drained: set[ReplicaId] = set()
@@ -492,11 +517,11 @@ class TransitionRun:
         self._begun = False
         self._undoing = False
 
-    # What a policy sees
+    # Queries
 
     @property
     def outcome(self) -> Outcome:
-        """`running` until `finished`."""
+        """The transition's status, which is `running` until it has finished."""
         if self._under_way or not self._begun:
             return Outcome.RUNNING
         if not self._undoing:
@@ -505,40 +530,43 @@ class TransitionRun:
 
     @property
     def finished(self) -> bool:
-        """Whether no step is under way and none will follow."""
+        """Whether the transition is over, with no step in flight or still to come."""
         return self.outcome is not Outcome.RUNNING
 
     @property
     def active(self) -> ActivePlan:
-        """The old plan until all of the new one is applied."""
+        """The plan in effect, which is the old plan until the new one is fully applied."""
         if self.outcome is Outcome.APPLIED:
             return ActivePlan(self.version, self.transition.after.plan)
         return self._active
 
     @property
     def placement(self) -> Placement:
-        """Who owns which GPU now."""
+        """The current assignment of GPUs to the trainer and the replicas."""
         return self._holdings.placement
 
     @property
     def lost(self) -> frozenset[ReplicaId]:
-        """Replicas that died on the way and own their GPUs still: to be started again when the run is finished."""
+        """The replicas that died during the transition but still own GPUs. Restart them once it finishes."""
         return frozenset(each for each in self._lost if self._holdings.has(each))
 
-    # What a policy says
+    # Commands and reports
 
     def start(self) -> tuple[Step, ...]:
-        """Steps to begin now. None if the plans are the same: then it is finished."""
+        """Start the transition and return the first steps to execute.
+
+        If the two plans are the same, there are no steps and the transition is finished.
+        """
         self._begun = True
         return () if self._undoing else self._go_on(range(len(self._steps)))
 
     def done(self, step: Step) -> tuple[Step, ...]:
-        """A step has ended with success. Steps to begin now."""
+        """Record that a step succeeded, and return the steps to begin next."""
         number = self._end(step)
         return () if number is None else self._succeed(step.change, number)
 
     def failed(self, step: Step) -> tuple[Step, ...]:
-        """A step has ended without any effect. Steps to begin now: those that lead back."""
+        """Record that a step failed without taking effect, and return the rollback steps to begin."""
         number = self._end(step)
         if number is None:
             return ()
@@ -555,21 +583,25 @@ class TransitionRun:
         return self._continue_back(number)
 
     def replica_lost(self, replica_id: ReplicaId) -> None:
-        """A replica has died. To be said before the failure of its step: one that had to go is gone.
+        """Record that a replica died during the transition.
 
-        Nobody else may start a replica of `transition.touched` before the run is finished.
+        Call this before reporting its step as failed, so that a drain or stop of the replica counts as done.
+        Nothing else may start a replica in `transition.touched` until the transition finishes.
         """
         if replica_id in self.transition.touched:
             self._lost.add(replica_id)
 
     def abandon(self) -> tuple[Step, ...]:
-        """The new plan is not wanted any more. Steps to begin now: those that lead back."""
+        """Cancel the transition, and return the rollback steps to begin."""
         return () if self.finished else self._turn_back(())
 
-    # How it goes on
+    # Helpers
 
     def _end(self, step: Step) -> int | None:
-        """The number of the transition's step that it is or takes back; None for a late message."""
+        """Mark a step as ended and return the number of the planned step that it executes or undoes.
+
+        Return None for a stale report.
+        """
         if step.version != self.version or step.number not in self._under_way:
             return None
         return self._under_way.pop(step.number)
@@ -591,7 +623,7 @@ class TransitionRun:
             self._drained.discard(change.replica.replica_id)
 
     def _is_gone(self, change: Change) -> bool:
-        """Whether it would take away a replica that has died."""
+        """Return whether the change would drain or stop a replica that has already died."""
         return isinstance(change, (Drain, Stop)) and change.replica.replica_id in self._lost
 
     def _begin(self, step: Step, number: int) -> Step:
@@ -602,10 +634,10 @@ class TransitionRun:
         return step
 
     def _go_on(self, numbers: Iterable[int]) -> tuple[Step, ...]:
-        """Begin those of these steps, and of what follows on them, that have to wait for nothing more."""
+        """Begin the given steps whose dependencies are done, and any successors that become ready at once."""
         begun: list[Step] = []
         to_see = list(numbers)
-        for number in to_see:  # it grows
+        for number in to_see:  # The list grows during the loop.
             step = self._steps[number]
             if self._status[number] is not _Status.WAITING:
                 continue
@@ -621,14 +653,17 @@ class TransitionRun:
         return tuple(begun)
 
     def _turn_back(self, numbers: Iterable[int]) -> tuple[Step, ...]:
-        """No further step of the plan begins. The first time all may be taken back, later the steps `numbers`."""
+        """Switch to rollback, so that no further planned step begins, and return the undo steps to begin.
+
+        The first call considers all steps for undoing, and later calls only those in `numbers`.
+        """
         if not self._undoing:
             self._undoing = True
             numbers = range(len(self._steps))
         return self._go_back(numbers)
 
     def _go_back(self, numbers: Iterable[int]) -> tuple[Step, ...]:
-        """Begin to take back those of these steps that are done, and on which nothing stands any more."""
+        """Start undoing each of the given steps that is done and has no dependent step left to undo."""
         begun: list[Step] = []
         for number in numbers:
             followers = (self._status[each] for each in self._followers[number])
@@ -641,7 +676,7 @@ class TransitionRun:
         return tuple(begun)
 
     def _continue_back(self, number: int) -> tuple[Step, ...]:
-        """The next change on the way back from a step; at its end, steps that it stood on."""
+        """Begin the next change that undoes a step or, if none remains, start undoing its dependencies."""
         for change in tuple(self._way_back[number]):
             if self._is_gone(change):
                 self._apply(change)
@@ -650,7 +685,7 @@ class TransitionRun:
                 step = Step(self._next_number, change, version=self.version)
                 self._next_number += 1
                 return (self._begin(step, number),)
-            else:  # whoever has its GPUs is stuck
+            else:  # The current owner of the GPUs is stuck.
                 self._status[number] = _Status.STUCK
                 return self._go_back(self._steps[number].after)
         self._status[number] = _Status.UNDONE

@@ -1,1 +1,1 @@
-"""The SimPy model of a cluster: its clock, its engines, its world, and the driver that feeds the controller."""
+"""The SimPy model of a cluster: its clock, engines and backend, and the driver that feeds the controller."""

@@ -1,22 +1,23 @@
-"""Simulated time: integer ticks of one picosecond.
+"""The simulation clock, which counts integer ticks of one picosecond.
 
 Python integers are exact at any size, so sums of durations do not depend on their order, and an engine that
-jumps over a thousand steps lands on the same tick as one that makes them singly. Seconds exist only at the
-edge, towards the controller and the record.
+skips a thousand steps lands on the same tick as one that simulates each. Seconds are used only at the
+interface to the controller and the record.
 
-Ties. Two things may happen at the same tick, and their order must not depend on which engine implementation
-is in use. SimPy orders by (time, priority, creation), so priorities are fixed here:
+The order of events within a tick must not depend on the engine implementation. SimPy orders events by (time,
+priority, creation), so the priorities are fixed here:
 
-    ARRIVAL   everything that is not an engine step: tool returns, timers, end of a weight load, trainer, faults
+    ARRIVAL   everything that is not an engine step: tool returns, timers, end of a weight load, trainer,
+        faults
     STEP + i  the step boundary of engine i
-    KICK + i  an engine i at rest starts stepping
+    KICK + i  idle engine i starts stepping
 
-`Clock` remembers how far the current tick has got in that order; an event-skipping engine needs it to know
-whether a boundary that it never woke for has already passed at this tick. That works because a step lasts at
-least one tick: every boundary of a tick is known before the tick begins, so once engine j has processed its
-boundary, all engines i <= j with a boundary at this tick have passed theirs, and what engine j's callbacks
-schedule at this tick (ARRIVAL) runs before the boundary of the next engine. Kicks call nobody back, so nothing
-happens at a tick after them.
+`Clock` tracks how far the current tick has advanced in this order, so that an engine that skips steps can
+tell whether a skipped boundary at this tick has passed. This works because a step lasts at least one tick, so
+all boundaries of a tick are known before it begins. Once engine j has processed its boundary, all engines i
+<= j with a boundary at this tick have passed theirs. Anything that engine j's callbacks schedule for this
+tick (ARRIVAL) runs before the next engine's boundary. Kicks trigger no callbacks, so nothing follows them
+within a tick.
 """
 
 from collections.abc import Callable
@@ -34,11 +35,11 @@ STEP: Final = 2
 KICK: Final = 1 << 40
 
 Callbacks: TypeAlias = list[Callable[[Event], None]]
-"""Of an event; here always one."""
+"""The callback list of a SimPy event. In this simulator it always has one entry."""
 
 
 class _Wake:
-    """What a SimPy environment needs of an event that has been triggered, and no more: three are made a turn."""
+    """A minimal, already triggered SimPy event, kept cheap because three are created per turn."""
 
     __slots__ = ("_value", "callbacks")
 
@@ -49,26 +50,29 @@ class _Wake:
 
 
 def to_ticks(seconds: float) -> int:
-    """Nearest tick."""
+    """Convert seconds to the nearest number of ticks."""
     return round(seconds * TICKS_PER_S)
 
 
 def to_seconds(ticks: int) -> float:
-    """Seconds as the controller sees them; never decreasing in `ticks`.
+    """Convert ticks to the nearest float number of seconds, which is monotonic in `ticks`.
 
-    The nearest float to the quotient. (`truediv`: in compiled code `/` would round both integers first.)
+    `truediv` is used because in compiled code, `/` would round both integers first.
     """
     return truediv(ticks, TICKS_PER_S)
 
 
 class Clock:
-    """A SimPy environment, and how far the current tick has got among the engines' boundaries."""
+    """The simulation's clock and event queue, built on a SimPy environment.
+
+    It also tracks which engines' step boundaries have passed within the current tick.
+    """
 
     __slots__ = ("_event_ids", "_halted", "_num_indices", "_queue", "_rank", "_tick", "env")
 
     def __init__(self) -> None:
-        self.env: Any = simpy.Environment(initial_time=0)  # to SimPy's types a time may be a float
-        self._queue: list[tuple[Any, ...]] = self.env._queue  # heap: (time, priority, number, event)
+        self.env: Any = simpy.Environment(initial_time=0)  # SimPy's type hints allow float times.
+        self._queue: list[tuple[Any, ...]] = self.env._queue  # A heap of (time, priority, id, event).
         self._event_ids: Any = self.env._eid
         self._halted = False
         self._tick = -1
@@ -77,21 +81,21 @@ class Clock:
 
     @property
     def now(self) -> int:
-        """Current tick."""
-        return self.env._now  # the property costs a call
+        """The current simulated time, in ticks."""
+        return self.env._now  # The public `now` property would cost an extra call.
 
     @property
     def num_pending(self) -> int:
-        """Callbacks that are still to come."""
+        """The number of scheduled callbacks that have not run yet."""
         return len(self._queue)
 
     def wake(self, callbacks: Callbacks, priority: int, delay: int, value: Any = 0) -> None:
-        """Call `callbacks[0](event)` after `delay` ticks, in the place of its tick that `priority` gives.
+        """Schedule `callbacks[0](event)` after `delay` ticks, ordered within that tick by `priority`.
 
-        A list, which is only read: who is woken over and over makes it once.
-
-        `event._value` is `value`: a caller that may change its mind passes its version and ignores old ones,
-        which is much cheaper than a process and its interrupts.
+        Args:
+            callbacks: A list that is never modified, so frequent callers can reuse it.
+            value: Stored as `event._value`. To cancel wake-ups, pass a version number and ignore outdated
+                ones. That is much cheaper than interrupting a SimPy process.
         """
         event = _Wake()
         event.callbacks = callbacks
@@ -99,9 +103,9 @@ class Clock:
         heappush(self._queue, (self.env._now + delay, priority, next(self._event_ids), event))
 
     def run(self) -> None:
-        """Call back event after event, until `halt` is called or nothing is left to happen.
+        """Process events until `halt` is called or the queue is empty.
 
-        `env.run`, without what is for events that fail: those of `wake` cannot.
+        This is `env.run` without the handling of failed events, because events from `wake` cannot fail.
         """
         env, queue = self.env, self._queue
         self._halted = False
@@ -113,27 +117,28 @@ class Clock:
                 callback(event)
 
     def halt(self) -> None:
-        """Let `run` return when the event that happens now is over."""
+        """Make `run` return after the current event."""
         self._halted = True
 
     def call_later(self, delay: int, callback: Callable[[], None]) -> None:
-        """Call `callback()` after `delay` ticks, among the arrivals of that tick."""
+        """Schedule `callback()` after `delay` ticks, at `ARRIVAL` priority, which precedes engine steps."""
         self.wake([lambda _: callback()], ARRIVAL, delay)
 
     def take_indices(self, count: int) -> int:
-        """The first of so many engine indices that nobody else gets: for several pipelines on one clock.
+        """Reserve `count` consecutive engine indices and return the first.
 
-        Two engines of one index could not tell whose boundary has passed. One pipeline alone counts from 0 by itself.
+        Pipelines that share a clock need this, because engines with the same index could not tell whose step
+        boundary has passed. A single pipeline simply counts from 0.
         """
         first = self._num_indices
         self._num_indices += count
         return first
 
     def enter_step(self, engine_index: int) -> None:
-        """Engine `engine_index` processes its boundary of the current tick now."""
+        """Record that the given engine is processing its step boundary at the current tick."""
         self._tick = self.env._now
         self._rank = engine_index
 
     def boundary_passed(self, engine_index: int) -> bool:
-        """Whether a boundary of that engine at exactly this tick lies in the past already."""
+        """Return whether the engine's step boundary, if it falls on the current tick, has already passed."""
         return self._tick == self.env._now and engine_index <= self._rank

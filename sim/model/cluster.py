@@ -1,7 +1,6 @@
-"""The simulated cluster of an experiment: replicas and trainer on nodes, and what others would be made of.
+"""Builds an experiment's simulated cluster, including factories for new replicas and trainer layouts.
 
-Guarantees that what comes while a run goes on is made by the same rules and priced by the same sources as what was
-there at the start.
+Replicas and trainers created during a run use the same rules and cost sources as the initial ones.
 """
 
 import dataclasses
@@ -46,10 +45,15 @@ from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
 def build_world(
     resolved: Resolved, *, workload: WorkloadSource | None = None, evaluate: Evaluator | None = None
 ) -> World:
-    """Everything that the driver needs to know of the simulated cluster. Raises UserError.
+    """Build the description of the simulated cluster and workload that the driver runs.
 
-    workload: in place of the experiment's, and then without its evaluations and limit on prompts.
-    evaluate: simulates plans for a run that plans (`solver_of`).
+    Args:
+        workload: A replacement for the experiment's workload. Passing one disables its evaluations and prompt
+            limit.
+        evaluate: Simulates candidate plans for a run that replans (`solver_of`).
+
+    Raises:
+        UserError: If the experiment cannot be simulated.
     """
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
@@ -60,7 +64,8 @@ def build_world(
     nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
     plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
     trainers = _Trainers(experiment) if experiment.training else None
-    trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)  # without one none is ever asked for
+    # A placeholder, never called without training.
+    trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)
     if trainers is not None:
         trainer = trainers.plan(trainers.layout.numbers)
     return World(
@@ -101,7 +106,7 @@ def _evaluation(resolved: Resolved) -> EvaluationPlan | None:
 
 
 def _priced_for_workload(resolved: Resolved) -> RolloutCostConfig:
-    """Return `cost.rollout`, with `dispersed_kv: multi_turn` decided by the workload's first trajectories."""
+    """Return `cost.rollout`, resolving `dispersed_kv: multi_turn` from the workload's first trajectories."""
     config = resolved.experiment.cost.rollout
     if config.dispersed_kv == "multi_turn" and has_single_turns(resolved):
         return dataclasses.replace(config, dispersed_kv="never")
@@ -118,7 +123,8 @@ def _cluster(
     replicas: "_Replicas",
     trainers: "_Trainers | None",
 ) -> Cluster:
-    # First fit can miss a packing of sizes that do not divide one another; then there is a node more.
+    # First fit can miss a packing of sizes that do not divide one another. The cluster then gets an extra
+    # node.
     per_node = experiment.cluster.gpus_per_node
     num_nodes = max(experiment.cluster.num_nodes, *(plan.node_id + -(-plan.tp // per_node) for plan in plans))
     cluster = dataclasses.replace(experiment.cluster, num_nodes=num_nodes)
@@ -138,7 +144,11 @@ def _cluster(
 
 
 class _Replicas:
-    """Makes replicas; scheduler settings and step times once a TP degree. slowdown: of a straggler."""
+    """A factory for simulated replicas, which caches scheduler settings and step times per TP size.
+
+    Args:
+        slowdown: The factor on a straggler's step times.
+    """
 
     def __init__(
         self,
@@ -165,7 +175,7 @@ class _Replicas:
         self._layout = experiment.train_layout() if _broadcasts(experiment) else None
 
     def plan(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> ReplicaPlan:
-        """One of any TP degree. Raises UserError where there is none, or no cost of it."""
+        """Build the specification of a simulated replica. Raises UserError if `tp` is invalid or has no costs."""
         dedicated = replica_id in self._dedicated
         if (tp, dedicated) not in self._made:
             cost = self._rollout_costs(dedicated=True)[tp] if dedicated else self._cost(tp)
@@ -184,8 +194,9 @@ class _Replicas:
         )
 
     def _cost(self, tp: int) -> ReplicaCost:
-        """From the source that prices the replicas of the start: between two sources, the difference would pass for
-        one between degrees.
+        """Return the cost model for a TP size, from the same source as those of the initial replicas.
+
+        A difference between two sources would otherwise look like a difference between TP sizes.
         """
         known = self._costs.get(tp)
         if known is not None:
@@ -194,7 +205,7 @@ class _Replicas:
             raise UserError(
                 f"tp {tp} does not divide a node of {self._experiment.cluster.gpus_per_node} GPUs"
             )
-        costs = self._rollout_costs(further=(*self._costs, tp))  # those that came later, too
+        costs = self._rollout_costs(further=(*self._costs, tp))  # Includes sizes added since the start.
         changed = [degree for degree, cost in self._costs.items() if costs[degree] != cost]
         if changed and not self._experiment.cost.rollout.allow_mixed:
             source = self._costs[changed[0]].source
@@ -212,7 +223,7 @@ class _Replicas:
         num_blocks = cost.kv_capacity_tokens // block_size
         state_tokens = self._experiment.model.state_tokens(cost.tp)
         longest = rollout.max_model_len
-        if ranks > 1:  # The ranks' blocks are pooled, but a sequence must fit into those of one.
+        if ranks > 1:  # The ranks' blocks are pooled, but a sequence must fit in a single rank's blocks.
             longest = min(longest, cost.rank_capacity_tokens - state_tokens)
         spec = EngineSpec(
             max_num_seqs=ranks * self._most_seqs.get(cost.tp, engine.max_num_seqs),
@@ -234,7 +245,10 @@ class _Replicas:
 
 
 class _Trainers:
-    """Makes trainers of any layout; what is no part of `LAYOUT` stays as in the experiment's own, `layout`."""
+    """A factory for simulated trainers of any parallel layout.
+
+    Settings outside `LAYOUT` are taken from the experiment's own layout, `layout`.
+    """
 
     def __init__(self, experiment: ExperimentConfig) -> None:
         experiment.require_trainer_fits()
@@ -248,7 +262,7 @@ class _Trainers:
         self._transition = experiment.transition_cost()
 
     def plan(self, numbers: tuple[int, ...]) -> TrainerPlan:
-        """See `Trainers`."""
+        """Build the timing model of a trainer with the given layout. Raises UserError if it is infeasible."""
         experiment, layout = self._experiment, self.layout.with_numbers(numbers)
         check_layout(self._model, layout)
         longest = experiment.heterogeneous_rollout.max_model_len
@@ -280,7 +294,10 @@ class _Trainers:
         )
 
     def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
-        """See `Trainers`. The size of a micro-batch is a setting: nothing starts again for it."""
+        """Return the time needed to change the trainer's layout or, if `moves`, its GPUs.
+
+        Changing only the micro-batch size needs no restart.
+        """
         old, new = self.layout.with_numbers(before), self.layout.with_numbers(after)
         old = dataclasses.replace(old, micro_batch_tokens=new.micro_batch_tokens)
         return self._transition.resize(old, new) if moves or old != new else JoinTime(0.0, 0.0)
@@ -299,7 +316,10 @@ def _kv_price(cost: MigrationCost | None) -> KvPrice | None:
 
 
 def _check_stragglers(resolved: Resolved, config: SimConfig) -> None:
-    """A fault that was asked for and hits nobody would pass for a result."""
+    """Raise UserError if stragglers are requested but their fraction rounds to zero replicas.
+
+    The run would otherwise be mistaken for a result with stragglers.
+    """
     straggler = config.faults.straggler
     num_replicas = len(resolved.experiment.heterogeneous_rollout.tp_list())
     if straggler.fraction > 0 and not straggler.num_slow(num_replicas):

@@ -1,4 +1,4 @@
-"""The `sim:` block of an experiment: what only the simulated world needs to know."""
+"""The `sim:` section of an experiment's config, with settings that only the simulator uses."""
 
 from dataclasses import dataclass, field
 from typing import Literal
@@ -6,12 +6,12 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLossConfig:
-    """Replicas die at random."""
+    """Settings for injecting random failures of rollout replicas."""
 
     mean_time_between_losses_s: float = 0.0
-    """Mean of the exponential time between failures of each replica; 0 disables them."""
+    """The mean of each replica's exponentially distributed time between failures. A value of 0 disables failures."""
     detection_delay_s: float = 5.0
-    """Time until a health check detects a failure; the replica's turns hang until then."""
+    """The time until a health check detects a failure. The replica's requests hang until then."""
 
     def __post_init__(self) -> None:
         _not_negative(self, "mean_time_between_losses_s", "detection_delay_s")
@@ -19,16 +19,16 @@ class ReplicaLossConfig:
 
 @dataclass(frozen=True, slots=True)
 class StragglerConfig:
-    """Some replicas are slow for a while."""
+    """Settings for slowing down some rollout replicas during part of the run."""
 
     fraction: float = 0.0
-    """Share of replicas that are slow, drawn once per run; it must amount to at least one."""
+    """The fraction of replicas that are slow, chosen once per run. It must amount to at least one replica."""
     slowdown: float = 2.0
-    """Factor on a slow replica's step times."""
+    """The factor by which a slow replica's step times are multiplied."""
     start_s: float = 0.0
-    """Time at which the slowdown starts."""
+    """The simulated time at which the slowdown starts."""
     end_s: float = 0.0
-    """Time at which the slowdown ends; 0 means never."""
+    """The simulated time at which the slowdown ends. With 0, it never ends."""
 
     def __post_init__(self) -> None:
         _fraction(self, "fraction")
@@ -41,20 +41,20 @@ class StragglerConfig:
             raise ValueError(f"slowdown must be at least 1, got {self.slowdown}")
 
     def num_slow(self, num_replicas: int) -> int:
-        """How many of so many replicas are slow; half a replica is one."""
+        """Return how many of `num_replicas` replicas are slow, rounding halves up."""
         return int(self.fraction * num_replicas + 0.5)
 
 
 @dataclass(frozen=True, slots=True)
 class SlowToolConfig:
-    """Some tool calls take longer."""
+    """Settings for injecting slow or hanging tool calls."""
 
     fraction: float = 0.0
-    """Share of tool calls that are slow."""
+    """The fraction of tool calls that are slow."""
     slowdown: float = 10.0
-    """Factor on a slow call's latency."""
+    """The factor by which a slow call's latency is multiplied."""
     hang_fraction: float = 0.0
-    """Share of all tool calls that hang until the timeout."""
+    """The fraction of all tool calls that hang until the timeout."""
 
     def __post_init__(self) -> None:
         _fraction(self, "fraction", "hang_fraction")
@@ -64,7 +64,10 @@ class SlowToolConfig:
 
 @dataclass(frozen=True, slots=True)
 class FaultConfig:
-    """Seeded faults; all off by default. Each kind draws from a stream of its own."""
+    """Settings for seeded fault injection, which is off by default.
+
+    Each kind of fault uses its own random stream.
+    """
 
     replica_loss: ReplicaLossConfig = field(default_factory=ReplicaLossConfig)
     straggler: StragglerConfig = field(default_factory=StragglerConfig)
@@ -76,30 +79,41 @@ class SimConfig:
     """Settings of a simulation."""
 
     engine: Literal["skip", "reference"] = "skip"
-    """Simulate only batch changes (`skip`) or every step (`reference`); results are identical."""
+    """Whether engines are simulated only when their batch changes (`skip`) or at every step (`reference`).
+    The results are identical.
+    """
     metrics_period_s: float = 5.0
-    """Interval between polls of the replicas' metrics; 0 disables polling."""
+    """The interval between polls of the replicas' metrics. A value of 0 disables polling."""
     tool_timeout_s: float = 600.0
-    """Time limit of a tool call."""
+    """The time limit of a tool call."""
     max_sim_s: float = 1_000_000.0
-    """Limit on simulated time."""
+    """The simulated time after which the run is stopped."""
     solve_s: float = 1.0
-    """Simulated duration of a plan search. The default suits 256 GPUs; add about 100 s per million
-    `evaluate_turns`."""
+    """The simulated duration of a plan search. The default suits 256 GPUs. Add about 100 s per million
+    `evaluate_turns`.
+    """
     debug: bool = False
-    """Recount all totals after every event and detect policies that modify the view (slow)."""
+    """Whether to recompute all totals after every event and detect policies that modify the cluster view.
+    This is slow.
+    """
     faults: FaultConfig = field(default_factory=FaultConfig)
     group_reward_s: float = 0.0
-    """Duration of a reward that scores a whole group, from the end of its last trajectory. A real run measures it
-    under this name in `steps.jsonl`."""
+    """The time to compute a reward that scores a whole group, counted from the end of its last trajectory. A
+    real run reports it under this name in `steps.jsonl`.
+    """
     max_num_seqs_by_tp: dict[int, int] = field(default_factory=dict[int, int], hash=False)
-    """A lower `max_num_seqs` for the engines of some TP sizes, to model another system. Planners do not know it."""
+    """A lower `max_num_seqs` for the engines of some TP sizes, to model another system. Planners are unaware
+    of it.
+    """
     host: Literal["libra", "verl"] = "libra"
-    """Whose job runs the router. With [`verl`](../how-to/verl.md#what-a-policy-can-do), an abort has no effect, and
-    a router or a setting that verl cannot serve is refused."""
+    """The framework in which the router runs. With [`verl`](../how-to/verl.md#what-a-policy-can-do), aborts
+    have no effect, and routers or settings that verl does not support are rejected.
+    """
     merged_turns: int = 0
-    """Merge each trajectory's turns into at most this many, for a fast run whose throughput may be 10 % off; 0 keeps
-    every turn. A search sets this itself, in [the runs that rank its setups](sweeps.md#merged-turns)."""
+    """Merge each trajectory's turns into at most this many, for a faster simulation whose throughput may be
+    10 % off. With 0, every turn is kept. A search sets this itself, in [the runs that rank its
+    setups](sweeps.md#merged-turns).
+    """
 
     def __post_init__(self) -> None:
         if any(count < 1 for count in self.max_num_seqs_by_tp.values()):

@@ -1,4 +1,4 @@
-"""The simulator's driver: owns the clock, builds the simulated world of a run, and sees to its end.
+"""The simulator's driver, which owns the clock, builds a run's simulated components and ends the run.
 
 Events pass through `sim.model.event_loop`.
 """
@@ -41,10 +41,10 @@ from sim.model.world.trainer import SimTrainer
 
 @contextmanager
 def rare_collections() -> Iterator[None]:
-    """Let the cycle collector run a hundred times less often.
+    """Make Python's cyclic garbage collector run a hundred times less often within the context.
 
-    A run keeps many live objects and makes few cycles; at the default threshold the collector walks them all
-    every few hundred events, which costs up to a tenth of the run.
+    A simulation keeps many live objects and creates few cycles. At the default threshold, the collector scans
+    them all every few hundred events, which takes up to a tenth of the run time.
     """
     before = gc.get_threshold()
     gc.set_threshold(70_000, 20, 100)
@@ -56,14 +56,18 @@ def rare_collections() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """What the simulated cluster is made of.
+    """A description of a simulated backend: its replicas, trainer timings, workload and cluster.
 
-    cluster: None where nothing is known of it but its parts; then these stay as they are. solve: finds plans; None
-    where nobody does. colocated: the trainer uses the GPUs of all replicas but `dedicated_replicas`. train_part_s,
-    train_shared_s: see `TrainerPlan`. train_layout: of the trainer, where there is no `cluster`. broadcasts: weight
-    loads need the trainer, so they take turns with its steps. skips_equal_rewards: `train_shared_s` does not get the
-    groups whose rewards are all equal. slots: of tools and rewards; None where all run at once.
-    max_prompts: the workload ends after this many groups.
+    Attributes:
+        cluster: The node topology, or None if unknown. Without it, the replicas and trainer cannot change.
+        solve: The plan search, or None if the run does not plan.
+        colocated: Whether the trainer shares the GPUs of all replicas except `dedicated_replicas`.
+        train_part_s, train_shared_s: See `TrainerPlan`.
+        train_layout: The trainer's layout, used if `cluster` is None.
+        broadcasts: Whether weight loads need the trainer, so that they cannot overlap with its steps.
+        skips_equal_rewards: Whether groups whose rewards are all equal are left out of `train_shared_s`.
+        slots: The concurrency limits on tool calls and rewards, or None if unlimited.
+        max_prompts: The number of groups after which the workload ends.
     """
 
     replicas: list[ReplicaPlan]
@@ -86,7 +90,7 @@ class World:
     max_prompts: int | None = None
 
     def slot_queues(self, clock: Clock) -> SlotQueues | None:
-        """Return the empty queues of one environment."""
+        """Create the queues that enforce tool and reward concurrency limits, or return None if unlimited."""
         num_nodes = 1 if self.cluster is None else self.cluster.num_nodes
         return None if self.slots is None else SlotQueues(clock, self.slots, num_nodes)
 
@@ -109,7 +113,7 @@ def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | 
 
 
 def _evaluation_alone_s(world: World, config: SimConfig) -> float:
-    """Return how long an evaluation takes on engines that have nothing else to do."""
+    """Simulate one evaluation on otherwise idle engines and return its duration."""
     clock = Clock()
     evaluator = _evaluator(clock, world, config)
     assert evaluator is not None
@@ -131,10 +135,13 @@ def _evaluation_alone_s(world: World, config: SimConfig) -> float:
 
 
 class SimDriver:
-    """One run. `record` is called with every step; `on_progress` now and then with the simulated time.
+    """Simulates one run by connecting the controller to simulated engines, environments and a trainer.
 
-    episodes: where the live episodes are kept, for whoever built the controller with foresight of them.
-    columns_of: a prompt's columns, where policies ask for any.
+    Args:
+        record: Called with every controller step.
+        on_progress: Called periodically with the simulated time.
+        episodes: The dict in which to keep live episodes, for callers whose oracle policies read them.
+        columns_of: Returns a prompt's dataset columns, if the policies need any.
     """
 
     def __init__(
@@ -161,7 +168,8 @@ class SimDriver:
         self.emit = judge.send = emit = self._events.emit
         episodes = {} if episodes is None else episodes
         merge = partial(merged, max_turns=config.merged_turns, timeout_s=config.tool_timeout_s)
-        timeout_s = inf if config.merged_turns else config.tool_timeout_s  # Merging applies it to each call.
+        # Merging turns already applies the timeout to each original call.
+        timeout_s = inf if config.merged_turns else config.tool_timeout_s
         self._environment = SimEnvironment(
             clock, episodes, timeout_s, judge.emit if is_judged else emit, queues
         )
@@ -225,30 +233,31 @@ class SimDriver:
             if self._end_reason is None:
                 self.clock.run()
         self.engines.close()
-        assert self._end_reason is not None  # the time limit was armed
+        assert self._end_reason is not None  # The time limit guarantees an end.
         return self._end_reason
 
     @property
     def view(self) -> ClusterView:
-        """What the controller knows."""
+        """The controller's read-only view of the cluster state."""
         return self._controller.view
 
     @property
     def controller(self) -> Controller:
-        """What decides."""
+        """The controller that makes this run's scheduling decisions."""
         return self._controller
 
     def resume_at(self, version: WeightVersion) -> None:
-        """Start with the weights of this train step, as a resumed real run does. Call it before `run`."""
+        """Start from the given weight version, as a resumed real run does. Call this before `run`."""
         self.first_version = version
         self._trainer.resume_at(version)
         if self._evaluator is not None:
             self._evaluator.last_version = version
 
     def evaluation_figures(self) -> dict[str, float]:
-        """Return the metrics of the run's evaluations, if it has any; call after its end.
+        """Return the metrics of the run's evaluations, if any. Call this after the run ends.
 
-        As in a real run's record, those before the first step and after the last are outside the run's clock.
+        As in a real run's record, the evaluations before the first step and after the last are excluded from
+        the run's time.
         """
         if self._evaluator is None:
             return {}
@@ -256,14 +265,14 @@ class SimDriver:
         return self._evaluator.figures() | {"evaluation_outside_s": outside_s}
 
     def done(self) -> Done:
-        """What the run got done; call after its end."""
+        """Return the work that the run completed, for computing makespan bounds. Call this after it ends."""
         counters = [engine.counters for r in self.engines.replicas.values() for _, _, engine in r.totals]
         num_resumed = self.engines.num_cut_short + sum([c.num_preemptions for c in counters])
         steps, streamed_s = tuple(self._trainer.steps), tuple(self._trainer.streamed_s)
         return Done(self._environment.num_finished, steps, num_resumed, streamed_s)
 
     def _begin(self) -> None:
-        # Replicas are there when the run begins: their events come before what the first one leads to.
+        # Replicas exist from the start, so their events precede any that `RunStarted` triggers.
         self._events.begin(self._run_started(), self.engines.boot)
         self._faults.schedule()
         self._source.start_pushing()
@@ -292,10 +301,10 @@ class SimDriver:
         )
 
     def _check_end(self, event: ev.Event) -> None:
-        """Nothing is under way after this event."""
+        """End the run if it has finished or stalled. Called when the controller is at rest after `event`."""
         polled = isinstance(event, ev.MetricsSampled)
         reason = self._controller.end_reason()
-        # Where replicas are polled, a policy may wait for the next poll: only one that leads to nothing is a stall.
+        # With polling, a policy may be waiting for the next poll, so only a poll with no effect is a stall.
         if reason is None and (polled or not self._config.metrics_period_s) and self._controller.is_stalled():
             reason = EndReason.STALLED
         if reason is not None:

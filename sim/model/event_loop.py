@@ -1,9 +1,10 @@
-"""What happens to the events of one simulated pipeline, whoever owns the clock.
+"""The event loop of one simulated RL pipeline, which may share its clock with others.
 
     event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
-Ports emit into a queue; events are handled one after another, each to the end, in the order of emission. That
-and the fixed order of simultaneous things (`sim.model.clock`) make a run a function of its configuration and seed.
+Ports emit events into a queue, and each event is handled to completion in order of emission. Together with
+the fixed order of simultaneous events (`sim.model.clock`), this makes a run depend only on its config and
+seed.
 """
 
 from collections import deque
@@ -23,19 +24,21 @@ from sim.model.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
 _numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId, Action]]], enumerate)
 
 MAX_EVENTS_AT_ONCE: Final = 1_000_000
-"""Events handled without time passing, beyond which policies go in circles (arrivals at once are far fewer)."""
+"""The number of events at one simulated instant above which a policy is assumed to be in an infinite loop.
+Legitimate bursts of arrivals are far smaller.
+"""
 _MAX_TIMERS_AT_ONCE: Final = 100_000
 
 
 class SimClockPort:
-    """Timers."""
+    """Implements the policies' timers on the simulated clock."""
 
     def __init__(self, clock: Clock, emit: Emit) -> None:
         self._clock = clock
         self._emit = emit
 
     def set_timer(self, action_id: ActionId, action: SetTimer) -> None:
-        """See `ClockPort`."""
+        """Schedule a `TimerFired` event at `action.at_s`, or emit `ActionFailed` if that time has passed."""
         delay_t = to_ticks(action.at_s) - self._clock.now
         if delay_t < 0 and to_seconds(self._clock.now) > action.at_s:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "that time has passed"))
@@ -44,10 +47,15 @@ class SimClockPort:
 
 
 class EventLoop:
-    """See the module. `ports` is to be set before the first event, since ports are made with `emit`.
+    """Feeds simulated events to the controller in order, records each step and dispatches its actions.
 
-    record: called with every step. at_rest: called with the last event that was handled, when the controller is at
-    rest and nothing is left in the queue.
+    Set `ports` before the first event. It is not a constructor argument, because building the ports requires
+    `emit`.
+
+    Args:
+        record: Called with every controller step.
+        at_rest: Called with the last handled event when the queue is empty and `Controller.is_at_rest` is
+            true.
     """
 
     def __init__(
@@ -66,19 +74,19 @@ class EventLoop:
         self._handling = False
         self._is_over = False
         self._now_s = -1.0
-        self._num_at_once = self._num_timers_at_once = 0  # handled at that time
+        self._num_at_once = self._num_timers_at_once = 0  # Counted at time `_now_s`.
         self._watch = ProgressWatch(controller)
         self._last_acting: Step | None = None
 
     def begin(self, first: ev.Event, then: Callable[[], None]) -> None:
-        """The first event of a run, then those that `then` emits at once, and after them what they lead to."""
+        """Start the run by handling `first`, then the events that `then()` emits, then any that these trigger."""
         self._handling = True
         then()
         self._handling = False
         self.emit(first)
 
     def emit(self, event: ev.Event) -> None:
-        """Handle an event, and then those that it leads to at once; one of these waits for its turn."""
+        """Handle an event and all events that it immediately triggers. A re-entrant call only queues its event."""
         inbox = self._inbox
         if self._handling:
             inbox.append(event)
@@ -129,6 +137,6 @@ class EventLoop:
         )
 
     def end(self, reason: EndReason) -> None:
-        """The last event; what is emitted after it is not heard."""
+        """Handle the final `RunEnding` event, and ignore all events emitted afterwards."""
         self._is_over = True
         self._record(self._controller.handle(to_seconds(self._clock.now), ev.RunEnding(reason)))

@@ -1,1 +1,4 @@
-"""The elastic hybrid pool: whole replicas that move between rollout and training. Pure: no threads, no clock."""
+"""The Elastic Hybrid Pool, which lends whole rollout replicas to the trainer and recalls them.
+
+The package is pure logic, with no threads or clock.
+"""

@@ -1,4 +1,7 @@
-"""Settings of the elastic hybrid pool, with the names of the cluster manual (section `global_resource_planner`)."""
+"""Settings for lending rollout GPUs to the trainer, in the `global_resource_planner` section.
+
+The key names follow the cluster manual.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -9,30 +12,36 @@ from libra.cost.training.layout import TrainLayout
 
 @dataclass(frozen=True, slots=True)
 class ElasticHybridConfig:
-    """Settings of the elastic hybrid pool."""
+    """Settings of the Elastic Hybrid Pool, which temporarily lends rollout GPUs to the trainer."""
 
     elastic_hybrid_planning_enabled: bool = False
-    """Lend rollout replicas to the trainer, with or without `enabled`."""
+    """Whether to lend rollout replicas to the trainer. This works with or without `enabled`."""
     elastic_hybrid_rule: Literal["paying", "published"] = "paying"
-    """Size loans by predicted step time (`paying`) or by the authors' thresholds (`published`)."""
+    """Whether to size loans by predicted step time (`paying`) or by the Libra authors' thresholds (`published`)."""
     elastic_hybrid_max_workers: int = 0
-    """Maximum trainer replicas on loan; 0 allows as many as rollout capacity permits."""
+    """The maximum number of extra trainer replicas on lent GPUs. With 0, only rollout capacity limits it."""
     elastic_hybrid_replica_size_gpus: int = 0
-    """GPUs per trainer replica, which the trainer and all plans must match; 0 derives it from TP x PP x CP."""
+    """The number of GPUs per trainer replica, which the trainer and all plans must match. With 0, it is
+    derived from TP x PP x CP.
+    """
     elastic_hybrid_min_rollout_gpus: int = 0
-    """Minimum GPUs that keep serving; one replica always does."""
+    """The minimum number of GPUs that stay in rollout. At least one replica always stays."""
     elastic_hybrid_borrow_train_rollout_ratio: float = 1.15
-    """Ratio of training to rollout time at which the `published` rule borrows."""
+    """The ratio of training time to rollout time at which the `published` rule lends GPUs to the trainer."""
     elastic_hybrid_release_train_rollout_ratio: float = 0.90
-    """Ratio of training to rollout time at which the `published` rule returns loans."""
+    """The ratio of training time to rollout time at which the `published` rule recalls lent GPUs."""
     elastic_hybrid_max_rollout_pressure: float = 0.80
-    """Share of rollout queue or slots in use at which the `published` rule lends nothing."""
+    """The utilization of the rollout queue or slots at which the `published` rule lends no GPUs."""
     elastic_hybrid_min_gain_ratio: float = 0.05
-    """Share of the step time that the `paying` rule must expect to save."""
+    """The fraction of step time that the `paying` rule must expect to save before it lends or recalls GPUs."""
     elastic_hybrid_join_timeout_s: float = 180.0
-    """Time allowed for a loan's engines to stop, and in real runs again for its ranks to start and fetch."""
+    """The time allowed for the engines on lent GPUs to stop. Real runs allow the same time again for the
+    trainer ranks to start and fetch weights.
+    """
     elastic_hybrid_signal_ttl_steps: int = 20
-    """Train steps after which an unrenewed decision expires and all loans return."""
+    """The number of train steps after which a lending decision expires, unless renewed, and all lent GPUs
+    return to rollout.
+    """
 
     def __post_init__(self) -> None:
         for name in ("max_workers", "replica_size_gpus", "min_rollout_gpus", "signal_ttl_steps"):
@@ -60,9 +69,10 @@ class ElasticHybridConfig:
             )
 
     def replica_gpus(self, layout: TrainLayout) -> int:
-        """GPUs of the smallest part of the trainer that can come and go: a whole copy of the model.
+        """Return the GPU count of one model copy in the trainer, which is the smallest unit of lending.
 
-        Raises UserError where replicas shall be lent and another size is set.
+        Raises:
+            UserError: If lending is enabled and `elastic_hybrid_replica_size_gpus` specifies another size.
         """
         size = layout.copy_gpus
         if self.elastic_hybrid_planning_enabled and self.elastic_hybrid_replica_size_gpus not in (0, size):

@@ -1,19 +1,19 @@
-"""One loan of the elastic hybrid pool: its states, what is asked of its members and what they tell.
+"""The states and messages of a loan, which temporarily moves rollout GPUs to the trainer.
 
     requested -> fetching_state -> zero_sync -> activating -> active -> returning -> returned
 
-| state | each member (a GPU of the loan) | it ends when all members |
+| state | what each member (a GPU of the loan) does | ends when all members |
 |---|---|---|
-| `requested` | its engine gives it up, after its turns or at once; a trainer rank starts there | are up |
-| `fetching_state` | gets the trainer's weights | have those of one version |
-| `zero_sync` | sends gradients of zero, and catches up with the weights | have |
-| `activating` | waits for the others | are there |
-| `active` | trains | - |
-| `returning` | its rank leaves, and its engine if that was still there | are free |
-| `returned` | its engine starts again: it belongs to rollout | - |
+| `requested` | Stops its engine, after draining or at once, and starts a trainer rank | are up |
+| `fetching_state` | Fetches the trainer's weights | have the same version |
+| `zero_sync` | Sends zero gradients and catches up with the weights | have caught up |
+| `activating` | Waits for the other members | are ready |
+| `active` | Trains | - |
+| `returning` | Stops its trainer rank, and its engine if still running | are free |
+| `returned` | Restarts its engine and rejoins rollout | - |
 
-Whatever fails on the way to `active` leads to `returning`, for all members together. GPUs of a loan belong to it from
-`requested` until `returned`.
+Any failure before `active` moves all members to `returning` together. The loan owns its GPUs from `requested`
+until `returned`.
 """
 
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ from libra.planner.placement import PlacedReplica
 
 
 class LoanState(StrEnum):
-    """See the module."""
+    """The stages that rollout GPUs go through when they are lent to the trainer and returned."""
 
     REQUESTED = "requested"
     FETCHING_STATE = "fetching_state"
@@ -42,16 +42,19 @@ NEXT_STATE: Final = {
     LoanState.ACTIVATING: LoanState.ACTIVE,
     LoanState.RETURNING: LoanState.RETURNED,
 }
-"""What follows when all members have done what a state asks."""
+"""The state that a loan enters once all of its GPUs have completed the current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loan:
-    """Whole serving replicas that make whole replicas of the trainer.
+    """A loan of whole rollout replicas to the trainer, where they form whole data-parallel replicas.
 
-    generation: its number, never used again. num_joining: trainer replicas that it makes. deadline_s: by which it has
-    to be `active`, or its GPUs free. waiting_for: members that have not done yet what the state asks.
-    state_version: of the trainer's state that the first of them fetched, -1 before.
+    Attributes:
+        generation: The loan's id, which is never reused.
+        num_joining: The number of trainer replicas that it forms.
+        deadline_s: The time by which it must be `active` or, if returning, have freed its GPUs.
+        waiting_for: The GPUs that have not completed the current state.
+        state_version: The version of the trainer state that the first GPU fetched, or -1 until then.
     """
 
     generation: int
@@ -64,18 +67,22 @@ class Loan:
 
     @property
     def gpus(self) -> frozenset[int]:
-        """Its members."""
+        """The indices of the lent GPUs."""
         return frozenset(gpu for replica in self.replicas for gpu in replica.gpus)
 
     @property
     def is_lent(self) -> bool:
-        """Whether it trains or is on its way there."""
+        """Whether the loan's GPUs are training or joining the trainer, rather than returning to rollout."""
         return self.state is not LoanState.RETURNING
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """The members of a loan enter a state and do what it asks. membership_epoch: see `HybridPool`."""
+    """An instruction for the GPUs of a loan to enter `state` and carry out its work.
+
+    Attributes:
+        membership_epoch: The `HybridPool` counter that increases whenever a loan starts or stops training.
+    """
 
     generation: int
     state: LoanState
@@ -86,7 +93,11 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """These members have done what the state asks. state_version: of what they fetched, in `fetching_state`."""
+    """A message that some GPUs of a loan have completed the work of `state`.
+
+    Attributes:
+        state_version: In `fetching_state`, the version of the trainer state that they fetched.
+    """
 
     generation: int
     state: LoanState

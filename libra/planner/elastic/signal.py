@@ -1,8 +1,8 @@
-"""How many replicas of the trainer to borrow from rollout: the published rule, and one that asks what pays.
+"""Two rules for how many data-parallel replicas the trainer should borrow from rollout.
 
-The published rule looks at the ratio of train to rollout time, and then borrows everything that there is, or nothing,
-or changes nothing. Ours asks a model how long steps would take with each number of borrowed replicas, and takes the
-fewest of those that make them shortest, if that is worth a change.
+The `published` rule uses the ratio of training time to rollout time to borrow everything, borrow nothing or
+change nothing. The `paying` rule predicts the step time for each number of borrowed replicas, and takes the
+smallest number that minimizes it, if the gain justifies the change.
 """
 
 import math
@@ -15,7 +15,7 @@ from libra.planner.elastic.config import ElasticHybridConfig
 
 @dataclass(frozen=True, slots=True)
 class BorrowSignal:
-    """At this train step, so many replicas of the trainer are to be on loan from rollout."""
+    """A decision, made at a train step, on how many trainer replicas should run on borrowed rollout GPUs."""
 
     step: int
     num_replicas: int
@@ -24,11 +24,16 @@ class BorrowSignal:
 
 @dataclass(frozen=True, slots=True)
 class PoolSituation:
-    """What the rules go by, in replicas of the trainer.
+    """The inputs to the rules that decide how many rollout GPUs the trainer borrows.
 
-    num_lent: on loan, joining ones included. capacity: most that could be (`HybridPool.capacity`).
-    train_s, rollout_s: predicted for a step. pressure: share of the rollout's queue, or of its slots, that is in use;
-    the larger. num_planned: how many more the trainer would have under the planner's candidate.
+    All counts are in data-parallel trainer replicas.
+
+    Attributes:
+        num_lent: The replicas on loan, including those still joining.
+        capacity: The maximum that could be on loan (`HybridPool.capacity`).
+        train_s, rollout_s: The predicted times per step.
+        pressure: The utilization of the rollout queue or of its slots, whichever is higher.
+        num_planned: The additional replicas that the planner's candidate plan gives the trainer.
     """
 
     step: int
@@ -46,14 +51,20 @@ def borrow_signal(
     step_s: Callable[[int], float],
     change_s: Callable[[int], float],
 ) -> BorrowSignal:
-    """By the rule that the configuration names; see `paying_signal` for the last two."""
+    """Decide how many trainer replicas to borrow from rollout, using the configured rule.
+
+    `paying_signal` describes `step_s` and `change_s`.
+    """
     if config.elastic_hybrid_rule == "published":
         return published_signal(config, situation)
     return paying_signal(config, situation, step_s, change_s)
 
 
 def published_signal(config: ElasticHybridConfig, situation: PoolSituation) -> BorrowSignal:
-    """The rule of the public Libra artifact, for comparison."""
+    """Decide how many trainer replicas to borrow, using the thresholds of the public Libra artifact.
+
+    This rule serves as a baseline.
+    """
     ratio = situation.train_s / max(situation.rollout_s, 1e-6)
     reason = f"training takes {ratio:.2f} of rollout (predicted)"
     if situation.capacity <= 0:
@@ -77,13 +88,19 @@ def paying_signal(
     step_s: Callable[[int], float],
     change_s: Callable[[int], float],
 ) -> BorrowSignal:
-    """As many as pay.
+    """Choose the number of borrowed trainer replicas that minimizes step time, if changing pays off.
 
-    step_s: predicted seconds of a step of the whole pipeline with so many borrowed replicas; infinite where that
-    cannot be. change_s: what a change by so many costs, in seconds of all GPUs; it has to win more until the signal
-    ends, and more than `elastic_hybrid_min_gain_ratio` of a step. So predictions that are off by at most a quarter of
-    that ratio, up or down, change the number once and then never again.
-    Raises UserError where a prediction is no time.
+    A change must recoup its cost before the signal expires, and save more than
+    `elastic_hybrid_min_gain_ratio` of a step. Prediction errors within a quarter of that ratio, in either
+    direction, therefore cause at most one change.
+
+    Args:
+        step_s: Predicts the end-to-end step time for a number of borrowed replicas, or infinity if
+            infeasible.
+        change_s: Gives the cost of adding or removing a number of replicas, in seconds of the whole cluster.
+
+    Raises:
+        UserError: If a predicted time is NaN or not positive.
     """
     times_s = [step_s(num) for num in range(max(situation.capacity, situation.num_lent) + 1)]
     for num, time_s in enumerate(times_s):

@@ -1,4 +1,4 @@
-"""Which serving replicas can be lent together: whole ones, whose GPUs make whole replicas of the trainer."""
+"""Groups rollout replicas into lendable units, whose GPUs form whole data-parallel trainer replicas."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -10,9 +10,10 @@ Unit: TypeAlias = tuple[PlacedReplica, ...]
 
 
 def lending_units(replicas: Sequence[PlacedReplica], trainer_gpus: int, gpus_per_node: int) -> list[Unit]:
-    """Groups of replicas with a multiple of `trainer_gpus` each, as small as they can be, none in two of them.
+    """Form minimal, disjoint groups of rollout replicas, each with a multiple of `trainer_gpus` GPUs.
 
-    A trainer's replica that fits a node is on one. Groups of replicas that stand early in `replicas` come first.
+    If a trainer replica fits on one node, no group spans nodes. Groups of replicas that appear early in
+    `replicas` come first.
     """
     on_one_node = trainer_gpus <= gpus_per_node
     by_node: dict[int, list[Unit]] = {}
@@ -27,12 +28,15 @@ def lending_units(replicas: Sequence[PlacedReplica], trainer_gpus: int, gpus_per
 
 
 def num_gpus(unit: Iterable[PlacedReplica]) -> int:
-    """GPUs of these replicas."""
+    """Return the total number of GPUs of the replicas."""
     return sum(replica.tp for replica in unit)
 
 
 def _gather(items: Sequence[Unit], size: int) -> list[Unit]:
-    """Items together until their GPUs are a multiple of `size`, beginning with the largest; some may be left over."""
+    """Greedily merge items, largest first, into groups whose GPU count is a multiple of `size`.
+
+    Some items may be left out.
+    """
     rest = sorted(items, key=lambda item: -num_gpus(item))
     groups: list[Unit] = []
     while rest:
@@ -45,7 +49,7 @@ def _gather(items: Sequence[Unit], size: int) -> list[Unit]:
                 short -= num_gpus(item)
                 others.remove(item)
         if short:
-            rest = rest[1:]  # nothing makes this one whole
+            rest = rest[1:]  # No group can be completed with this item.
         else:
             groups.append(group)
             rest = others

@@ -1,6 +1,7 @@
-"""Lower bounds on the makespan of a rollout: no policy on these replicas gets as much done sooner.
+"""Lower bounds on the rollout makespan that any policy could achieve on the same replicas.
 
-Pure functions of the workload's columns and the replicas' cost tables; README.md here has the proofs.
+The bounds are pure functions of the workload's columns and the replicas' cost tables. README.md here has the
+proofs.
 """
 
 from sim.model.bounds._schedule import Samples

@@ -1,4 +1,4 @@
-"""Chains a run's own batches into a lower bound on its makespan. README.md here has the proof."""
+"""A lower bound on a run's makespan, given the batches that it trained on. README.md here has the proof."""
 
 from dataclasses import dataclass
 
@@ -11,8 +11,10 @@ from libra.workloads.table import Floats, Ints
 class Samples:
     """The trajectories that a run trained on or, without a trainer, finished.
 
-    batch: the index of the train step that consumed each, or 0 without a trainer. num_resumed: at most how often its
-    turns were resumed. max_staleness: the run's staleness bound.
+    Attributes:
+        batch: The index of the train step that consumed each trajectory, or 0 without a trainer.
+        num_resumed: An upper bound on how often each trajectory's turns were resumed.
+        max_staleness: The run's staleness bound.
     """
 
     trajectory_id: Ints
@@ -23,13 +25,18 @@ class Samples:
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """The least seconds of each sample when it is served alone, and as its share of the work of all replicas."""
+    """Lower bounds on the time that each trajectory requires.
+
+    Attributes:
+        alone_s: Its latency if it is served alone.
+        work_s: Its work divided by the combined capacity of all replicas.
+    """
 
     alone_s: Floats
     work_s: Floats
 
     def by_batch(self, batch: Ints, num_batches: int) -> tuple[list[float], list[float]]:
-        """Return each batch's longest sample and its total work."""
+        """Return the maximum `alone_s` and the total `work_s` of each batch."""
         longest_s = np.zeros(num_batches)
         np.maximum.at(longest_s, batch, self.alone_s)
         return longest_s.tolist(), np.bincount(batch, self.work_s, num_batches).tolist()
@@ -38,13 +45,15 @@ class Needs:
 def earliest_end_s(
     samples: Samples, whole: Needs, after_first_token: Needs, steps: list[tuple[float, float]]
 ) -> float:
-    """Return the time before which the last train step cannot end.
+    """Return a lower bound on the time at which the last train step ends.
 
-    whole: counted from the start of the run. steps: the seconds of each step, and of the accumulation before it.
+    Args:
+        whole: The trajectories' minimum times, counted from the start of the run.
+        steps: The duration of each train step, and of the streamed gradient accumulation before it.
     """
     longest_s, work_s = whole.by_batch(samples.batch, len(steps))
     window_longest_s, window_work_s = after_first_token.by_batch(samples.batch, len(steps))
-    version_s = [0.0]  # when each version exists at the earliest
+    version_s = [0.0]  # The earliest time at which each weight version can exist.
     all_work_s = window_end_s = 0.0
     for batch, (train_s, streamed_s) in enumerate(steps):
         opens_s = version_s[max(0, batch - samples.max_staleness)]

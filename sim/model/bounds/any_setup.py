@@ -1,6 +1,6 @@
-"""Limits on the makespan of a training run that do not depend on its split, TP sizes or router.
+"""Lower bounds on a training run's makespan that hold for any GPU split, TP sizes and router.
 
-They are for a run that trains on the first trajectories of its workload. README.md here has the arguments.
+They assume that the run trains on the first trajectories of its workload. README.md here has the derivations.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,19 +23,26 @@ from sim.model.world.plan import ReplicaPlan
 
 PATH_WEIGHTS: Final = (0.0, 0.01, 0.02, 0.035, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 0.7, 1.0)
 FIXED_SHARES: Final = (0.5, 0.75, 1.0)
-"""The grid of the joint bound: the weight of the critical path against GPU time, and the share of a step's fixed time
-that is charged to the path. Every point gives a bound."""
+"""The fractions of an engine step's fixed time to charge to the critical path. With `PATH_WEIGHTS`, the
+weights of the path against GPU time, they form the grid of the joint bound. Every grid point gives a valid
+bound.
+"""
 _MANY_TOKENS: Final = 1e10
-"""A train step so large that its time per token is that of full micro-batches."""
+"""A token count so large that a train step's time per token equals that of full micro-batches."""
 
 
 class SetupBounds(NamedTuple):
-    """tail_s: the longest trajectories that the staleness bound puts one after another, each served alone and then
-    trained on. work_s: all tokens at their least GPU time. joint_s: both limits at once, and at least either.
-    started_ahead_s: the joint bound if environments started before their batch is admitted. With `start_ahead`
-    all four allow for that.
+    """Lower bounds on a run's makespan that hold for any GPU split, TP sizes and router.
 
-    Above staleness 0, only `work_s` is a bound and the others are estimates.
+    Above staleness 0, only `work_s` is a true bound and the others are estimates. If `start_ahead` is
+    enabled, all four account for it.
+
+    Attributes:
+        tail_s: The critical path: the longest trajectories that the staleness bound serializes, each served
+            alone and then trained on.
+        work_s: The time to process all tokens at their minimum GPU cost.
+        joint_s: A bound that combines both limits, and is at least as large as either.
+        started_ahead_s: The joint bound if environments start before their batch is admitted.
     """
 
     tail_s: float
@@ -52,8 +59,16 @@ def setup_bounds(
     *,
     tool_timeout_s: float,
 ) -> SetupBounds:
-    """replicas: one of each TP size. trainers: every layout. Raises ValueError for too few trajectories, too many
-    turns, speculative decoding or shared prompts."""
+    """Compute lower bounds on the experiment's makespan over all GPU splits, TP sizes and routers.
+
+    Args:
+        replicas: One replica of each TP size.
+        trainers: The cost model of every trainer layout.
+
+    Raises:
+        ValueError: If there are too few trajectories or too many turns, or the run uses speculative decoding
+            or shared prompts.
+    """
     if any(replica.cost.speculates for replica in replicas) or experiment.trainer.share_prompts:
         raise ValueError(
             "the bounds assume one token per step, and train every token; turn both mechanisms off"
@@ -74,7 +89,11 @@ def _bounds_s(
     trainers: Sequence[TrainCost],
     experiment: ExperimentConfig,
 ) -> tuple[float, float, float]:
-    """The tail, the work and the joint bound. trained_tokens: what the trainer computes of each trajectory."""
+    """Return the critical-path, total-work and joint lower bounds on the makespan.
+
+    Args:
+        trained_tokens: The number of tokens that the trainer processes for each trajectory.
+    """
     shape = (experiment.total_steps, experiment.batch_size // experiment.n_samples, experiment.n_samples)
     staleness = min(experiment.max_head_offpolicyness, experiment.total_steps)
     num_gpus = experiment.cluster.num_gpus
@@ -83,13 +102,13 @@ def _bounds_s(
     gpu_shares = np.array([replica.tp / num_gpus for replica in replicas])
 
     def by_batch(values: Floats) -> Floats:
-        """[batches, groups, samples] of one value per trajectory."""
+        """Reshape one value per trajectory to [batches, groups, samples]."""
         return values[: np.prod(shape)].reshape(shape)
 
     group_tokens = by_batch(trained_tokens).sum(axis=2)
     tail_s = _tails_s(by_batch(makespan.alone(work, pieces, pools)).max(axis=2), group_tokens, trainers)
     batch_tokens = group_tokens.sum(axis=1)
-    # Attention makes equal batches the cheapest, and above staleness 0 groups can change batches.
+    # Equal batches minimize the attention cost, and above staleness 0, groups can move between batches.
     equal_tokens = np.full(len(batch_tokens), batch_tokens.mean())
     equal_s = _train_gpu_s(trainers, equal_tokens, experiment.batch_size) / num_gpus
     train_s = equal_s if staleness else _train_gpu_s(trainers, batch_tokens, experiment.batch_size) / num_gpus
@@ -100,17 +119,17 @@ def _bounds_s(
     joint_s, batches_s = max(_chain_s(tail_s, staleness), work_s), np.maximum(tail_s, train_s + rollout_s)
     for weight, values, extra in _joint_prices(pieces, pools, gpu_shares):
         all_s = (1 - weight) * train_s + by_batch(values).sum(axis=(1, 2))
-        # Others may compute the context of a source, in steps that are not on its path.
+        # If other trajectories start from this one's context, they may compute it in steps off its path.
         path_s = (weight * outside_s + by_batch(np.where(work.is_source, 0.0, extra))).max(axis=(1, 2))
         joint_s = max(joint_s, float(all_s.sum()) + _chain_s(path_s, staleness))
         batches_s = np.maximum(batches_s, all_s + path_s)
-    if not staleness:  # batches do not overlap, so each takes its own best point
+    if not staleness:  # Batches do not overlap, so each can use its own best grid point.
         joint_s = max(joint_s, float(batches_s.sum()))
     return _chain_s(tail_s, staleness), work_s, joint_s
 
 
 def _first(workload: WorkloadSource, count: int, tool_timeout_s: float) -> tuple[Work, NDArray[np.bool_]]:
-    """The work of at least the first `count` trajectories, and which of them are in groups of equal rewards."""
+    """Read at least `count` trajectories, and return their work and a mask of those in equal-reward groups."""
     columns, num_read = WorkColumns(tool_timeout_s), 0
     is_equal: list[NDArray[np.bool_]] = []
     while num_read < count and (chunk := workload.next_chunk()) is not None:
@@ -124,8 +143,8 @@ def _first(workload: WorkloadSource, count: int, tool_timeout_s: float) -> tuple
 
 
 def _chain_s(batches_s: Floats, staleness: int) -> float:
-    """The largest sum over batches that the staleness bound keeps from overlapping."""
-    # The first batches all start at version 0, so any of them may wait for version `staleness` + 1.
+    """Return the duration of the longest chain of batches that the staleness bound keeps from overlapping."""
+    # The first `staleness` + 1 batches all start at version 0, and each has until version `staleness` + 1.
     version_s = [0.0] * (staleness + 1) + [float(batches_s[: staleness + 1].max())]
     for seconds in batches_s[staleness + 1 :].tolist():
         version_s.append(max(version_s[-1], version_s[-1 - staleness] + seconds))
@@ -133,7 +152,11 @@ def _chain_s(batches_s: Floats, staleness: int) -> float:
 
 
 def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) -> Floats:
-    """By batch, the latest of: a group's earliest end, plus training on it and on all that cannot end before it."""
+    """Return a lower bound on each batch's duration, based on its slowest groups.
+
+    It is the maximum over groups of the group's earliest end, plus the time to train on it and on all groups
+    that cannot end earlier.
+    """
     latest_first = np.argsort(-groups_s, axis=1)
     later_tokens = np.take_along_axis(tokens, latest_first, axis=1).cumsum(axis=1)
     ends_s = np.take_along_axis(groups_s, latest_first, axis=1)
@@ -141,7 +164,7 @@ def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) ->
 
 
 def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int) -> Floats:
-    """GPU seconds of steps on so many tokens, each in its most efficient layout."""
+    """Return the GPU-seconds of a train step for each token count, using the most efficient layout."""
 
     def gpu_s(trainer: TrainCost, count: float) -> float:
         update_s, token_s = _step_parts_s(trainer, count / batch_size)
@@ -151,13 +174,13 @@ def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int)
 
 
 def _least_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
-    """Seconds from when so many tokens are known until the update, in the fastest layout and without attention."""
+    """Return the minimum time to train on each token count and update the weights, ignoring attention."""
     parts = [_step_parts_s(each, 0.0) for each in trainers]
     return np.minimum.reduce([update_s * (tokens > 0) + token_s * tokens for update_s, token_s in parts])
 
 
 def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, float]:
-    """The seconds of an update, and those of a token in a full micro-batch."""
+    """Return a train step's fixed time for the weight update, and its time per token in full micro-batches."""
     step = trainer.step(_MANY_TOKENS, sequence_tokens)
     update_s = step.fixed_s + step.dp_comm_s + step.optimizer_s
     return update_s, (step.total_s - update_s) / _MANY_TOKENS
@@ -166,10 +189,14 @@ def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, fl
 def _joint_prices(
     pieces: makespan.Pieces, pools: Sequence[makespan.Pool], gpu_shares: Floats
 ) -> Iterator[tuple[float, Floats, Floats]]:
-    """For each point of the grid: the path's weight, each trajectory's price, and what it adds by being on the path.
+    """Yield the per-trajectory costs for the joint makespan bound, at each point of its parameter grid.
 
-    A step that serves the path counts as GPU time and as time on the path. The path pays its fixed time, so other
-    tokens may join it at their marginal price, or run elsewhere at the full one.
+    An engine step that serves the critical path counts both as GPU time and as path time. The path pays the
+    step's fixed time, so other tokens can join the step at their marginal cost, or run elsewhere at full
+    cost.
+
+    Yields:
+        The path's weight, each trajectory's cost, and its extra cost if it is on the path.
     """
     for share in FIXED_SHARES:
         joining: list[makespan.Pool] = []
