@@ -1,5 +1,6 @@
-"""Several RL pipelines on one pool of GPUs: who has which, who asks, who gives way.
+"""Scheduling of several RL pipelines on one shared GPU pool.
 
-Pure, like the rest of `libra`: requests and completions come in as events, effects go out as commands, and nobody
-here waits, reads a clock or performs anything. `controller` is the door; `ledger` owns the GPUs; `allocators` decide.
+Like the rest of `libra`, this package never blocks, reads a clock or has side effects. Requests and
+completions arrive as events, and decisions leave as commands. `controller` is the entry point, `ledger`
+tracks GPU ownership, and `allocators` make the decisions.
 """

@@ -1,10 +1,11 @@
-"""The protocol by which an ordinary run uses a shared pool. The simulator and the executor both drive it.
+"""The protocol by which a training run uses a shared GPU pool, in both the simulator and the executor.
 
     step      acquire the trainer's GPUs -> train -> publish -> sync the replicas that are awake -> release
     streamed  acquire in the rollout's tail -> accumulate as groups complete -> as above
 
-The run's own controller decides when to train and where turns go. This module reads its state, and decides what the
-pool is told and when. It reads no clock and waits for nothing: a driver supplies both through `PoolPort`.
+The run's own controller decides when to train and how to route turns. This module reads that controller's
+state and decides what to send to the pool, and when. It never blocks or reads a clock itself. The driver
+supplies time and timers through `PoolPort`.
 """
 
 from collections.abc import Callable
@@ -29,17 +30,22 @@ from libra.fleet.progress import NUM_BUCKETS
 Then: TypeAlias = Callable[[], None]
 
 STALLED: Final = "it stalled: nothing is in flight, and its policies start nothing"
-"""The reason that a stalled pipeline gives the pool."""
+"""The failure reason that a stalled pipeline reports to the GPU pool."""
 
 STREAM_TAIL: Final = 1 / 8
-"""A streaming trainer takes its GPUs once a batch lacks only this share of its groups, or one group. It keeps them
-until the step, so an earlier start would leave them idle for most of the rollout."""
+"""The fraction of a batch's groups (at least one group) that may be unfinished when a streaming trainer
+acquires its GPUs. It keeps them until the step, so an earlier start would leave them idle for most of the
+rollout.
+"""
 
 
 class DemandReporter:
-    """Demand is open while trajectories are admitted and unfinished, so it opens before their first turn is routed.
+    """Reports a pipeline's need for rollout GPUs (its demand) and its progress to the shared GPU pool.
 
-    serving_gpu_s: the GPU time that the pipeline's rollouts have had so far.
+    Demand is open while any admitted trajectory is unfinished, so it opens before the first turn is routed.
+
+    Args:
+        serving_gpu_s: Returns the GPU-seconds that the pipeline's rollouts have used so far.
     """
 
     def __init__(
@@ -55,11 +61,15 @@ class DemandReporter:
         self._first_gpu_s = serving_gpu_s()
         self._rollout_id = -1
         self._version = -1
-        self._num_ended = self._ended_before = 0  # trajectories: by now, and when the demand opened
+        # Counts of ended trajectories: currently, and when the demand opened.
+        self._num_ended = self._ended_before = 0
         self._told: tuple[int, int, int] | None = None
 
     def follow(self, view: ClusterView, total_steps: int) -> None:
-        """Call it after every step of the controller. Each train step begins a new rollout."""
+        """Report changes in rollout demand and progress to the pool. Call this after every controller step.
+
+        Each train step begins a new rollout.
+        """
         trainer, num_active = view.trainer, view.num_active
         self._num_ended = sum(map(view.count, (Place.FINISHED, Place.TRAINING, Place.TRAINED, Place.DROPPED)))
         if not num_active or trainer.version + trainer.stepping >= total_steps:
@@ -81,7 +91,7 @@ class DemandReporter:
             self._tell(ev.ProgressReported(self._name, self._rollout_id, completed, target))
 
     def open(self, target: int) -> None:
-        """Ask for engines for so many trajectories."""
+        """Start a new rollout by asking the pool for engines to generate `target` trajectories."""
         gpu_s = self._serving_gpu_s() - self._first_gpu_s
         gpu_s_each = gpu_s / self._num_ended if gpu_s and self._num_ended else 1.0
         self.is_open, self._ended_before, self._told = True, self._num_ended, None
@@ -89,14 +99,17 @@ class DemandReporter:
         self._tell(ev.DemandOpened(self._name, self._rollout_id, target, gpu_s_each))
 
     def close(self) -> None:
-        """Let others have the engines' GPUs. No effect without open demand."""
+        """Notify the pool that the rollout no longer needs GPUs. Do nothing if no demand is open."""
         if self.is_open:
             self.is_open = False
             self._tell(ev.DemandClosed(self._name, self._rollout_id))
 
 
 class GpuRequests:
-    """Builds a pipeline's requests and releases. A request expects to last as long as the last one of its kind."""
+    """A builder of a pipeline's GPU request and release events.
+
+    A request's expected duration is that of the last allocation with the same role and priority.
+    """
 
     def __init__(self, name: str, now_s: Callable[[], float]) -> None:
         self._name, self._now_s = name, now_s
@@ -108,7 +121,7 @@ class GpuRequests:
         return ev.GpusRequested(self._name, role, priority, self._held_s.get((role, priority), inf))
 
     def granted(self, role: Role, priority: Priority) -> None:
-        """Start timing the hold."""
+        """Record that the role's GPUs were granted, and start timing how long they are held."""
         self._holding[role] = priority, self._now_s()
 
     def release(self, role: Role) -> ev.GpusReleased:
@@ -119,7 +132,7 @@ class GpuRequests:
 
 
 class StepClock(Protocol):
-    """The times of one step; see `libra.record.fleet_runs.outcome.StepTimes`."""
+    """The timestamps of one train step's phases, as in `libra.record.fleet_runs.outcome.StepTimes`."""
 
     demand_s: float
     rolled_out_s: float
@@ -132,10 +145,15 @@ class StepClock(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class PoolPort:
-    """What the protocol needs from a driver. Each `Then` is called once, when the work has ended.
+    """The callbacks that the simulator or executor provides so that a run can use a shared GPU pool.
 
-    acquire, release: the trainer's GPUs. discard: drop the accumulated gradients. times: a step's row, by number,
-    made on first use with `demand_s` set. stalled: end the run.
+    Each `Then` argument is a continuation, called once when the operation has finished.
+
+    Attributes:
+        acquire, release: Acquire or release the trainer's GPUs.
+        discard: Drop the accumulated gradients.
+        times: Return a step's timestamps by step number, creating them with `demand_s` set on first use.
+        stalled: End the run because it has stalled.
     """
 
     tell: Callable[[ev.FleetEvent], None]
@@ -150,7 +168,10 @@ class PoolPort:
 
 
 class _Hold(Enum):
-    """The state of the trainer's GPUs. TRAINED: the controller has not heard of the step's end yet."""
+    """The state of the trainer's GPU allocation.
+
+    `TRAINED` means that the step has finished, but the controller has not been notified yet.
+    """
 
     FREE = auto()
     ASKED = auto()
@@ -161,10 +182,10 @@ class _Hold(Enum):
 
 
 class PoolProtocol:
-    """Reports one run's demand, and acquires and releases its trainer's GPUs.
+    """A run's client of the shared GPU pool, which reports rollout demand and acquires and releases trainer GPUs.
 
-    A driver calls `follow` after every step of the controller, `acquire` before the trainer computes, and `trained`
-    before it emits `TrainStepFinished`. It routes the trainer's actions through a `StreamingGate`.
+    The driver calls `follow` after every controller step, `acquire` before the trainer computes, and
+    `trained` before emitting `TrainStepFinished`. It routes the trainer's actions through a `StreamingGate`.
     """
 
     def __init__(
@@ -189,13 +210,13 @@ class PoolProtocol:
         )
         self._hold = _Hold.FREE
         self._waiting: Then | None = None
-        self._streamed_s = 0.0  # spent on the gradients that the trainer holds
-        self._starving: object | None = None  # identifies the timer that is running
+        self._streamed_s = 0.0  # The time spent on the currently accumulated gradients.
+        self._starving: object | None = None  # Identifies the running starvation timer.
         self._loads: tuple[int, ...] = ()
         self._is_over = False
 
     def follow(self, step: Step) -> None:
-        """Tell the pool what follows from a step of the controller."""
+        """After a controller step, report rollout demand, and release the trainer's GPUs if weights are synced."""
         event, view = step.event, self._view
         if isinstance(event, run.RunEnding):
             self._is_over, self._starving = True, None
@@ -207,7 +228,8 @@ class PoolProtocol:
             self._hold = _Hold.SYNCING
         elif isinstance(event, run.GradientsAccumulated):
             self._streamed_s += event.finished_s - event.started_s
-        self.demand.follow(view, self._total_steps)  # Before the release, so that engines wake with it.
+        # Report demand before the release, so that the release wakes the engines.
+        self.demand.follow(view, self._total_steps)
         if self._tool_waits is not None:
             self._tool_waits.follow(view)
         if self.demand.is_open:
@@ -221,14 +243,14 @@ class PoolProtocol:
             self._port.stalled()
 
     def is_stalled(self) -> bool:
-        """Whether only the pool could move the run on, and it has no demand to give the pool a reason."""
+        """Return whether the run is deadlocked: work remains, but nothing is in flight or requesting GPUs."""
         view = self._view
         if view.num_pending or view.num_active or view.trainer.version >= self._total_steps:
             return False
         return bool(view.groups) if view.source_exhausted else view.supply is Supply.PULL
 
     def report_loads(self) -> None:
-        """Tell the pool how many tokens each replica would lose if it slept, if that has changed."""
+        """Report to the pool how many tokens each replica would lose by sleeping, if the counts have changed."""
         tokens, awake = [0] * self._num_ranks, self._awake()
         for trajectory in self._view.trajectories.values():
             if trajectory.replica_id in awake:
@@ -246,11 +268,14 @@ class PoolProtocol:
 
     @property
     def holds_gpus(self) -> bool:
-        """Whether the trainer has its GPUs for the coming step."""
+        """Whether the trainer has been granted its GPUs for the next train step."""
         return self._hold is _Hold.HELD
 
     def acquire(self, then: Then) -> None:
-        """Call `then` once the trainer has its GPUs. Every step asks anew, so that no pipeline can hog them."""
+        """Request the trainer's GPUs, and call `then` once they are granted.
+
+        Every train step makes a new request, so that no pipeline can monopolize the GPUs.
+        """
         self._port.times(self._view.trainer.version).rolled_out_s = self._port.now_s()
         if self._hold is _Hold.HELD:
             return then()
@@ -271,7 +296,10 @@ class PoolProtocol:
         self._port.acquire(granted)
 
     def trained(self, version: int, then: Then) -> None:
-        """Note the end of the step to `version`. The last one publishes nothing, so it releases before `then`."""
+        """Record that the train step that produces `version` has finished, and call `then`.
+
+        The final step publishes no weights, so it releases the GPUs before calling `then`.
+        """
         self._hold = _Hold.TRAINED
         self._port.times(version - 1).trained_s = self._port.now_s()
         if version == self._total_steps:
@@ -281,7 +309,8 @@ class PoolProtocol:
 
     def _end_step(self, version: int, then: Then = lambda: None) -> None:
         times = self._port.times(version - 1)
-        times.published_s = times.ended_s = self._port.now_s()  # A stop may cancel the release.
+        # Set `ended_s` now, because stopping the run may cancel the release.
+        times.published_s = times.ended_s = self._port.now_s()
 
         def released() -> None:
             times.ended_s = self._port.now_s()
@@ -296,7 +325,11 @@ class PoolProtocol:
         self._ask()
 
     def may_stream(self) -> bool:
-        """Whether the trainer has its GPUs, or should take them: the batch is nearly complete, and can go on."""
+        """Return whether the trainer may accumulate gradients before the batch is complete.
+
+        It may if it already has its GPUs, or if the batch is nearly complete and a replica on other GPUs is
+        awake to finish it.
+        """
         if self._hold is _Hold.HELD:
             return True
         return len(self._view.complete_groups) >= self._stream_from and bool(
@@ -304,7 +337,7 @@ class PoolProtocol:
         )
 
     def discard(self) -> None:
-        """Drop the gradients of an idle trainer and release its GPUs. No effect if it has none."""
+        """Drop an idle trainer's accumulated gradients and release its GPUs. Do nothing if it has no GPUs."""
         if self._hold is _Hold.HELD:
             self._hold = _Hold.RELEASING
             self.num_discards += 1
@@ -314,9 +347,10 @@ class PoolProtocol:
         self._port.release(self._released)
 
     def _watch_starvation(self) -> None:
-        """Two streaming trainers can each hold the GPUs that the other's rollout needs.
+        """Start or cancel the timer that releases an idle trainer's GPUs while its rollout has no awake replica.
 
-        So one whose rollout has no replica waits only as long as its gradients took to compute, and then lets go.
+        Two streaming trainers can deadlock, each on the GPUs that the other's rollout needs. So a trainer
+        waits only as long as its gradients took to compute, and then discards them.
         """
         trainer = self._view.trainer
         if self._hold is not _Hold.HELD or trainer.stepping or trainer.accumulating or self._awake():
@@ -327,31 +361,38 @@ class PoolProtocol:
 
 
 def spare_ranks(spec: PipelineSpec) -> set[int]:
-    """The replicas that can serve while the pipeline's own trainer holds its GPUs."""
+    """Return the indices of the rollout replicas that share no GPU with the pipeline's own trainer."""
     train = spec.clusters[Role.ACTOR_TRAIN].gpus
     return {rank for rank, gpus in enumerate(spec.rollout.ranks) if not gpus & train}
 
 
 class StreamingGate:
-    """A `TrainerPort` that postpones gradients for which the trainer should not take its GPUs yet.
+    """A `TrainerPort` wrapper that defers gradient accumulation until the trainer should take its pooled GPUs.
 
-    A postponed part ends at once. The next part or the step computes it, and likewise what was discarded.
-    now_s: the run's own clock.
+    A deferred accumulation is reported as finished immediately. The next accumulation or the train step
+    computes it, along with any gradients that were discarded.
+
+    Args:
+        now_s: The run's own clock.
     """
 
     def __init__(
         self, trainer: TrainerPort, protocol: PoolProtocol, emit: Emit, now_s: Callable[[], float]
     ) -> None:
         self._trainer, self._protocol, self._emit, self._now_s = trainer, protocol, emit, now_s
-        self._parts: list[AccumulateGradients] = []  # of the next step
-        self._computed = (0, 0)  # `num_discards` at the time, and how many parts the trainer has had
+        self._parts: list[AccumulateGradients] = []  # The accumulations requested for the next step.
+        # `num_discards` when parts were last sent to the trainer, and the number of parts sent by then.
+        self._computed = (0, 0)
 
     def _missing(self) -> list[AccumulateGradients]:
         num_discards, num_parts = self._computed
         return self._parts[num_parts if num_discards == self._protocol.num_discards else 0 :]
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """See `TrainerPort`."""
+        """Accumulate gradients for these groups and any deferred groups, or defer them if it is too early.
+
+        An action without groups discards the accumulated gradients.
+        """
         self._parts.append(action)
         if not action.group_ids:
             self._parts, self._computed = [], (0, 0)
@@ -367,15 +408,15 @@ class StreamingGate:
         self._emit(run.GradientsAccumulated(action_id, now_s, now_s))
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """See `TrainerPort`."""
+        """Start a train step, including the trajectories whose gradients were deferred or discarded."""
         tokens = tuple(chain(*(part.trajectory_tokens for part in self._missing()), action.trajectory_tokens))
         self._parts, self._computed = [], (0, 0)
         self._trainer.start_step(action_id, replace(action, trajectory_tokens=tokens))
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
-        """See `TrainerPort`."""
+        """Forward the request to publish weights to the wrapped trainer."""
         self._trainer.publish(action_id, action)
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
-        """See `TrainerPort`."""
+        """Forward the resize request to the wrapped trainer."""
         self._trainer.resize(action_id, action)

@@ -1,7 +1,4 @@
-"""The interface for external drivers: `ControlPlane` for the pool, `Coordinator` for one pipeline's engines.
-
-Each `ControlPlane` call is one event and returns a `FleetStep`, whose commands the caller performs. No call blocks:
-GPUs arrive as `GrantGpus`. A rejected call raises UserError and changes nothing.
+"""The API for external frameworks: `ControlPlane` for the GPU pool, `Coordinator` for one pipeline's engines.
 
 `Coordinator` yields the operations that move an engine through these states:
 
@@ -10,7 +7,7 @@ GPUs arrive as `GrantGpus`. A rejected call raises UserError and changes nothing
 - To sleep, it closes routing, aborts turns, releases memory, and confirms that the memory is free.
 - To wake, it restores memory, loads the latest published weights (initially step -1), and opens routing.
 - A failure leaves the engine `broken`, which gets no turns, and is reported to the pool.
-- A sync reaches all active engines or raises. Paused engines resume either way.
+- A weight sync reaches all active engines or raises. Paused engines resume either way.
 """
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
@@ -29,7 +26,15 @@ from libra.fleet.registration import Pool, allocate_pipeline_id, register
 
 
 class ControlPlane:
-    """The pool's orchestrator and scheduler calls. rng: for ids only."""
+    """The API through which external frameworks register pipelines and request GPUs from a shared pool.
+
+    Each call that takes `now` submits one event and returns a `FleetStep`, whose commands the caller
+    executes. No call blocks: GPUs arrive as a `GrantGpus` command. A rejected call raises `UserError` and
+    changes nothing.
+
+    Args:
+        rng: Used only to generate pipeline ids.
+    """
 
     def __init__(self, pool: Pool, fleet: FleetController, rng: np.random.Generator) -> None:
         self._pool = pool
@@ -40,7 +45,7 @@ class ControlPlane:
     # Orchestrator
 
     def allocate_pipeline_id(self, kind: str) -> str:
-        """A new id; never the same again."""
+        """Return a pipeline id that this control plane has never issued before."""
         pipeline_id = allocate_pipeline_id(kind, self._rng, self._given)
         self._given.add(pipeline_id)
         return pipeline_id
@@ -56,7 +61,10 @@ class ControlPlane:
         weight: float = 1.0,
         costs: MoveCosts | None = None,
     ) -> FleetStep:
-        """See `libra.fleet.registration.register`."""
+        """Validate a pipeline and register it with the pool.
+
+        `libra.fleet.registration.register` explains the arguments.
+        """
         spec = register(
             pipeline_id,
             cluster_tp_configs,
@@ -69,15 +77,15 @@ class ControlPlane:
         return self._tell(now, ev.PipelineRegistered(spec))
 
     def admit_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
-        """From now on its requests are heard."""
+        """Admit a registered pipeline, so that the pool accepts its GPU requests."""
         return self._tell(now, ev.PipelineAdmitted(pipeline_id))
 
     def unregister_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
-        """Its requests are withdrawn, and it is told to stop; its GPUs are free once it says that it has."""
+        """Withdraw a pipeline's requests and order it to stop. Its GPUs are freed once it confirms the stop."""
         return self._tell(now, ev.PipelineClosed(pipeline_id, "unregistered"))
 
     def kill_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
-        """The same for one that may not answer: its GPUs count as unhealthy until they are seen to be free."""
+        """Stop a pipeline that may be unresponsive, marking its GPUs unhealthy until they are confirmed free."""
         return self._tell(now, ev.PipelineFailed(pipeline_id, "killed"))
 
     # Scheduler
@@ -85,7 +93,11 @@ class ControlPlane:
     def request_gpus(
         self, now: float, cluster_id: str, priority: Priority, *, step: int = 0, target: int | None = None
     ) -> FleetStep:
-        """All GPUs of a cluster, or, at GENERATION, some ranks of rollout `step`, of `target` trajectories."""
+        """Request all GPUs of a cluster (one role of a pipeline, such as its trainer).
+
+        At `GENERATION` priority, instead request a variable number of engines for rollout number `step`,
+        which needs `target` trajectories.
+        """
         pipeline_id, role = split_cluster_id(cluster_id)
         if priority is not Priority.GENERATION:
             return self._tell(now, ev.GpusRequested(pipeline_id, role, priority))
@@ -96,13 +108,13 @@ class ControlPlane:
         return self._tell(now, ev.DemandOpened(pipeline_id, step, target))
 
     def notify_release_gpus(self, now: float, cluster_id: str) -> FleetStep:
-        """They are free. Twice is refused."""
+        """Notify the pool that a cluster's GPUs are free. A second release is rejected."""
         return self._tell(now, ev.GpusReleased(*split_cluster_id(cluster_id)))
 
     def notify_release_then_request_gpus(
         self, now: float, cluster_id: str, then_cluster_id: str, priority: Priority
     ) -> FleetStep:
-        """Both or neither."""
+        """Atomically release the GPUs of `cluster_id` and request those of `then_cluster_id`."""
         then = ev.GpusRequested(*split_cluster_id(then_cluster_id), priority)
         return self._tell(now, ev.GpusReleased(*split_cluster_id(cluster_id), then))
 
@@ -114,7 +126,7 @@ class ControlPlane:
 
 
 class EngineState(Word):
-    """The state of an engine. A SHELL has never been built."""
+    """The lifecycle state of an inference engine. `SHELL` means that it has not been built yet."""
 
     SHELL = "shell"
     OFFLOADED = "offloaded"
@@ -125,7 +137,7 @@ class EngineState(Word):
 
 
 class EngineWork(Word):
-    """What is done to engines."""
+    """An operation on inference engines during sleep, wake-up or weight sync."""
 
     CLOSE_ROUTING = "close_routing"
     ABORT = "abort"
@@ -149,7 +161,11 @@ TO_SLEEP: Final = (
 
 @value
 class OnEngines:
-    """Do this to these engines, all at once. step: of the weights, where it loads some."""
+    """An instruction to run one operation on several engines concurrently.
+
+    Attributes:
+        step: The train step of the weights to load, if the operation loads weights.
+    """
 
     work: EngineWork
     engines: tuple[int, ...]
@@ -160,7 +176,10 @@ EngineSteps: TypeAlias = Generator[OnEngines, Any, None]
 
 
 class Coordinator:
-    """Orders sleep, wake and weight sync. Engine i is rank i of the pipeline's rollout."""
+    """Sequences the sleep, wake-up and weight sync operations of one pipeline's inference engines.
+
+    Engine i is rank i of the pipeline's rollout.
+    """
 
     def __init__(self, pipeline_id: str, num_engines: int) -> None:
         self._pipeline_id = pipeline_id
@@ -169,21 +188,27 @@ class Coordinator:
         self._is_bootstrapped = False
 
     def get_active_engines(self) -> tuple[int, ...]:
-        """Those that turns may go to."""
+        """Return the indices of the engines that can serve requests."""
         return self._in_state(EngineState.ACTIVE)
 
     def state(self, engine: int) -> EngineState:
-        """Of one."""
+        """Return an engine's lifecycle state."""
         return self._states[engine]
 
     def publish_cache_ready_step(self, step: int) -> None:
-        """Weights of this step lie in host memory: who wakes from now on loads them. -1: those of the start."""
+        """Record that the weights of `step` are in host memory, for waking engines to load.
+
+        Step -1 stands for the initial weights.
+        """
         if self._ready_step is not None and step < self._ready_step:
             self._refuse(f"publish step {step}", f"step {self._ready_step} is published already")
         self._ready_step = step
 
     def bootstrap_active_engines(self, active: Collection[int]) -> None:
-        """Engines are built: these serve, and the others are offloaded. Once; nobody may serve yet."""
+        """Record that the engines are built, with those in `active` serving and the others offloaded.
+
+        Call this only once. `active` may be empty, and must be if no weights are published yet.
+        """
         if self._is_bootstrapped:
             self._refuse("bootstrap", "its engines have been built already")
         if active and self._ready_step is None:
@@ -193,8 +218,11 @@ class Coordinator:
             self._states[engine] = EngineState.ACTIVE if engine in active else EngineState.OFFLOADED
 
     def resize_infer(self, remove: Iterable[int] = (), add: Iterable[int] = ()) -> EngineSteps:
-        """Put engines to sleep, then wake others. Raises UserError, at the first step, and has changed nothing, where
-        one of them is in another state than that takes.
+        """Yield the operations that put the engines in `remove` to sleep and then wake those in `add`.
+
+        Raises:
+            UserError: On the first iteration, before any change, if an engine is in the wrong state or there
+                are no published weights to wake with.
         """
         asleep, awake = tuple(sorted(remove)), tuple(sorted(add))
         self._require(asleep, EngineState.ACTIVE, "put to sleep")
@@ -205,7 +233,7 @@ class Coordinator:
         yield from self._change(awake, self._to_wake(), EngineState.LOADING, EngineState.ACTIVE)
 
     def sync_base_weights_to_active(self, step: int) -> EngineSteps:
-        """Weights of `step` are published and go to all that are active; without any that is all."""
+        """Publish the weights of `step`, and yield the operations that load them into any active engines."""
         self.publish_cache_ready_step(step)
         active = self.get_active_engines()
         if not active:
@@ -217,7 +245,10 @@ class Coordinator:
             yield OnEngines(EngineWork.RESUME, active, step)
 
     def _to_wake(self) -> Iterator[EngineWork]:
-        """No sync reaches engines that are not active yet, so they load what is published meanwhile themselves."""
+        """Yield the operations that wake engines, reloading weights if newer ones are published meanwhile.
+
+        The reload is needed because a weight sync reaches only active engines.
+        """
         yield EngineWork.TAKE_MEMORY
         loaded_step = self._ready_step
         yield EngineWork.LOAD_WEIGHTS
@@ -242,7 +273,8 @@ class Coordinator:
         try:
             for work in works:
                 step = -1 if self._ready_step is None else self._ready_step
-                yield OnEngines(work, engines, step)  # the step of now: newer weights may have come meanwhile
+                # Use the current step, because newer weights may have been published meanwhile.
+                yield OnEngines(work, engines, step)
         except BaseException:
             self._set(engines, EngineState.BROKEN)
             raise

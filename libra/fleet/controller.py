@@ -1,11 +1,14 @@
-"""The pool's controller, which turns events into commands, and the policy that decides when to ask the allocator.
+"""The shared GPU pool's controller, and the policy that decides when to call the allocator.
+
+A driver runs this loop:
 
     step = fleet.handle(now, event)
-    for command in step.commands: tell(command.pipeline_id, command)
+    for command in step.commands: send(command.pipeline_id, command)
     wake_me_at(step.look_again_s)      # and then handle(now, Tick())
 
-A request that cannot be granted sets `step.refused` and changes nothing. A pipeline that fails or answers too late is
-quarantined with its GPUs; with `strict` it ends all pipelines. One that is silent for `lease_s` is closed.
+An invalid request sets `step.refused` and changes nothing. A pipeline that fails or responds too late is
+quarantined with its GPUs. With `strict`, that also stops all other pipelines. A pipeline that is silent for
+`lease_s` is closed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -28,14 +31,18 @@ from libra.fleet.view import NO_CHANGE, Allocator, FleetPlan, FleetView, GangSta
 Commands: TypeAlias = list[Command]
 
 PEER_FAILED: Final = "strict: "
-"""How the reason of a `StopPipeline` begins that another pipeline's failure has caused."""
+"""The prefix of a `StopPipeline` reason if another pipeline's failure caused the stop."""
 
 
 @dataclass(frozen=True, slots=True)
 class FleetConfig:
-    """lease_s: silence after which a pipeline is closed; 0: never. move_timeout_s: for a rank to wake or go to sleep.
+    """Timeouts and failure handling for the controller of a shared GPU pool.
 
-    strict: one pipeline's failure stops all of them. debug: recount the ledger after every event.
+    Attributes:
+        lease_s: How long a pipeline may be silent before it is closed, or 0 for no limit.
+        move_timeout_s: The time limit for a rollout replica to wake or go to sleep.
+        strict: Whether one pipeline's failure stops all pipelines.
+        debug: Whether to verify the GPU accounting after every event.
     """
 
     lease_s: float = 0.0
@@ -51,16 +58,22 @@ class FleetConfig:
 
 
 class FleetPolicy(Protocol):
-    """`libra.policies.base.Policy` with the pool's own events, view and intentions."""
+    """A scheduling policy for a shared GPU pool, analogous to `libra.policies.base.Policy` for a single run."""
 
     def on_event(self, now: float, event: ev.FleetEvent, view: FleetView) -> Iterable[FleetPlan]:
-        """What to change in answer to `event`."""
+        """Return the changes in GPU allocation to make in response to `event`."""
         ...
 
 
 @value
 class FleetStep:
-    """Event number `seq`, what it led to, and when to come again with a `Tick` at the latest."""
+    """The result of handling one GPU pool event: the plans applied and the commands to execute.
+
+    Attributes:
+        seq: The event's sequence number.
+        refused: Why the event was rejected, or empty.
+        look_again_s: The time by which the driver must send a `Tick`.
+    """
 
     seq: int
     now_s: float
@@ -72,7 +85,7 @@ class FleetStep:
 
 
 class FleetController:
-    """Handles the pool's events, one at a time."""
+    """The controller of a shared GPU pool, which turns events from pipelines into commands, one at a time."""
 
     def __init__(self, num_gpus: int, policy: FleetPolicy, config: FleetConfig | None = None) -> None:
         self._config = config or FleetConfig()
@@ -84,16 +97,20 @@ class FleetController:
 
     @property
     def view(self) -> FleetView:
-        """Read-only, for drivers, metrics and tests."""
+        """A read-only view of the pool's state, for drivers, metrics and tests."""
         return self._ledger
 
     @property
     def changed_rates(self) -> Mapping[str, Rates]:
-        """For metrics: what pipelines have and are due, of those for which the last event has changed it."""
+        """The actual and fair-share GPU counts that the last event changed, by pipeline, for metrics."""
         return self._ledger.arrears.rates.changed
 
     def handle(self, now: float, event: ev.FleetEvent) -> FleetStep:
-        """Take in one event at `now` seconds. Raises PlanRefused for an allocator's defect."""
+        """Apply an event at `now` seconds, call the policy and return the resulting commands.
+
+        Raises:
+            PlanRefused: If the allocator returns an invalid plan, which is a bug.
+        """
         ledger = self._ledger
         assert now >= ledger.now_s, f"{event} at {now} comes before {ledger.now_s}"
         ledger.now_s = now
@@ -122,7 +139,7 @@ class FleetController:
         return FleetStep(seq, now, event, tuple(plans), tuple(commands), refused, self._look_again_s())
 
     def _take_in(self, event: ev.FleetEvent) -> Commands:  # noqa: C901 - one case a type
-        """Change the ledger by what has happened. Raises UserError, and has changed nothing, for a wrong request."""
+        """Apply an event to the pool's state. An invalid request raises `UserError` and changes nothing."""
         ledger = self._ledger
         match event:
             case ev.RankAwake():
@@ -176,9 +193,9 @@ class FleetController:
         return []
 
     def _leaves_all_as_it_is(self, event: ev.FleetEvent) -> bool:
-        """Whether it changes nothing that `FleetView.revision` counts; asked before it is taken in."""
+        """Return whether an event, not yet applied, is too minor to increment `FleetView.revision`."""
         if isinstance(event, ev.RankAsleep):
-            # If others have been promised all of its GPUs, nobody can wake there.
+            # If all of the rank's GPUs are promised to others, no further rank can wake on them.
             return not rank_gpus(self._ledger, event.pipeline_id, event.rank) & ~self._ledger.promised
         if not isinstance(event, ev.ProgressReported):
             return type(event) in ev.QUIET
@@ -267,13 +284,17 @@ class FleetController:
 
 
 SETTLE_S: Final = 1.0
-"""Ranks that wake within so long of each other are one reason to ask; a tenth of what wakes one, or less."""
+"""The window in which replica wake-ups are batched into one allocator call. It is at most a tenth of the time
+to wake a replica.
+"""
 
 
 class Allocation:
-    """Calls the allocator. An allocator with `minds_progress = False` is not asked because of progress alone, which
-    is most of what a pool hears: `FleetView.revision`; nor at once because a rank serves that no gang waits for. What
-    it wanted to look at again, and when, holds until it is asked.
+    """A GPU pool policy that calls an allocator, skipping events that cannot change its decision.
+
+    An allocator with `minds_progress = False` is not called for mere progress reports, which are most events
+    (see `FleetView.revision`). Its call is also delayed after a replica wakes, unless a request is waiting
+    for that replica's GPUs. The allocator's `look_again_s` stays in effect until its next call.
     """
 
     def __init__(self, allocator: Allocator) -> None:
@@ -283,7 +304,7 @@ class Allocation:
         self._pause = NO_CHANGE
 
     def on_event(self, now: float, event: ev.FleetEvent, view: FleetView) -> Iterable[FleetPlan]:
-        """One plan."""
+        """Return a single plan: the allocator's decision, or an empty plan if the call is skipped."""
         is_quiet = type(event) in ev.QUIET or (not self._minds_progress and view.revision == self._revision)
         if now < self._pause.look_again_s:
             if is_quiet:
@@ -301,6 +322,6 @@ class Allocation:
 
 
 def _is_waited_for(event: ev.RankAwake, view: FleetView) -> bool:
-    """Whether a gang could have been served but for this rank, which had to wake before it can sleep."""
+    """Return whether a GPU request is waiting on this replica, which had to finish waking before it can sleep."""
     gpus = rank_gpus(view, event.pipeline_id, event.rank)
     return any(gang.state is GangState.WAITING for gang in view.gangs.values() if gang.gpus & gpus)

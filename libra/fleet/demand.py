@@ -1,10 +1,8 @@
-"""How much rollout a pipeline still wants. It lasts: known from the signal before a rollout until it is closed.
+"""Tracking of a pipeline's rollout demand: how many trajectories it still needs from a shared GPU pool.
 
-Four states are distinct. *Unknown*: nobody has said anything yet. *Open*: so many trajectories are wanted. *Closed*:
-none, until the next signal. *Paused*: all wait for tools.
-Who has no open demand needs no GPUs for rollout and gives them to whoever has.
-
-There is one unit, the trajectory. Pipelines compare by what theirs cost, `gpu_s_each`.
+Demand persists from the signal that precedes a rollout until it is closed. A pipeline without open demand
+needs no rollout GPUs, and yields them to other pipelines. Demand is always counted in trajectories, and
+pipelines are compared by their cost per trajectory, `gpu_s_each`.
 """
 
 from collections.abc import Callable
@@ -18,7 +16,14 @@ DEMAND_UNIT: Final = "trajectories"
 
 
 class DemandState(Word):
-    """See the module."""
+    """Whether a pipeline currently needs rollout GPUs.
+
+    Attributes:
+        UNKNOWN: The pipeline has not reported yet.
+        OPEN: It needs trajectories.
+        CLOSED: It needs none until its next rollout.
+        PAUSED: All its trajectories are waiting for tools.
+    """
 
     UNKNOWN = "unknown"
     OPEN = "open"
@@ -26,16 +31,19 @@ class DemandState(Word):
     PAUSED = "paused"
 
 
-_OPEN: Final = DemandState.OPEN  # see `Word`
+_OPEN: Final = DemandState.OPEN  # Cached, because enum member lookup is slow (see `Word`).
 
 
 @dataclass(slots=True)
 class Demand:
-    """Of one pipeline.
+    """The number of trajectories that one pipeline needs in its current rollout, and its progress.
 
-    rollout_id: of the rollout that was opened or closed last. target, completed: its trajectories. gpu_s_each:
-    GPU-seconds that one is expected to take. reported: progress has come since it was opened. served: a rank has
-    served since then.
+    Attributes:
+        rollout_id: The rollout most recently opened or closed.
+        target, completed: That rollout's required and finished trajectories.
+        gpu_s_each: The expected GPU-seconds per trajectory.
+        reported: Whether progress has been reported since the rollout opened.
+        served: Whether a replica has been active since the rollout opened.
     """
 
     state: DemandState = DemandState.UNKNOWN
@@ -47,7 +55,7 @@ class Demand:
     served: bool = False
 
     def open(self, rollout_id: int, target: int, gpu_s_each: float) -> None:
-        """A rollout is about to begin. One that is not newer than the last is known already."""
+        """Start tracking a new rollout. Ignore it unless `rollout_id` is newer than the last."""
         if rollout_id <= self.rollout_id:
             return
         self.state, self.rollout_id = DemandState.OPEN, rollout_id
@@ -55,8 +63,10 @@ class Demand:
         self.reported = self.served = False
 
     def report(self, rollout_id: int, completed: int, target: int) -> None:
-        """Progress of a rollout; of an old or closed one it says nothing. Neither number goes back, but the first
-        target that is reported counts for what was said before.
+        """Record a rollout's progress, ignoring reports for old or closed rollouts.
+
+        Neither count ever decreases, except that the first reported target replaces the target given to
+        `open`.
         """
         self.open(rollout_id, target, self.gpu_s_each)
         if rollout_id == self.rollout_id and (self.is_open or self.state is DemandState.PAUSED):
@@ -65,35 +75,37 @@ class Demand:
             self.reported = True
 
     def close(self, rollout_id: int) -> None:
-        """This rollout is over; a newer one is not."""
+        """Mark a rollout as finished, unless a newer rollout is already known."""
         if rollout_id >= self.rollout_id:
             self.state, self.rollout_id = DemandState.CLOSED, rollout_id
 
     def pause(self, is_paused: bool) -> None:
-        """Pause an open demand, or open a paused one again. No effect on any other."""
+        """Pause an open demand, or resume a paused demand. Do nothing in other states."""
         if self.state in (DemandState.OPEN, DemandState.PAUSED):
             self.state = DemandState.PAUSED if is_paused else DemandState.OPEN
 
     @property
     def is_open(self) -> bool:
-        """Somebody waits for trajectories."""
+        """Whether the pipeline currently needs rollout GPUs."""
         return self.state is _OPEN
 
     @property
     def remaining(self) -> int:
-        """Trajectories that are still to come; 0 unless it is open."""
+        """The number of trajectories still needed, or 0 unless the demand is open."""
         return self.target - self.completed if self.state is _OPEN and self.target > self.completed else 0
 
     @property
     def remaining_gpu_s(self) -> float:
-        """The same in GPU-seconds."""
+        """The expected GPU-seconds for the remaining trajectories."""
         return self.remaining * self.gpu_s_each
 
 
 class ToolWaits:
-    """Pauses a pipeline's demand when all its trajectories have waited for tools for `after_s` seconds.
+    """Pauses a pipeline's demand for rollout GPUs once all its trajectories have waited `after_s` for tools.
 
-    later: calls its second argument after so many seconds. pause: tells the pool, as in `DemandPaused`.
+    Args:
+        later: Schedules a callback after a delay in seconds.
+        pause: Notifies the pool of a pause (true) or resumption (false), as in `DemandPaused`.
     """
 
     def __init__(
@@ -103,11 +115,14 @@ class ToolWaits:
         pause: Callable[[bool], None],
     ) -> None:
         self._after_s, self._later, self._pause = after_s, later, pause
-        self._wait: object | None = None  # stands for the one under way
+        self._wait: object | None = None  # Identifies the current wait.
         self._is_paused = False
 
     def follow(self, view: ClusterView) -> None:
-        """Call it after every step of the pipeline's controller."""
+        """Start the pause timer if all active trajectories are in tool calls, or else cancel it and resume.
+
+        Call this after every step of the pipeline's controller.
+        """
         if not 0 < view.num_active == view.count(Place.IN_TOOL):
             self._wait = None
             if self._is_paused:

@@ -1,9 +1,11 @@
-"""How many GPUs each pipeline has for its rollout, how many are its due, and what it is owed.
+"""Fair-share accounting of rollout GPUs: each pipeline's allocation, fair share and accumulated deficit.
 
-A GPU's time is due to the pipelines that could use it just then: they reach it, have open demand, and no cluster
-holds it for something else; each by its weight. Nobody is due more ranks than it has trajectories to come, and what
-it leaves is due to nobody. What a pipeline has are the GPUs of its ranks that wake, serve or go to sleep. Both
-count only while its demand is open, and are exact from change to change.
+A GPU's time is divided by weight among the pipelines that could use it at that moment: their rollout is
+mapped to it, their demand is open, and it is not held for another role, such as training. A fair share is
+capped at one replica per remaining trajectory, and the excess is not redistributed.
+
+A pipeline's allocation is the GPUs of its waking, serving and draining replicas. Allocation and fair share
+count only while its demand is open, and are exact between changes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,20 +23,27 @@ from libra.fleet.view import FleetView, GangState
 from libra.workloads.table import Floats
 
 MEMORY_S: Final = 3600.0
-"""What was owed so long ago counts for 1 / e: fairness is asked of an hour."""
+"""The time constant with which past GPU deficits decay exponentially, so that fairness is judged over an hour."""
 
 TOLD_EVERY_S: Final = 240.0
-"""A few turns of `fair_share`: what is owed within one, turns even out."""
+"""The interval at which GPU deficits are published. It spans a few time slices of `fair_share`, because
+rotation evens out the deficits within one interval.
+"""
 
 
 def next_told_s(now_s: float) -> float:
-    """When it is next told what pipelines are owed."""
+    """Return the next time at which the pipelines' fair-share deficits are published."""
     return (now_s // TOLD_EVERY_S + 1.0) * TOLD_EVERY_S
 
 
 @value
 class Rates:
-    """Of one pipeline just now. is_open: its demand. is_unserved: it is, and no rank serves."""
+    """One pipeline's current and fair-share number of rollout GPUs.
+
+    Attributes:
+        is_open: Whether the pipeline needs rollout GPUs.
+        is_unserved: Whether it needs them but has no serving replica.
+    """
 
     is_open: bool = False
     is_unserved: bool = False
@@ -46,7 +55,11 @@ CLOSED: Final = Rates()
 
 
 class DueRates:
-    """Of the pipelines of a pool. changed: the rates that the last event has changed; `CLOSED` for who has gone."""
+    """A tracker of each pipeline's current and fair-share number of rollout GPUs in a shared pool.
+
+    Attributes:
+        changed: The rates that the last event changed, with `CLOSED` for pipelines that have left.
+    """
 
     def __init__(self, view: FleetView) -> None:
         self.changed: dict[str, Rates] = {}
@@ -61,7 +74,8 @@ class DueRates:
         self._groups, self._weights = _groups([one.spec for one in pipelines.values()])
         self._held = NO_GPUS
         self._unheld = np.array([gpus.bit_count() for gpus in self._groups], dtype=np.float64)
-        self._due: Floats = np.zeros(len(pipelines))  # before what a pipeline has a use for
+        # Fair shares, before capping at what each pipeline can use.
+        self._due: Floats = np.zeros(len(pipelines))
         self._wanted = self._weights * [one.demand.is_open for one in pipelines.values()]
         self._add_up_wanted()
 
@@ -70,7 +84,7 @@ class DueRates:
         self._total = np.where(total > 0.0, total, np.inf)
 
     def observe(self, event: ev.FleetEvent, commands: Sequence[Command]) -> None:
-        """The ledger has taken in an event, and what came of it."""
+        """Update the current and fair-share GPU counts after the pool has applied an event and issued `commands`."""
         self.changed = {}
         if type(event) in ev.QUIET and not commands:
             return
@@ -80,7 +94,8 @@ class DueRates:
         for command in commands:
             names.append(command.pipeline_id)
             dues_differ |= isinstance(command, GrantGpus)
-        if len(pipelines) != len(self._names):  # no event lets one come and another go
+        # Comparing counts suffices, because no event both adds and removes a pipeline.
+        if len(pipelines) != len(self._names):
             names, dues_differ = [*self._names, *pipelines], True
             self._regroup()
         elif name in pipelines and (is_open := pipelines[name].demand.is_open) != self._rates[name].is_open:
@@ -106,7 +121,7 @@ class DueRates:
             self._rates[name] = self.changed[name] = rates
 
     def _share_out(self) -> list[str]:
-        """Work out the GPUs that are due to each pipeline; returns those for which that is news."""
+        """Recompute each pipeline's fair share of GPUs, and return the pipelines whose share changed."""
         held, is_held = NO_GPUS, GangState.HELD
         for gang in self._view.gangs.values():
             if gang.state is is_held:
@@ -121,23 +136,23 @@ class DueRates:
 
 @value
 class _Debt:
-    """So much was owed at since_s, and so many GPUs of its due has it lacked from then on."""
+    """A pipeline's GPU-second deficit at `since_s`, and how many GPUs below its fair share it has been since."""
 
     since_s: float = 0.0
     owed_gpu_s: float = 0.0
     lacks_gpus: float = 0.0
 
     def at(self, now_s: float) -> float:
-        """GPU-seconds that are owed then."""
+        """Return the exponentially decayed deficit at `now_s`, in GPU-seconds."""
         kept = exp((self.since_s - now_s) / MEMORY_S)
         return kept * self.owed_gpu_s + (1.0 - kept) * MEMORY_S * self.lacks_gpus
 
 
 class Arrears:
-    """GPU-seconds that pipelines were due and did not have, less what they had beyond their due.
+    """A tracker of each pipeline's deficit: its fair share of GPU-seconds minus what it received.
 
-    Told as of the last full `TOLD_EVERY_S`: so a decision does not hang on when it is taken, on what it leads to
-    itself, or on events of those who share no GPU.
+    Deficits are published as of the last multiple of `TOLD_EVERY_S`. So an allocation decision does not
+    depend on its exact timing, on its own effects, or on events of pipelines that share no GPU.
     """
 
     def __init__(self, view: FleetView) -> None:
@@ -148,7 +163,10 @@ class Arrears:
         self._next_told_s = TOLD_EVERY_S
 
     def owed_gpu_s(self, now_s: float) -> Mapping[str, float]:
-        """By pipeline; below 0 where it has had more than its due. Without those who have come since."""
+        """Return each pipeline's fair-share deficit in GPU-seconds, as of the last periodic snapshot.
+
+        A surplus is negative. Pipelines that joined after the snapshot are omitted.
+        """
         if now_s >= self._next_told_s:
             self._next_told_s = next_told_s(now_s)
             self._told = {
@@ -157,7 +175,7 @@ class Arrears:
         return self._told
 
     def observe(self, now_s: float, event: ev.FleetEvent, commands: Sequence[Command]) -> None:
-        """See `DueRates`."""
+        """Update the fair-share deficits after the pool has applied an event and issued `commands`."""
         self.owed_gpu_s(now_s)
         self.rates.observe(event, commands)
         for name, rates in self.rates.changed.items():
@@ -169,7 +187,11 @@ class Arrears:
 
 
 def _groups(specs: list[PipelineSpec]) -> tuple[list[GpuSet], Floats]:
-    """GPUs that the same pipelines reach; and the weight of each pipeline in each group, [groups, pipelines]."""
+    """Group GPUs by the set of pipelines whose rollout can use them.
+
+    Returns:
+        The groups' GPUs, and each pipeline's weight in each group as a [groups, pipelines] matrix.
+    """
     reached_by: dict[int, int] = {}
     for index, spec in enumerate(specs):
         for gpu in spec.rollout.gpu_ids:

@@ -1,8 +1,8 @@
-"""The messages between a pool and its pipelines: events come in, commands go out.
+"""The events that pipelines send to a shared GPU pool, and the commands that the pool sends back.
 
-A command is answered by an event of the same epoch or by `PipelineFailed`. An answer with an old epoch is ignored.
-Drivers report GPUs as free (`RankAsleep`, `GpusReleased`, `PipelineStopped`) only after reading their memory, not on
-an engine's reply alone.
+A command is acknowledged by an event with the same epoch, or by `PipelineFailed`. Acknowledgments with an old
+epoch are ignored. Drivers report GPUs as free (`RankAsleep`, `GpusReleased`, `PipelineStopped`) only after
+checking GPU memory, never on an engine's response alone.
 """
 
 from math import inf
@@ -17,21 +17,21 @@ from libra.fleet.pipeline import PipelineSpec
 
 @value
 class PipelineRegistered:
-    """It exists and has been checked (`libra.fleet.registration`). Again with the same spec: no effect."""
+    """A pipeline has passed validation (`libra.fleet.registration`). Repeating the same spec has no effect."""
 
     spec: PipelineSpec
 
 
 @value
 class PipelineAdmitted:
-    """From now on its requests are heard. Again: no effect."""
+    """A registered pipeline may start requesting GPUs. Repeating the event has no effect."""
 
     pipeline_id: str
 
 
 @value
 class PipelineClosed:
-    """It is over, or is to be: its requests are withdrawn, and it is told to stop."""
+    """A pipeline has finished or should end, so the pool withdraws its requests and orders it to stop."""
 
     pipeline_id: str
     reason: str = "closed"
@@ -39,14 +39,14 @@ class PipelineClosed:
 
 @value
 class PipelineStopped:
-    """All of its processes are gone and their GPUs are free."""
+    """All of a pipeline's processes have exited, and its GPUs are free."""
 
     pipeline_id: str
 
 
 @value
 class PipelineFailed:
-    """Something of it broke: it is quarantined, and its GPUs with it until it has stopped."""
+    """A pipeline has failed, so the pool quarantines it and its GPUs until it has stopped."""
 
     pipeline_id: str
     reason: str
@@ -54,9 +54,11 @@ class PipelineFailed:
 
 @value
 class GpusRequested:
-    """A cluster wants all of its GPUs, at any priority but GENERATION. Ends as `GrantGpus`.
+    """A request for all GPUs of one role of a pipeline, such as its trainer, which `GrantGpus` fulfills.
 
-    expected_s: how long it will hold them, where that is known.
+    Attributes:
+        priority: Any priority except `GENERATION`.
+        expected_s: How long the GPUs will be held, or infinity if unknown.
     """
 
     pipeline_id: str
@@ -67,7 +69,7 @@ class GpusRequested:
 
 @value
 class RequestCancelled:
-    """Nobody waits for these GPUs any more. If they have been granted meanwhile, nobody has used them."""
+    """A pipeline has withdrawn a GPU request. If the GPUs were granted meanwhile, it has not used them."""
 
     pipeline_id: str
     role: Role
@@ -75,9 +77,9 @@ class RequestCancelled:
 
 @value
 class GpusReleased:
-    """A cluster has given back its GPUs, and, in the same breath, asks for those of another where `then` says so.
+    """A pipeline has released one role's GPUs, and atomically makes the request `then`, if given.
 
-    Both or neither. After `actor_infer` at INITIALIZATION its engines exist, asleep.
+    A release by `actor_infer` after `INITIALIZATION` means that its engines are built and asleep.
     """
 
     pipeline_id: str
@@ -87,7 +89,11 @@ class GpusReleased:
 
 @value
 class DemandOpened:
-    """A rollout is about to be dispatched. rollout_id: rises from rollout to rollout."""
+    """A pipeline is about to start a rollout of `target` trajectories, and needs GPUs for it.
+
+    Attributes:
+        rollout_id: A number that increases with each rollout.
+    """
 
     pipeline_id: str
     rollout_id: int
@@ -98,7 +104,10 @@ class DemandOpened:
 
 @value
 class ProgressReported:
-    """So many trajectories of a rollout are there. Repeated, late and reordered reports do no harm."""
+    """A report of how many of a rollout's trajectories are complete.
+
+    Duplicate, late and reordered reports are harmless.
+    """
 
     pipeline_id: str
     rollout_id: int
@@ -109,7 +118,7 @@ class ProgressReported:
 
 @value
 class DemandClosed:
-    """Nothing more is wanted until the next signal."""
+    """A pipeline needs no rollout GPUs until it opens its next rollout."""
 
     pipeline_id: str
     rollout_id: int
@@ -117,7 +126,7 @@ class DemandClosed:
 
 @value
 class DemandPaused:
-    """All trajectories of an open rollout wait for tools, so it wants no GPUs; or, if not `is_paused`, again."""
+    """A rollout needs no GPUs while all its trajectories wait for tools. With `is_paused` false, it resumes."""
 
     pipeline_id: str
     is_paused: bool = True
@@ -125,7 +134,7 @@ class DemandPaused:
 
 @value
 class RanksSampled:
-    """Tokens in flight on each rank, as polled: what would be lost if it went to sleep."""
+    """A poll of the in-flight tokens on each rollout replica, which would be lost if the replica slept."""
 
     pipeline_id: str
     inflight_tokens: tuple[int, ...]
@@ -133,14 +142,14 @@ class RanksSampled:
 
 @value
 class Heartbeat:
-    """The pipeline lives. So does one that sends anything else."""
+    """A signal that a pipeline is alive. Its other messages also count as heartbeats."""
 
     pipeline_id: str
 
 
 @value
 class RankAsleep:
-    """Answers `SleepRank`."""
+    """The acknowledgment of `SleepRank`: a rollout replica is asleep and its GPUs are free."""
 
     pipeline_id: str
     rank: int
@@ -149,7 +158,7 @@ class RankAsleep:
 
 @value
 class RankAwake:
-    """Answers `WakeRank`: it serves the newest published weights."""
+    """The acknowledgment of `WakeRank`: a rollout replica is serving the latest published weights."""
 
     pipeline_id: str
     rank: int
@@ -158,7 +167,7 @@ class RankAwake:
 
 @value
 class Tick:
-    """The time that `FleetStep.look_again_s` named has come."""
+    """A timer event, sent at the time that the controller requested in `FleetStep.look_again_s`."""
 
 
 FleetEvent: TypeAlias = (
@@ -182,14 +191,18 @@ FleetEvent: TypeAlias = (
 )
 
 QUIET: Final = frozenset({Heartbeat, RanksSampled, PipelineRegistered})
-"""Events after which nobody should have other GPUs than before."""
+"""The event types that should never change the GPU allocation."""
 ANSWERS: Final = frozenset({RankAsleep, RankAwake, Tick})
-"""Events that come of the pool's own commands, and say nothing of what anybody wants."""
+"""The event types that result from the pool's own commands and timers, and carry no new demand."""
 
 
 @value
 class SleepRank:
-    """Close its routing, abort or drain, free its memory, make sure of that. Ends as `RankAsleep`."""
+    """A command to put a rollout replica to sleep, acknowledged by `RankAsleep`.
+
+    The pipeline stops routing to the replica, aborts or drains its requests, frees its memory and verifies
+    that it is free.
+    """
 
     pipeline_id: str
     rank: int
@@ -199,7 +212,11 @@ class SleepRank:
 
 @value
 class WakeRank:
-    """Take memory, load the newest published weights, then open its routing. Ends as `RankAwake`."""
+    """A command to wake a rollout replica, acknowledged by `RankAwake`.
+
+    The pipeline allocates memory, loads the latest published weights, and then routes requests to the
+    replica.
+    """
 
     pipeline_id: str
     rank: int
@@ -209,7 +226,7 @@ class WakeRank:
 
 @value
 class GrantGpus:
-    """The GPUs that a cluster asked for are free and its own. Ends as `GpusReleased`."""
+    """A grant of the requested GPUs to one role of a pipeline, which owns them until it sends `GpusReleased`."""
 
     pipeline_id: str
     role: Role
@@ -219,7 +236,7 @@ class GrantGpus:
 
 @value
 class StopPipeline:
-    """End all of its processes. Ends as `PipelineStopped`."""
+    """A command to terminate all of a pipeline's processes, acknowledged by `PipelineStopped`."""
 
     pipeline_id: str
     reason: str

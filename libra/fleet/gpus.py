@@ -1,7 +1,7 @@
-"""Sets of GPUs as the bits of an integer: bit i is GPU i of the pool.
+"""Sets of GPUs as integer bit masks, in which bit i is GPU i of the pool.
 
-Overlap, union and size are then one operation each, as quick for 1,024 GPUs as for 4, so an allocator may ask them of
-every rank of a hundred pipelines in every decision.
+Intersection, union and size are each one operation, as fast for 1,024 GPUs as for 4. So an allocator can
+afford them for every replica of a hundred pipelines in every decision.
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ NO_GPUS: Final[GpuSet] = 0
 
 
 def gpu_set(gpu_ids: Iterable[int]) -> GpuSet:
-    """The set of these GPUs; each at least 0."""
+    """Return the bit mask of the given non-negative GPU ids."""
     gpus = NO_GPUS
     for gpu_id in gpu_ids:
         gpus |= 1 << gpu_id
@@ -21,7 +21,7 @@ def gpu_set(gpu_ids: Iterable[int]) -> GpuSet:
 
 
 def gpu_ids(gpus: GpuSet) -> tuple[int, ...]:
-    """Its members, ascending."""
+    """Return the GPU ids in a bit mask, in ascending order."""
     found: list[int] = []
     while gpus:
         lowest = gpus & -gpus
@@ -31,7 +31,7 @@ def gpu_ids(gpus: GpuSet) -> tuple[int, ...]:
 
 
 def gpu_ranges(gpus: GpuSet) -> str:
-    """For people: `0-7, 12`; empty for none."""
+    """Format a GPU bit mask as ranges, such as `0-7, 12`, or as "" if it is empty."""
     ranges: list[list[int]] = []
     for gpu_id in gpu_ids(gpus):
         if ranges and ranges[-1][-1] == gpu_id - 1:

@@ -1,12 +1,12 @@
-"""Engine step times of any GPU and model, from the datasheet and the model's shape.
+"""An analytic model of inference engine step times, from a GPU's datasheet and a model's architecture.
 
-    decode base    weights read / (bandwidth * share) + launches per layer + the latency of two all-reduces a layer
-    per sequence   sampling + its bytes in the all-reduces + expert routing; in a large batch, its matrix products
-    per context    KV bytes / (bandwidth * share)
-    prefill        FLOPs / (peak * share) + its bytes in the all-reduces + expert routing
-    host           scheduling and output processing per sequence, beside the GPU's step or before it
+    decode base    weight bytes / (bandwidth * efficiency) + launches and two all-reduce latencies per layer
+    per sequence   sampling + all-reduce traffic + expert routing; in a large batch, also matmuls
+    per context    KV bytes / (bandwidth * efficiency)
+    prefill        FLOPs / (peak * efficiency) + all-reduce traffic + expert routing
+    host           scheduling and output processing per sequence, during or before the GPU's step
 
-`AnalyticShares` names the source of each coefficient, and benchmarks/published/README.md gives the errors.
+`AnalyticShares` gives the source of each coefficient, and benchmarks/published/README.md gives the errors.
 """
 
 import math
@@ -22,56 +22,65 @@ from libra.cost.serving.step_time import ReplicaCost
 
 GPUS_PER_NODE: Final = 8
 _SLOWER_B200: Final = 0.8
-"""The `engine_bandwidth_factor` of a GB200, which has the same chip."""
+"""The `engine_bandwidth_factor` of a GB200, which has the same chip as a B200."""
 
 
 @dataclass(frozen=True, slots=True)
 class AnalyticShares:
-    """What an engine reaches of a datasheet, and its host's times. Shares are those of Hopper GPUs.
+    """The analytic model's constants: attainable fractions of a Hopper GPU's peak rates, and fixed overheads.
 
-    Fitted by `python -m benchmarks.published.fit` to the H200 grids and to published vLLM measurements on H100
-    (aiconfigurator's silicon samples, ML.ENERGY, BLIS):
+    `python -m benchmarks.published.fit` fits these to the H200 benchmark grids and to published vLLM
+    measurements on H100 (aiconfigurator's silicon samples, ML.ENERGY, BLIS):
 
-    weights_share, experts_share: of memory bandwidth, when reading dense weights and experts.
-    layer_s: the small kernels of a layer in a decode step. moe_layer_s: what routing adds to that.
-    all_reduce_s: latency of an all-reduce between two GPUs. all_reduce_doubling_s: added for each doubling of ranks.
-    seq_s: sampling a token. decode_routed_passes: times that a decode step moves what it sends to experts.
-    decode_host_seq_s: the host's time per decoding sequence, for scheduling and processing its output.
+    - weights_share, experts_share: The fraction of memory bandwidth reached when reading dense and expert
+      weights.
+    - layer_s, moe_layer_s: The time of a layer's small kernels in a decode step, and the extra for MoE
+      routing.
+    - all_reduce_s, all_reduce_doubling_s: The all-reduce latency on two GPUs, and the extra per doubling of
+      ranks.
+    - seq_s: The time to sample a token.
+    - decode_routed_passes: How many times a decode step moves the activations that it sends to experts.
+    - decode_host_seq_s: The host time per decoding sequence, for scheduling and output processing.
 
-    From measurements on H200 (vLLM 0.26.0; Qwen3-4B, and 14B at TP 1 and 2):
+    These were measured on H200 (vLLM 0.26.0; Qwen3-4B, and 14B at TP 1 and 2):
 
-    kv_share: of memory bandwidth, when reading the KV cache (0.93, 0.95 and 0.88).
-    gemm_share, attention_share: of peak FLOP/s in prefills (attention: 0.675, 0.638 and 0.584).
-    graph_layer_s, eager_layer_s: the host's time per layer of a step with prefill, in piecewise graphs and
-        without: 7.1 and 17.2 ms on 36 layers, 8.0 and 21.7 on 40 at TP 2. host_seq_s: per sequence in such a step
-        (mixed steps of Qwen3-4B). prefill_base_share: fixed part of such a step, of the decode base.
-    workers_share: of host_seq_s, what is felt at TP > 1: 0.2 to 0.5 in the step logs of Qwen3-14B at TP 2 against
-        Qwen3-4B and 8B at TP 1.
-    admission_s: time to first token of a single prompt beyond its step. admission_seq_s: per running sequence.
-    dispersed_kv_factor: multi-turn runs against freshly filled caches, three models: 1.14 to 1.3.
+    - kv_share: The fraction of memory bandwidth reached when reading the KV cache (0.93, 0.95 and 0.88).
+    - gemm_share, attention_share: The fraction of peak FLOP/s reached in prefill (attention: 0.675, 0.638 and
+      0.584).
+    - graph_layer_s, eager_layer_s: The host time per layer of a step with prefill, with and without piecewise
+      CUDA graphs (7.1 and 17.2 ms for 36 layers; 8.0 and 21.7 ms for 40 layers at TP 2).
+    - host_seq_s: The host time per sequence in a step with prefill (from mixed steps of Qwen3-4B).
+    - prefill_base_share: The fixed time of a step with prefill, as a fraction of a decode step's.
+    - workers_share: The fraction of `host_seq_s` that is not overlapped at TP > 1 (0.2 to 0.5, comparing step
+      logs of Qwen3-14B at TP 2 with Qwen3-4B and 8B at TP 1).
+    - admission_s, admission_seq_s: A single prompt's time to first token beyond its prefill step, and the
+      extra per running sequence.
+    - dispersed_kv_factor: The slowdown of KV reads in multi-turn runs over freshly filled caches (1.14 to 1.3
+      on three models).
 
-    From the operator tables of aiconfigurator-core 0.12.0 (Qwen3-30B-A3B, TP 1 to 8):
+    These come from the operator tables of aiconfigurator-core 0.12.0 (Qwen3-30B-A3B, TP 1 to 8):
 
-    routed_passes: as decode_routed_passes, in a prefill. half_width: the columns of an expert's slice on one GPU at
-        which reading it takes twice as long.
+    - routed_passes: The prefill equivalent of `decode_routed_passes`.
+    - half_width: The column count of an expert's per-GPU shard at which reading it takes twice as long.
 
-    Fitted by `python -m benchmarks.engines` to decode steps of SGLang:
+    These describe the exchange of tokens with experts under data-parallel attention:
 
-    exchange_layer_s: what sending tokens to their experts and back adds to a layer under data-parallel attention,
-        whatever the batch.
+    - exchange_layer_s: The time per layer to dispatch and combine tokens, at any batch size. `python -m
+      benchmarks.engines` fits it to SGLang decode steps.
+    - exchange_network_s: The extra time per layer if an engine spans several NVLink domains. In the README of
+      perplexityai/pplx-kernels (8d4a82e9), dispatching and combining one token per GPU takes 83 µs on NVLink,
+      and 165, 171 and 180 µs on 16, 32 and 64 GPUs with InfiniBand.
 
-    From the README of perplexityai/pplx-kernels (8d4a82e9), whose dispatch and combine of one token a GPU take 83 µs
-    on NVLink, and 165, 171 and 180 µs on 16, 32 and 64 GPUs with InfiniBand:
-
-    exchange_network_s: what the network adds to `exchange_layer_s` in an engine that spans several NVLink domains.
-
-    batch_share: a decoding sequence costs at least this share of its matrix products. The rest hides behind the
-        reading of the weights until the batch is bound by compute.
-    is_fitted: false leaves out that bound, the GPU's own factors, FP8's overheads, and all that an all-reduce costs a
-        decode step beyond a fixed latency.
-    is_bounded: false leaves out the experts' products, and lets FP8 sustain the share of its peak that bf16 does.
-    has_slow_kernels: false leaves out what `libra.cost.serving._slow_kernels` adds.
-    has_full_b200_bandwidth: false gives a B200 the bandwidth factor of a GB200, as earlier releases did.
+    Attributes:
+        batch_share: The minimum fraction of its matmul time that a decoding sequence costs. The rest overlaps
+            with reading the weights until the batch is compute-bound.
+        is_fitted: If false, omit the compute bound, GPU-specific factors, FP8 overheads and any decode
+            all-reduce cost beyond a fixed latency.
+        is_bounded: If false, omit the experts' matmuls, and let FP8 sustain the same fraction of its peak as
+            bf16.
+        has_slow_kernels: If false, omit the terms of `libra.cost.serving._slow_kernels`.
+        has_full_b200_bandwidth: If false, give a B200 the bandwidth factor of a GB200, as earlier releases
+            did.
     """
 
     weights_share: float = 0.91
@@ -105,11 +114,14 @@ class AnalyticShares:
     has_full_b200_bandwidth: bool = True
 
     def host_per_seq_s(self, tp: int) -> float:
-        """At TP > 1 launching is the workers' and scheduling the engine's own process, which work side by side."""
+        """Return the host time per sequence that delays a step with prefill.
+
+        It is lower at TP > 1, because workers launch kernels while the engine's own process schedules.
+        """
         return self.host_seq_s * self.process_share(tp)
 
     def process_share(self, tp: int) -> float:
-        """Share of the host's time per sequence that is felt."""
+        """Return the fraction of the per-sequence host time that is not overlapped at this TP size."""
         return 1.0 if tp == 1 else self.workers_share
 
 
@@ -129,14 +141,18 @@ UNFITTED_SHARES: Final = AnalyticShares(
     half_width=0.0,
     is_fitted=False,
 )
-"""The model without anything from published measurements, for `cost.rollout.estimates: tables`.
+"""The analytic model's constants without any fit to published measurements.
 
-A calibration starts from it too, because it has only the terms that a calibration file stores.
+They apply with `cost.rollout.estimates: tables`. Calibration also starts from them, because they enable only
+the terms that a calibration file stores.
 """
 
 
 def attention_s(gpu: Gpu, model: Model, tp: int) -> float:
-    """Prefill attention per (token x context token): four FLOPs per head dimension, heads split over `tp` GPUs."""
+    """Return the prefill attention time per pair of a new token and a context token.
+
+    A pair costs four FLOPs per head dimension, and the heads are split over `tp` GPUs.
+    """
     return model.attention_flops / (tp * gpu.peak_bf16_flops * SHARES.attention_share)
 
 
@@ -156,13 +172,16 @@ def analytic_cost(
     *,
     expert_parallel: bool = False,
 ) -> ReplicaCost:
-    """Coefficients of a replica of `tp` GPUs. expert_parallel: each GPU holds whole experts, not a slice of each.
+    """Estimate the step-time coefficients of a replica on `tp` GPUs from the GPU and model specs.
 
-    With data-parallel attention (`Model.attention_dp`), it always does.
+    Args:
+        expert_parallel: Give each GPU whole experts instead of a shard of each. Data-parallel attention
+            (`Model.attention_dp`) always implies this.
     """
     if model.dp_of(tp) > 1:
         alone = replace(model, attention_dp=())
-        # The published steps of these layouts, to which `exchange_layer_s` is fitted, are slower on a B200.
+        # `exchange_layer_s` is fitted to published steps with data-parallel attention, which are slower on a
+        # B200.
         slower = replace(shares, has_full_b200_bandwidth=False)
         rank = analytic_cost(gpu, alone, model.rank_tp(tp), kv_capacity_tokens, slower, expert_parallel=True)
         layer_s = shares.exchange_layer_s
@@ -184,7 +203,7 @@ def analytic_cost(
     products_s = 2.0 * dense_params / gemm_flops
     routed_products_s = 2.0 * (model.num_active_params - lookup - dense_params) / gemm_flops
     latency_s, link_s = _all_reduces(Fabric(gpu, GPUS_PER_NODE, CollectiveConfig()), model, tp, shares)
-    # Every GPU sorts all tokens by expert and sums the results, whatever its share of the experts is.
+    # Every GPU sorts all tokens by expert and sums the results, however few of the experts it stores.
     routed_s = model.num_expert_layers * model.experts_per_token * model.hidden * BF16_BYTES / bandwidth
     narrow = 1.0 + shares.half_width * (1 if expert_parallel else tp) / model.ffn
     context_bytes, context_flops, state_bytes = model.decode_work(tp)
@@ -243,9 +262,9 @@ def _kernels_s(model: Model, shares: AnalyticShares) -> float:
 
 
 def _all_reduces(fabric: Fabric, model: Model, tp: int, shares: AnalyticShares) -> tuple[float, float]:
-    """The latency of all all-reduces of a step, and their time per token in a large buffer.
+    """Return the total latency of a step's all-reduces, and their time per token for large buffers.
 
-    vLLM has a kernel of its own for up to eight GPUs that NVLink joins, and for any two. Others use NCCL.
+    vLLM uses a custom kernel for up to eight GPUs on NVLink, and for any two GPUs. Otherwise it uses NCCL.
     """
     if tp == 1:
         return 0.0, 0.0

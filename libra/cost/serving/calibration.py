@@ -1,7 +1,7 @@
-"""Reads and writes calibration files: the step-time coefficients of one engine, with their provenance.
+"""Reading and writing of calibration files, which store an inference engine's step-time coefficients.
 
-The `stamp` names GPU, model, TP size, dtype, engine, date and the hashes of the fitted data. Asking a calibration for
-another setup raises `UserError`.
+The `stamp` section records the provenance: GPU, model, TP size, dtype, engine, date and hashes of the fitted
+data. `Calibration.require` raises `UserError` for a different setup.
 
     schema_version: 1
     stamp: {gpu: H200, model: Qwen3-4B, tp: 1, dtype: bfloat16, engine: vllm, engine_version: 0.26.0, ...}
@@ -10,8 +10,8 @@ another setup raises `UserError`.
     derived: {prefill_per_attention_s: ..., ...}
     errors: {decode_mean: 0.022, ...}
 
-`coefficients`, at most `MAX_COEFFICIENTS`, were fitted to that data. `derived` values were measured separately,
-computed, or taken from another calibration, as `notes` says.
+The `coefficients`, at most `MAX_COEFFICIENTS`, were fitted to that data. The `derived` values were measured
+separately, computed, or copied from another calibration, as `notes` explains.
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,21 +37,21 @@ def _adapter(kind: Any) -> TypeAdapter[Any]:
 
 
 class Sections:
-    """Typed views of the sections of a parsed YAML file; every error names the file, section and key."""
+    """A validating reader for the sections of a parsed YAML file. Errors give the file, section and key."""
 
     def __init__(self, content: dict[str, Any], origin: str) -> None:
         self._content = content
         self._origin = origin
 
     def mapping(self, name: str) -> dict[str, Any]:
-        """A section; empty where it is left out."""
+        """Return a section as a dict, which is empty if the section is absent."""
         section = self._content.get(name, {})
         if not isinstance(section, dict):
             raise UserError(f"{self._origin}: {name}: must be a mapping; calibrate again")
         return section  # pyright: ignore[reportUnknownVariableType]
 
     def section(self, name: str, kind: type[Any]) -> Any:
-        """Return a section as a dataclass, whose defaults fill what is left out."""
+        """Parse a section into the dataclass `kind`, using its defaults for missing keys."""
         types: dict[str, Any] = {f.name: f.type if f.type in (int, str, bool) else dict for f in fields(kind)}
         values = self._validated(name, types)
         try:
@@ -63,18 +63,18 @@ class Sections:
             raise UserError(f"{self._origin}: {name}: {missing} missing; calibrate again") from None
 
     def errors(self) -> dict[str, float]:
-        """`errors`: signed numbers by any name."""
+        """Return the `errors` section, which maps arbitrary names to signed fit errors."""
         return self._validated("errors", dict.fromkeys(self.mapping("errors"), float), "number")
 
     def notes(self) -> tuple[str, ...]:
-        """`notes`: a list of texts."""
+        """Return the `notes` section as strings."""
         notes: Any = self._content.get("notes") or []
         if not isinstance(notes, list):
             raise UserError(f"{self._origin}: notes: must be a list of texts; correct it")
         return tuple(map(str, cast("list[Any]", notes)))
 
     def numbers(self, name: str, known: Sequence[str]) -> dict[str, float]:
-        """Finite numbers of 0 or more, by names that are all known."""
+        """Return a section of finite, non-negative numbers, rejecting keys that are not in `known`."""
         return self._validated(
             name, dict.fromkeys(known, _NON_NEGATIVE), "number of 0 or more", "coefficient"
         )
@@ -125,18 +125,20 @@ COEFFICIENTS: Final = (
     "experts_s",
     "admission_per_token_s",
 )
-"""Fields of `ReplicaCost` that a calibration gives, fitted or derived. Add new ones at the end."""
+"""The `ReplicaCost` fields that a calibration supplies, fitted or derived. Append new ones at the end."""
 _REQUIRED: Final = COEFFICIENTS[: COEFFICIENTS.index("experts_s")]
-"""Every file has these. A later coefficient that a file lacks has its default in `ReplicaCost`."""
+"""The coefficients that every file must contain. The others fall back to their `ReplicaCost` defaults."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """What a calibration is of.
+    """The provenance of a calibration: the GPU, model, engine and data that it was fitted to.
 
-    method: measured, or transferred (from another GPU's by the analytic ratio). data: file name -> SHA-256 of what
-    was fitted. development_trace: the one trace among them, empty without. engine_from: calibration whose engine-wide
-    coefficients were taken over, empty without.
+    Attributes:
+        method: `measured`, or `transferred` if scaled from another GPU's calibration by the analytic model.
+        data: The SHA-256 of each fitted data file, by file name.
+        development_trace: The name of the single trace among those files, or empty.
+        engine_from: The calibration whose engine-wide coefficients were copied, or empty.
     """
 
     gpu: str
@@ -153,7 +155,7 @@ class Stamp:
 
     @property
     def engine_key(self) -> tuple[str, ...]:
-        """What calibrations must share to be used in one simulation."""
+        """The fields on which calibrations must agree to be used in the same simulation."""
         return (self.gpu, self.model, self.dtype, self.engine, self.engine_version, self.method)
 
     def __str__(self) -> str:
@@ -165,7 +167,7 @@ class Stamp:
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """Settings of the engine that the data were measured on, with vLLM's names."""
+    """The engine settings under which the calibration data was measured, named as in vLLM."""
 
     max_num_seqs: int
     max_num_batched_tokens: int
@@ -178,7 +180,7 @@ class EngineSettings:
     blocking_launch: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse counts that no engine has; 0 only for no captured graphs."""
+        """Reject counts below 1, except that `capture_tokens` may be 0 for no CUDA graphs."""
         for name in (
             "max_num_seqs",
             "max_num_batched_tokens",
@@ -194,8 +196,11 @@ class EngineSettings:
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """A stamped cost. fitted: names of the coefficients that the data fixed. errors: as fractions, by what they
-    are of.
+    """An engine's fitted step-time model, with its provenance and fit errors.
+
+    Attributes:
+        fitted: The names of the coefficients that the data determined.
+        errors: The relative errors of the fit, as fractions, by name.
     """
 
     stamp: Stamp
@@ -214,7 +219,7 @@ class Calibration:
             )
 
     def require(self, **wanted: str | int) -> None:
-        """Raise `UserError` unless the stamp has these values."""
+        """Raise `UserError` unless the calibration was made for this setup, such as `gpu="H200"`."""
         for name, value in wanted.items():
             have = getattr(self.stamp, name)
             if have != value:
@@ -225,7 +230,7 @@ class Calibration:
 
 
 def to_yaml(calibration: Calibration) -> str:
-    """The text of a calibration file."""
+    """Serialize a calibration to YAML."""
     cost = calibration.cost
     values = {name: float(f"{getattr(cost, name):.5g}") for name in COEFFICIENTS}
     stamp = {key: value for key, value in asdict(calibration.stamp).items() if value not in ("", {})}
@@ -267,7 +272,7 @@ class _Experts:
 
 
 def load_calibration(path: Path) -> Calibration:
-    """Read and check a calibration file. Raises UserError that names file and key."""
+    """Read and validate a calibration file, raising `UserError` with the file and key if it is invalid."""
     try:
         content = bounded_yaml.load(settings_file(path).read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
@@ -282,7 +287,7 @@ def load_calibration(path: Path) -> Calibration:
 
 
 def parse_calibration(content: Any, origin: str) -> Calibration:
-    """From the parsed YAML; `origin` is named in errors."""
+    """Build a calibration from parsed YAML, using `origin` as the file name in error messages."""
     if not isinstance(content, dict) or cast("dict[str, Any]", content).get("schema_version") not in range(
         1, SCHEMA_VERSION + 1
     ):

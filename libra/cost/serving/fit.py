@@ -1,16 +1,24 @@
-"""Reads measured step times from CSV and fits the coefficients of `ReplicaCost` to them.
+"""Fitting of the `ReplicaCost` coefficients to engine step times measured in CSV files.
 
-The fit is non-negative least squares on the relative error, so a 3 ms step counts as much as a 50 ms one. A
+The fit is non-negative least squares on the relative error, so a 3 ms step counts as much as a 50 ms step. A
 coefficient that the data does not determine keeps its analytic value. Errors are reported in-sample and
-leave-one-out. There are two CSV formats.
+leave-one-out.
 
-grid: kind, batch, prompt_tokens, output_tokens, value_s, aux1: `prefill` rows are the time to first token of one
-prompt on an idle engine (value_s the median, aux1 the least), `decode` rows the steady seconds per output token of
-`batch` equal requests (value_s; -1 where the batch never ran whole: the row is left out). mixed: kind, batch,
-context_tokens, param, value_s: `prefill_alone` as prefill (param tokens), `decode` rows with param output tokens,
-`mixed` rows the mean step time while `batch` requests decode at `context_tokens` and single prefills of `param`
-tokens follow one another, `warm_prefix_*` rows the time to first token of `param` new tokens after a cached prefix of
-`context_tokens`.
+The grid format has the columns kind, batch, prompt_tokens, output_tokens, value_s and aux1:
+
+- `prefill` rows give one prompt's time to first token on an idle engine (the median in value_s, the minimum
+  in aux1).
+- `decode` rows give the steady-state seconds per output token of `batch` equal requests. A row is skipped if
+  value_s is -1, which means that the full batch never ran together.
+
+The mixed format has the columns kind, batch, context_tokens, param and value_s:
+
+- `prefill_alone` rows are like `prefill` rows, with `param` prompt tokens.
+- `decode` rows have `param` output tokens.
+- `mixed` rows give the mean step time while `batch` requests decode at `context_tokens` and prefills of
+  `param` tokens run one after another.
+- `warm_prefix_*` rows give the time to first token of `param` new tokens after a cached prefix of
+  `context_tokens`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -43,18 +51,23 @@ TRACE_COLUMNS: Final = (
     "latency_s",
     "tool_latency_s",
 )
-"""Of a recorded multi-turn trace: what `benchmarks.gpu` writes and `sim.validation.traces` reads."""
+"""The columns of a multi-turn trace, which `benchmarks.gpu` writes and `sim.validation.traces` reads."""
 NOISY_SHARE: Final = 1.15
-"""A prefill whose median lies further than this above its least run was disturbed: its least run counts."""
+"""The ratio of median to minimum time above which a prefill measurement is noisy, and its minimum is used."""
 
 UNMEASURED_S: Final = -1.0
-"""What stands for a time that was not measured: such a row is left out."""
+"""The placeholder for a time that was not measured. Such rows are skipped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Points:
-    """decode: (batch, context tokens in all, s). prefill: (prompt tokens, s). mixed: (batch, context tokens of each,
-    prefill tokens, s). warm: (cached tokens, new tokens, s).
+    """Measured engine timings, grouped by kind of benchmark.
+
+    Attributes:
+        decode: Tuples of (batch size, total context tokens, seconds).
+        prefill: Tuples of (prompt tokens, seconds).
+        mixed: Tuples of (batch size, context tokens per sequence, prefill tokens, seconds).
+        warm: Tuples of (cached tokens, new tokens, seconds).
     """
 
     decode: list[tuple[int, float, float]] = field(default_factory=list[tuple[int, float, float]])
@@ -72,14 +85,14 @@ class Points:
 
 
 def kind_of(columns: Mapping[str, Sequence[str]]) -> str:
-    """`grid`, `mixed` or `other`, by the columns."""
+    """Identify a CSV file's format from its columns: `grid`, `mixed` or `other`."""
     if all(name in columns for name in GRID_COLUMNS):
         return "grid"
     return "mixed" if all(name in columns for name in MIXED_COLUMNS) else "other"
 
 
 def read_points(path: Path) -> Points:
-    """Points of a file of either form. Raises UserError for anything else."""
+    """Read measured timings from a CSV file, raising `UserError` unless it has the grid or mixed format."""
     table = read_table(path, (*GRID_COLUMNS, *MIXED_COLUMNS))
     kind = kind_of(table.columns)
     if kind == "other":
@@ -103,7 +116,7 @@ def _grid(table: Table) -> Points:
         if not _is_measured(table, row, seconds):
             continue
         if kind == "decode":
-            # Contexts grow while the tokens come: the mean is the prompt and half of them.
+            # Contexts grow during decoding, so the mean context is the prompt plus half of the output.
             points.decode.append((count, count * (tokens + float(output[row]) / 2), seconds))
         elif kind == "prefill":
             low = float(least[row])
@@ -112,7 +125,7 @@ def _grid(table: Table) -> Points:
 
 
 def _check_kinds(table: Table, known: tuple[str, ...]) -> None:
-    """UserError at the first row whose kind is none of these (or begins with one that ends in `_`)."""
+    """Raise `UserError` at the first row whose kind is not in `known`. Entries ending in `_` are prefixes."""
     for row, kind in enumerate(table.text("kind")):
         if not any(kind == each or (each.endswith("_") and kind.startswith(each)) for each in known):
             raise table.error(
@@ -121,7 +134,7 @@ def _check_kinds(table: Table, known: tuple[str, ...]) -> None:
 
 
 def _is_measured(table: Table, row: int, seconds: float) -> bool:
-    """Whether a row holds a time; UserError for what is neither a time nor `UNMEASURED_S`."""
+    """Return true for a positive time and false for `UNMEASURED_S`, and raise `UserError` otherwise."""
     if seconds > 0:
         return True
     if seconds == UNMEASURED_S:
@@ -161,20 +174,22 @@ def _mixed(table: Table) -> Points:
 
 
 PRIOR_WEIGHT: Final = 0.05
-"""A coefficient at twice its start costs as much as one point that is 5 % off: it decides where the data do not."""
+"""The weight that pulls coefficients toward their initial values, which settles those that the data does not
+determine. Doubling a coefficient costs as much as a 5 % error on one point.
+"""
 
 MAX_LEFT_OUT: Final = 40
-"""At most so many points are left out in turn (evenly chosen)."""
+"""The maximum number of evenly spaced points in leave-one-out validation."""
 
 COLLINEAR: Final = 1e-6
-"""Singular value below which columns, each scaled to 1, count as combinations of one another."""
+"""The singular value below which feature columns, each scaled to 1, count as linearly dependent."""
 
 Floats = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """Non-negative coefficients and the relative errors that they leave: predicted / seen - 1."""
+    """Fitted non-negative coefficients, and each point's relative error (predicted / measured - 1)."""
 
     coefficients: tuple[float, ...]
     errors: tuple[float, ...]
@@ -187,8 +202,11 @@ class Fit:
 
 @dataclass(frozen=True, slots=True)
 class PointFit:
-    """A cost fitted to points. fitted: the coefficients that the points fixed. errors: fractions, by what they
-    are of.
+    """The result of fitting a step-time model to measured timings.
+
+    Attributes:
+        fitted: The names of the coefficients that the data determined.
+        errors: The relative errors of the fit, as fractions, by name.
     """
 
     cost: ReplicaCost
@@ -197,10 +215,17 @@ class PointFit:
 
 
 def fit_relative(features: Floats, seconds: Floats, known_s: Floats | None = None) -> Fit:
-    """Minimise sum((features @ x + known_s - seconds)^2 / seconds^2) over x >= 0.
+    """Fit non-negative linear coefficients by least squares on the relative error.
 
-    features: (n, k); seconds: (n,), positive; known_s: (n,), the part that is already known.
-    Raises `UserError` when there are fewer points than coefficients or a time is not positive.
+    This minimizes sum((features @ x + known_s - seconds)^2 / seconds^2) over x >= 0.
+
+    Args:
+        features: An (n, k) matrix.
+        seconds: The n measured times.
+        known_s: The part of each time that is already known.
+
+    Raises:
+        UserError: If there are fewer points than coefficients, or a time is not positive.
     """
     if len(seconds) < features.shape[1]:
         raise UserError(
@@ -223,17 +248,21 @@ def _require_times(seconds: Floats) -> None:
 
 
 def fit_points(points: Points, start: ReplicaCost, chunk_tokens: int) -> PointFit:
-    """Decode steps, then single prompts in chunks of `chunk_tokens`. Raises UserError for too few points."""
+    """Fit the decode and then the prefill coefficients to measured timings, starting from `start`.
+
+    Prompts are prefilled in chunks of `chunk_tokens`. Too few points raise `UserError`.
+    """
     decode = _fit_decode(points.decode, start)
     prefill = _fit_prefill(points.prefill, decode.cost, chunk_tokens)
     return PointFit(prefill.cost, decode.fitted + prefill.fitted, {**decode.errors, **prefill.errors})
 
 
 def front_end_per_token_s(rows: Sequence[tuple[int, int, float]], cost: ReplicaCost) -> float | None:
-    """The slope of the time to first token over the length of a cached prefix, less what the step itself grows by.
+    """Estimate the engine front end's time per prompt token from requests with a cached prefix.
 
-    Only these rows tell the front end from the GPU: without a cached prefix both grow with the same tokens. None
-    unless the rows have prefixes of two lengths.
+    This is the slope of the time to first token over the prefix length, minus the growth of the step itself.
+    Without a cached prefix, front end and GPU time grow with the same tokens and cannot be separated. Return
+    None unless the rows have at least two prefix lengths.
     """
     if len({cached for cached, _, _ in rows}) < 2:
         return None
@@ -252,7 +281,7 @@ _DECODE: Final = ("decode_base_s", "decode_per_seq_s", "decode_per_context_token
 
 
 def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) -> PointFit:
-    """base, per sequence and per context token."""
+    """Fit a decode step's fixed, per-sequence and per-context-token times."""
     if len(rows) < 4:
         raise UserError(
             f"{len(rows)} decode points cannot determine 3 coefficients and show an error; measure more"
@@ -267,14 +296,15 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
 
     def solve(columns: list[int]) -> tuple[Floats, Floats, Fit]:
         others = [column for column in range(len(_DECODE)) if column not in columns]
-        # At least a tenth of the time is left to fit, where what is known already would take all of it.
+        # Leave at least a tenth of each time to fit, even if the known terms would explain all of it.
         known = np.minimum(experts_s + all_features[:, others] @ starts[others], 0.9 * seconds)
         features = all_features[:, columns]
         return features, known, fit_relative(features, seconds, known)
 
     told = _told(all_features)
     features, known, fit = solve(told)
-    while 0.0 in fit.coefficients:  # less than nothing: noise, of which the data cannot tell it
+    # A zero is a negative value clipped by the fit: the data cannot separate that term from noise.
+    while 0.0 in fit.coefficients:
         told = [column for column, value in zip(told, fit.coefficients, strict=True) if value]
         features, known, fit = solve(told)
 
@@ -296,8 +326,9 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
 
 
 def _told(features: Floats) -> list[int]:
-    """Columns that are no combination of those before them: with one batch size only, the fixed part takes all that
-    it has in common with the part per sequence.
+    """Return the indices of the columns that are linearly independent of earlier columns.
+
+    For example, with a single batch size, the fixed term absorbs what it shares with the per-sequence term.
     """
     told: list[int] = []
     scale = np.abs(features).max(axis=0)
@@ -313,7 +344,10 @@ _PREFILL: Final = ("prefill_base_s", "prefill_per_token_s", "graph_host_s", "eag
 
 
 def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_tokens: int) -> PointFit:
-    """Fixed and per-token part, and both levels of the host's floor. Attention keeps its start, which is physics."""
+    """Fit prefill's fixed and per-token times, and the host's launch times with and without CUDA graphs.
+
+    Attention keeps its initial coefficient, which follows from its FLOPs.
+    """
     if len(rows) < len(_PREFILL):
         raise UserError(
             f"{len(rows)} prefill points cannot determine {len(_PREFILL)} coefficients; measure more"
@@ -331,8 +365,8 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
                 Any, least_squares(residuals, factors, bounds=(0.02, 20.0), loss="soft_l1", f_scale=0.1)
             )
 
-        # From above, too: a host's level that begins below what any point feels has no slope to leave by.
-        # And with less on the GPU, whose fixed part may otherwise grow until it hides a level.
+        # Also start from higher host times, because a host time too low to affect any point has no gradient.
+        # And start from a lower fixed GPU time, which could otherwise grow until it hides a host time.
         starts = ((1.0, 1.0), (1.0, 3.0), (0.5, 1.0))
         tries = [descend(np.array([base, 1.0, levels, levels])) for base, levels in starts]
         factors: Floats = min(tries, key=lambda each: float(each.cost)).x
@@ -361,7 +395,7 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
 
 
 def _is_felt(name: str, rows: Sequence[tuple[int, float]], cost: ReplicaCost, chunk_tokens: int) -> bool:
-    """Whether any point would be predicted otherwise with a tenth more of a coefficient."""
+    """Return whether raising a coefficient by 10 % noticeably changes the prediction for any point."""
     more = scaled(cost, (name,), np.array([1.1]))
     return any(
         more.prompt_s(tokens, chunk_tokens) > 1.002 * cost.prompt_s(tokens, chunk_tokens)
@@ -370,7 +404,7 @@ def _is_felt(name: str, rows: Sequence[tuple[int, float]], cost: ReplicaCost, ch
 
 
 def scaled(cost: ReplicaCost, names: Sequence[str], factors: Floats) -> ReplicaCost:
-    """The cost with some coefficients times a factor each."""
+    """Return a copy of `cost` with each named coefficient multiplied by its factor."""
     return replace(
         cost,
         **{name: getattr(cost, name) * float(factor) for name, factor in zip(names, factors, strict=True)},
@@ -378,6 +412,6 @@ def scaled(cost: ReplicaCost, names: Sequence[str], factors: Floats) -> ReplicaC
 
 
 def left_out(error_without: Callable[[int], float], count: int) -> float:
-    """Mean absolute error of points predicted without themselves."""
+    """Return the mean absolute leave-one-out error over up to `MAX_LEFT_OUT` of `count` points."""
     chosen = np.unique(np.linspace(0, count - 1, min(count, MAX_LEFT_OUT)).astype(int))
     return float(np.mean([abs(error_without(int(index))) for index in chosen]))

@@ -1,8 +1,8 @@
-"""Coefficients from tables of operator-level estimates (aiconfigurator-core): `catalogue/rollout.yaml`.
+"""Generation of `catalogue/rollout.yaml` from aiconfigurator-core's operator-level estimates of step times.
 
-The tables hold queried step times of the static modes: no queueing, no scheduling, no host. Their prefill row and the
-host's part come from `libra.cost.serving.analytic`, their decode rows are fitted. The catalogue can be made again
-from its source by one call (`fit_tables`).
+The source tables come from its static modes, which exclude queueing, scheduling and host time. The decode
+rows are fitted, while prefill attention and the host times come from `libra.cost.serving.analytic`.
+`fit_tables` regenerates the whole catalogue.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,7 +25,7 @@ _SOURCE: Final = "aiconfigurator-core 0.12.0 tables (vLLM {version}, bf16, stati
 
 @dataclass(frozen=True, slots=True)
 class TableEntry:
-    """One row of the catalogue: coefficients in seconds, residual of the decode fit, source."""
+    """A row of `catalogue/rollout.yaml`: step-time coefficients in seconds, their decode fit error and source."""
 
     gpu: str
     model: str
@@ -42,17 +42,18 @@ class TableEntry:
 
 
 def read_rows(path: Path) -> list[dict[str, str]]:
-    """All rows of a table, with column names in lower case; `UserError` if it cannot be read."""
+    """Read a table's rows as dicts with lowercase column names, raising `UserError` if it is unreadable."""
     columns = read_table(path).columns
     names = [name.lower() for name in columns]
     return [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
 
 def oracle_costs(rows: Sequence[Mapping[str, str]], gpu: Gpu, model: Model, source: str) -> list[TableEntry]:
-    """Fit the rows of one GPU and model, one entry per TP degree they cover.
+    """Fit step-time coefficients to aiconfigurator's estimates for one GPU and model, for each TP size.
 
-    Columns used: tp, mode (`static_gen`, `static_ctx`), ctx, batch, tpot_ms, ttft_ms. The single prefill row is met
-    exactly: attention from its FLOPs, the base from the decode fit, the rest per token.
+    It reads the columns tp, mode (`static_gen`, `static_ctx`), ctx, batch, tpot_ms and ttft_ms. The single
+    prefill row is matched exactly: attention follows from its FLOPs, the fixed time from the decode fit, and
+    the remainder is per token.
     """
     entries: list[TableEntry] = []
     for tp in sorted({int(row["tp"]) for row in rows}):
@@ -85,7 +86,7 @@ def oracle_costs(rows: Sequence[Mapping[str, str]], gpu: Gpu, model: Model, sour
 
 
 def _fit_decode(rows: Sequence[Mapping[str, str]], model: Model) -> Fit:
-    """Coefficients base, per sequence, per context token, and reading all experts (0 for a dense model)."""
+    """Fit a decode step's fixed, per-sequence, per-context-token and expert-read (0 if dense) times."""
     batch = np.array([float(row["batch"]) for row in rows])
     context = batch * np.array([float(row["ctx"]) for row in rows])
     columns = [np.ones(len(rows)), batch, context]
@@ -96,10 +97,10 @@ def _fit_decode(rows: Sequence[Mapping[str, str]], model: Model) -> Fit:
 
 
 def scale_allreduce(entry: TableEntry, model: Model, slower: Gpu, faster: Gpu, source: str) -> TableEntry:
-    """The same GPU with other NVLink: adds the ring all-reduce's extra transfer time.
+    """Adapt an entry to the same GPU with slower NVLink by adding the extra ring all-reduce time.
 
-    Two all-reduces a layer move 2 (tp - 1) / tp * hidden * 2 bytes per token over each link (NCCL's bus bandwidth
-    definition). Latency is unchanged, so the base stays.
+    Each of a layer's two all-reduces moves 2 (tp - 1) / tp * hidden * 2 bytes per token over each link
+    (NCCL's bus bandwidth definition). Latency is unchanged, so the fixed times are too.
     """
     moved = model.num_layers * 2 * 2 * (entry.tp - 1) / entry.tp * model.hidden * BF16_BYTES
     extra_s = moved * (1 / slower.nvlink_bytes_per_s - 1 / faster.nvlink_bytes_per_s)
@@ -113,7 +114,10 @@ def scale_allreduce(entry: TableEntry, model: Model, slower: Gpu, faster: Gpu, s
 
 
 def fit_tables(path: Path) -> list[TableEntry]:
-    """Every entry of the catalogue, from the queried rows. A800: the A100's with all-reduces on slower NVLink."""
+    """Fit all entries of `catalogue/rollout.yaml` to a table of aiconfigurator estimates.
+
+    The A800 entries are the A100's, adjusted for all-reduces on slower NVLink.
+    """
     rows = read_rows(path)
     a100, a800 = find_gpu("A100"), find_gpu("A800")
     found: dict[tuple[str, str, int], TableEntry] = {}
@@ -131,7 +135,7 @@ def fit_tables(path: Path) -> list[TableEntry]:
 
 
 def to_yaml(entries: Sequence[TableEntry]) -> str:
-    """The text of `catalogue/rollout.yaml`."""
+    """Serialize entries as the text of `catalogue/rollout.yaml`."""
     head = (
         "# Coefficients of ReplicaCost, in seconds; made by libra.cost.serving.operator_tables.fit_tables\n"
         "# decode_mean_error: mean absolute relative error of the decode fit; the one prefill row is met.\n"
@@ -142,11 +146,11 @@ def to_yaml(entries: Sequence[TableEntry]) -> str:
 
 
 def _fields(entry: TableEntry) -> dict[str, Any]:
-    """A dense model has no experts to speak of; every other figure is given, also where it was fitted to 0."""
+    """Return an entry as a dict, keeping values fitted to 0 except for a dense model's `experts_s`."""
     known = {each.name: getattr(entry, each.name) for each in fields(entry)}
     return known if entry.experts_s else {name: known[name] for name in known if name != "experts_s"}
 
 
 def _rounded(seconds: float) -> float:
-    """Five digits: finer than any of the sources."""
+    """Round to five significant digits, which is more precise than any of the sources."""
     return float(f"{seconds:.5g}")

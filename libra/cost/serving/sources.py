@@ -1,19 +1,21 @@
-"""Rollout costs by name: which of several sources prices the replicas of a simulation.
+"""Selection of the source of step-time coefficients for a simulation's rollout replicas.
 
-    1. calibration files that the caller names, stamped with what they were measured on
-    2. the committed calibrations (`calibrations/*.yaml`)
-    3. the table of CPU engines (`catalogue/rollout_cpu.yaml`), and with `estimates: tables` those of operator-level
-       estimates (`catalogue/rollout.yaml`)
-    4. the analytic model
+The sources are, in order of preference:
 
-Guarantees that the replicas of one simulation are priced by one source, the first that has every TP degree among
-them: the difference between two sources would pass for a difference between degrees. A calibration that the caller
-names must fit (GPU, model, engine and version alike, every degree there), or it is an error; `allow_mixed` fills
-what is missing from below, and the sources say so.
+1. Calibration files given by the caller.
+2. The built-in calibrations (`calibrations/*.yaml`).
+3. The table of CPU engines (`catalogue/rollout_cpu.yaml`) and, with `estimates: tables`, the operator-level
+   estimates (`catalogue/rollout.yaml`).
+4. The analytic model.
 
-Models are matched by shape and GPUs by the catalogue entry that they vary, never by what a folder or file is called.
-A source also prices such a variant, and a model in another precision, scaled by the analytic model. No source may
-exceed the GPU's peak rates.
+All replicas use the first source that covers all their TP sizes, because a difference between sources would
+look like a difference between TP sizes. It is an error if the caller's calibrations differ in GPU, model,
+engine or version, or lack a TP size. With `allow_mixed`, later sources fill the gaps, and each cost records
+its source.
+
+Models are matched by architecture and GPUs by the catalogue entry that they derive from, never by a folder or
+file name. For a GPU variant or another model precision, the analytic model scales the source's coefficients.
+No source may exceed the GPU's peak rates.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,53 +53,75 @@ _StepFactors: TypeAlias = float | tuple[float, ...]
 
 @dataclass(frozen=True, slots=True)
 class RolloutCostConfig:
-    """The source of engine step times."""
+    """Settings for the model that predicts the step times of rollout engines."""
 
     calibrations: tuple[str, ...] = ()
-    """Files from `python -m sim calibrate`, relative to the experiment file; empty uses the built-in ones."""
+    """Calibration files from `python -m sim calibrate`, relative to the experiment file; empty uses the
+    built-in ones.
+    """
     allow_mixed: bool = False
     """Allow calibrations of different engines, versions or GPUs, and estimates for uncalibrated TP sizes."""
     step_time_factors: dict[int, _StepFactors] = field(default_factory=dict[int, _StepFactors])
-    """Factors on engine step times by TP size, such as `{4: 1.3}`. A list of three scales a step's fixed time, its
-    time per sequence and its time per prefilled token. A fourth scales a resubmission, which otherwise follows the
-    second."""
+    """Multipliers for engine step times by TP size, such as `{4: 1.3}`. A list of three scales a step's fixed
+    time, its time per sequence and its time per prefilled token. An optional fourth scales the time to
+    resubmit an unfinished turn, and defaults to the second.
+    """
     kv_cache_bytes: int | None = None
-    """KV cache per GPU, counted in bfloat16; null uses the free memory. A real job takes it from its engines."""
+    """The KV cache size per GPU, counted in bfloat16; null uses all free memory. A training job takes it from
+    its engines.
+    """
     api_server_per_token_s: float | None = None
-    """CPU time of an engine's API server per generated token, which caps its throughput. Null is none in a study, and
-    follows `executor.engines.transport` in a real job."""
+    """The CPU time of an engine's API server per generated token, which caps its throughput. Null means zero
+    in a simulation study, and depends on `executor.engines.transport` in a training job.
+    """
     estimates: Literal["fitted", "tables"] = "fitted"
-    """The costs of an engine without a calibration: one analytic model that is `fitted` to measurements, or
-    aiconfigurator's operator `tables` where they exist, which are too optimistic at high TP."""
+    """How to estimate step times without a calibration. `fitted` uses an analytic model fitted to
+    measurements. `tables` uses aiconfigurator's operator tables if available, which are too optimistic at
+    high TP.
+    """
     async_scheduling: bool = True
     """Schedule a step while the previous one runs, as vLLM does from 0.14; false adds the host's time to a step."""
     expert_parallel: bool = False
     """Give each GPU of a replica whole experts (vLLM's `--enable-expert-parallel`) instead of a slice of each."""
     host_per_token_s: float = 0.0
-    """A framework's own host time per generated token in the engine's process, such as for collecting log-probs."""
+    """The host time per generated token that an RL framework adds in the engine's process, such as for
+    collecting log-probs.
+    """
     verification_s: float = 0.0003
-    """What rejection sampling adds to a step with drafted tokens; the default is an assumption."""
+    """The time that rejection sampling adds to a speculative decoding step; the default is an assumption."""
     eager_factor: float = 1.0
-    """Factor on the host's time to launch a step without a CUDA graph, which depends on the engine's version."""
+    """A multiplier for the host time to launch a step without a CUDA graph, which depends on the engine's version."""
     bounded: bool = True
-    """Keep every step within the GPU's peak FLOP/s and bandwidth. Records that predate this key replay with false."""
+    """Keep every predicted step within the GPU's peak FLOP/s and bandwidth. Records that predate this key
+    replay with false.
+    """
     max_graph_tokens: int | None = None
-    """Price steps of more tokens without a CUDA graph; null is vLLM's default: twice `max_num_seqs`, up to 512."""
+    """The most tokens in a step that is modeled with a CUDA graph; null is vLLM's default of twice
+    `max_num_seqs`, up to 512.
+    """
     slow_kernels: bool = True
-    """Price sparse attention, recurrences and 4-bit experts as their kernels were timed; old records have false."""
+    """Model sparse attention, recurrent layers and 4-bit experts at their measured kernel speeds. Older
+    records use false.
+    """
     network_latency: bool = True
-    """Add the network's latency to each exchange between experts on different nodes; old records have false."""
+    """Add network latency to each token exchange between experts on different nodes. Older records use false."""
     dispersed_kv: Literal["always", "multi_turn", "never"] = "always"
-    """When reading the KV cache costs the extra that multi-turn traces showed. A real job has `multi_turn`, which
-    spares a workload of single turns; the other frameworks' profiles were fitted with `always`."""
+    """When to model the slower reads from a fragmented KV cache that multi-turn traces showed. A training job
+    uses `multi_turn`, which exempts single-turn workloads. The profiles of other frameworks were fitted with
+    `always`.
+    """
     resubmission_wait_s: float = 0.058
-    """What a request that continues a turn waits on a GPU, beyond its admission and prefill. The default is fitted to
-    chunks of 64 tokens on an H200; old records have 0."""
+    """The delay of a request that resumes an unfinished turn on a GPU engine, beyond its admission and
+    prefill. The default is fitted to generation in 64-token chunks on an H200. Older records use 0.
+    """
     sleeping_gib: float = 0.0
-    """Memory that a sleeping engine keeps on each GPU of a colocated trainer. A real job takes it from
-    `executor.engines.sleeping_gib`."""
+    """The memory that a sleeping engine keeps on each GPU of a colocated trainer. A training job takes it
+    from `executor.engines.sleeping_gib`.
+    """
     full_b200_bandwidth: bool = True
-    """Let a B200's engines reach the same fraction of its memory bandwidth as an H100's; old records have false."""
+    """Assume that engines reach the same fraction of memory bandwidth on a B200 as on an H100. Older records
+    use false.
+    """
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -144,7 +168,7 @@ class RolloutCostConfig:
 
 @cache
 def committed_calibrations() -> tuple[Calibration, ...]:
-    """All of `libra/cost/calibrations`."""
+    """Return the built-in calibrations, from `libra/cost/calibrations`."""
     folder = files("libra.cost").joinpath("calibrations")
     found: list[Calibration] = []
     for entry in sorted(folder.iterdir(), key=lambda each: each.name):
@@ -161,9 +185,14 @@ def rollout_costs(
     gpu_memory_utilization: float = DEFAULT_UTILIZATION,
     config: RolloutCostConfig | None = None,
 ) -> dict[int, ReplicaCost]:
-    """Cost of a replica of each TP degree; see the module.
+    """Return a rollout replica's step-time model for each TP size in `degrees`.
 
-    `UserError`: unknown GPU or model, a model that does not fit, calibrations that do not belong together.
+    The models come from the calibration files in `config`, or else from the first source that covers every
+    size: built-in calibrations, tables or the analytic model.
+
+    Raises:
+        UserError: If the GPU or model is unknown, the model does not fit, or the calibrations are
+            incompatible.
     """
     config = config or RolloutCostConfig()
     costs, factors = (
@@ -185,7 +214,7 @@ def rollout_costs(
         costs = {tp: replace(cost, api_server_per_token_s=server_s) for tp, cost in costs.items()}
     if not is_cpu(
         find_gpu(gpu)
-    ):  # A CPU engine's `resubmission_s` is fitted to the whole slowdown of chunks.
+    ):  # A CPU engine's `resubmission_s` already covers the whole slowdown of chunked generation.
         wait_s = config.resubmission_wait_s
         costs = {tp: replace(cost, resubmission_wait_s=wait_s) for tp, cost in costs.items()}
     costs = {tp: _with_host(cost, config) for tp, cost in costs.items()}
@@ -196,7 +225,8 @@ def _with_host(cost: ReplicaCost, config: RolloutCostConfig) -> ReplicaCost:
     """Apply the settings that decide how much of the host's time a decode step waits for."""
     if config.eager_factor != 1:
         cost = replace(cost, eager_host_s=config.eager_factor * cost.eager_host_s)
-    if not cost.async_scheduling:  # measured that way, so the engine's own host time is in its steps
+    # The cost was measured without async scheduling, so its steps already include the engine's host time.
+    if not cost.async_scheduling:
         return replace(cost, decode_per_seq_s=cost.decode_per_seq_s + config.host_per_token_s)
     if config.async_scheduling and not config.host_per_token_s:
         return cost
@@ -239,7 +269,7 @@ def _from_one_source(
 def _with_ranks(
     gpu: Gpu, model: Model, capacity: Mapping[int, int], config: RolloutCostConfig
 ) -> dict[int, ReplicaCost]:
-    """Costs of replicas of which some have data-parallel attention. No calibration or table describes those."""
+    """Return analytic costs for replicas with data-parallel attention, which no calibration or table covers."""
     if config.calibrations or config.estimates == "tables":
         raise UserError(
             "dp is priced only by the fitted model; leave it out, or remove cost.rollout.calibrations and "
@@ -259,7 +289,7 @@ def _fitted_shares(config: RolloutCostConfig) -> AnalyticShares:
 
 
 def _known_as(gpu: Gpu, model: Model) -> tuple[str, str]:
-    """The names under which committed costs are listed; empty where the catalogue has no match."""
+    """Return the GPU and model names that index the built-in costs, each empty if not in the catalogue."""
     reference = reference_of(gpu)
     return reference.name if reference else "", catalogue_name(model) or ""
 
@@ -267,10 +297,10 @@ def _known_as(gpu: Gpu, model: Model) -> tuple[str, str]:
 def _by_method(
     gpu: Gpu, model: Model, capacity: Mapping[int, int], utilization: float, config: RolloutCostConfig
 ) -> dict[str, dict[int, ReplicaCost]]:
-    """Costs by source, the best first; the last has all degrees of `capacity`."""
+    """Return costs by source and TP size, best source first. The last source covers all sizes in `capacity`."""
     model = replace(
         model, name=catalogue_name(model) or model.name
-    )  # a fine-tune costs what its base model does
+    )  # A fine-tuned model costs the same as its base model.
     plain = without_fp8(model)
     known_as = _known_as(gpu, plain)
     reference = reference_of(gpu) or gpu
@@ -340,9 +370,10 @@ def _named(
 
 
 def _calibrated_model(calibration: Calibration, model: Model) -> Model:
-    """Return the model in the precision that it was calibrated in. Raises UserError for another model.
+    """Return the model in the precision that it was calibrated in, or raise `UserError` if it is another model.
 
-    Shapes are compared, or folder names where the calibrated model's `config.json` is not on this machine.
+    Models are compared by architecture, or by folder name if the calibrated model's `config.json` is not on
+    this machine.
     """
     stamp = calibration.stamp
     try:
@@ -368,7 +399,10 @@ def _at(
     utilization: float,
     config: RolloutCostConfig,
 ) -> ReplicaCost:
-    """The cost of `wanted`, with the measured KV capacity where memory is used as in the measurement of `known`."""
+    """Scale a calibration from the `known` GPU and model to the `wanted` pair.
+
+    The KV capacity is based on the measured value if memory is configured as in the measurement.
+    """
     (known_gpu, known_model), (gpu, model) = known, wanted
     cost = calibration.cost
     tokens = kv_capacity_tokens(gpu, model, cost.tp, utilization)
@@ -391,7 +425,7 @@ def _entries() -> dict[tuple[str, str, int], dict[str, Any]]:
 
 
 def _tabled(row: Mapping[str, Any], gpu: Gpu, model: Model, tp: int, capacity_tokens: int) -> ReplicaCost:
-    """A row of the tables; they know no host, whose times are the analytic ones unless the row has its own."""
+    """Build a cost from a table row, using analytic host times unless the row has its own."""
     host: dict[str, Any] = {
         "graph_host_s": model.num_layers * SHARES.graph_layer_s,
         "eager_host_s": model.num_layers * SHARES.eager_layer_s,

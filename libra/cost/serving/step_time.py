@@ -1,27 +1,30 @@
-"""Step time of one serving replica, as a function of what is in the step.
+"""The step time of one serving replica, as a function of the batch.
 
-A step of continuous batching generates one token for each of `B` decoding sequences, whose contexts sum to `C`
-tokens, and may prefill `P` prompt tokens besides. The model, T = B + P tokens in the step:
+A continuous batching step generates one token for each of `B` decoding sequences, whose contexts sum to `C`
+tokens, and may also prefill `P` prompt tokens. With T = B + P, its GPU time is:
 
     decode step        A(B) + c * C
-    step with prefill  max(base, w + l * T) + c * C + a * sum(chunk * (tokens before + chunk / 2))       on the GPU,
-                       and no sooner than the host, which needs H to launch it and may have begun early
+    step with prefill  max(base, w + l * T) + c * C + a * sum(chunk * (tokens before + chunk / 2))
 
-Why these terms. A(B) = base + per_seq * (B, padded to the next captured CUDA graph) + what the experts of a mixture
-add: a batch reads each expert that one of its tokens is routed to, E * (1 - (1 - k / E)^B) of E in expectation. A
-decode step is one CUDA graph, so the host only schedules it and processes its outputs. That takes a time per
-sequence, which bounds the step from below with asynchronous scheduling and adds to it without.
-A step that holds any prefill is launched kernel by
-kernel, or in piecewise graphs up to `capture_tokens` tokens: H has two levels, and grows with the sequences. An
-engine that schedules ahead begins with that while the step before still runs on the GPU, so the host is felt only
-where it is slower than both (`sim.model.engine` keeps that account, rule E6). This form was read off a log of 18,000
-scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM 0.26.0), which it describes within 0.4 % in sum and 1 to
-3 % in windows of 20 steps; docs/evidence.md.
+A(B) = base + per_seq * (B, padded to the next captured CUDA graph) + the time to read a MoE model's experts.
+A batch reads every expert that one of its tokens is routed to, which is E * (1 - (1 - k / E)^B) of the E
+experts in expectation.
 
-Only the pure decode step must be affine in `C` at fixed `B` (the event-skipping engine advances many of them in
-closed form); steps with prefill are simulated one by one.
+A decode step is one CUDA graph, so the host only schedules it and processes its outputs. That per-sequence
+time is a lower bound on the step with asynchronous scheduling, and adds to the step otherwise.
 
-`ReplicaCost` holds seconds. The simulator quantises them to integer ticks once, when it loads them.
+A step with prefill cannot end before the host has spent H launching it. It is launched in piecewise graphs up
+to `capture_tokens` tokens and kernel by kernel above that, so H has two levels. H also grows with the number
+of sequences. With asynchronous scheduling, the launch starts while the previous step is still on the GPU, so
+the host matters only if it is slower than both steps together (rule E6 of `sim.model.engine`).
+
+This form was derived from a log of 18,000 scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM
+0.26.0). It matches the log within 0.4 % in total, and 1 to 3 % over windows of 20 steps (docs/evidence.md).
+
+Only pure decode steps must be affine in `C` at fixed `B`, because the event-skipping engine advances many of
+them in closed form. Steps with prefill are simulated one by one.
+
+`ReplicaCost` is in seconds. The simulator quantizes its values to integer ticks once, on loading.
 """
 
 import math
@@ -30,19 +33,21 @@ from statistics import NormalDist
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 CostMethod: TypeAlias = Literal["measured", "transferred", "table", "analytic"]
-"""Fitted to a real engine, scaled from such a fit on another GPU, from operator tables, or from datasheets."""
+"""The origin of a cost model: a fit to a real engine, such a fit scaled from another GPU, operator tables, or
+datasheets.
+"""
 
 _HASH_PER_TOKEN_S: Final = 0.5e-6
-"""`admission_per_token_s` as measured beside an H200."""
+"""The `admission_per_token_s` measured on an H200 host."""
 
 
 def captured_tokens(max_num_seqs: int) -> int:
-    """Largest CUDA graph that vLLM captures by default, in tokens."""
+    """Return the size, in tokens, of the largest CUDA graph that vLLM captures by default."""
     return min(2 * max_num_seqs, 512)
 
 
 def _term_of(coefficient: str) -> int:
-    """Return 0 for a coefficient of a step's fixed time, 1 for its sequences, 2 for prefill, 3 for resubmissions."""
+    """Classify a coefficient by name: 0 for fixed time, 1 for per-sequence, 2 for prefill, 3 for resubmission."""
     if coefficient.startswith("resubmission"):
         return 3
     if "_per_" not in coefficient:
@@ -51,12 +56,17 @@ def _term_of(coefficient: str) -> int:
 
 
 class DraftStep(NamedTuple):
-    """A decode step of one batch size under speculative decoding; times are in seconds.
+    """The cost of a speculative decoding step at one batch size, with times in seconds.
 
-    length: of a draft. drafted_tokens: verified in the whole step. accepted: drafted tokens that a sequence keeps, in
-    the mean. fixed_s: the step without its contexts. extra_s: the part of that which a step with prefill pays too,
-    for drafting, rejection sampling and the host's unhidden work. context_s: per context token. host_s: the least
-    time of the step.
+    Attributes:
+        length: The draft length in tokens.
+        drafted_tokens: The number of draft tokens verified in the whole step.
+        accepted: The mean number of draft tokens accepted per sequence.
+        fixed_s: The time that is independent of context length.
+        extra_s: The part of `fixed_s` that also applies to a step with prefill: drafting, rejection sampling
+            and non-overlapped host work.
+        context_s: The time per context token.
+        host_s: The host time, a lower bound on the step.
     """
 
     length: int
@@ -68,52 +78,67 @@ class DraftStep(NamedTuple):
     host_s: float
 
     def token_s(self, context_tokens: float) -> float:
-        """Return the time in which each sequence gets one token, where their contexts sum to `context_tokens`."""
+        """Return the mean time per output token of a sequence, given the batch's total `context_tokens`."""
         return max(self.fixed_s + self.context_s * context_tokens, self.host_s) / (1.0 + self.accepted)
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCost:
-    """Coefficients of one (GPU, model, TP degree), in seconds; at most ten are fitted, and one is a measured slope.
+    """The step-time model of an inference engine for one GPU type, model and TP size, in seconds.
 
-    decode_base_s: weights read, launch and scheduling, per decode step.
-    decode_per_seq_s: per decoding sequence in the step, padding included.
-    decode_per_context_token_s: per token of context that decoding sequences attend to, KV blocks freshly laid out.
-    prefill_base_s, prefill_per_token_s: w and l, over all tokens of a step that holds any prefill.
-    prefill_per_attention_s: per (prefilled token x context token that it attends to).
-    graph_host_s, eager_host_s: H for steps of up to `capture_tokens` tokens, and beyond; host_per_seq_s: added to it
-        for each sequence in the step, prefilling or decoding.
-    admission_s: from a request's submission until the scheduler may see it, with what its answer takes back;
-        admission_per_seq_s: added to it for each sequence that the engine runs then, whose tokens the same front end
-        streams back; admission_per_token_s: added for each token of the prompt, cached or not, since all of them are
-        checked, sent to the engine's process and hashed.
-    dispersed_kv_factor: decode_per_context_token_s times this once blocks of many sequences lie mixed in memory, as
-        they do after minutes of multi-turn load. 1 for a fresh engine.
-    experts_s: reading all experts of all layers once; 0 for a dense model. `num_experts`, `experts_per_token`: E, k.
-    capture_tokens, async_scheduling: settings of the engine, not coefficients. capture_tokens 0 (enforce_eager): no
-        graphs, so the host launches decode steps kernel by kernel as well.
-    blocking_launch: a setting too. The scheduler's thread launches the steps, as in vLLM at TP 1. With asynchronous
-        scheduling it neither returns a token nor schedules while it launches a step with prefill, and prompts that
-        arrive then take their time per token from it.
-    api_server_per_token_s: CPU time of the API server for each generated token. It works beside the engine, in one
-        thread, so it only bounds how fast decode steps can follow each other.
-    kv_capacity_tokens: tokens of KV cache that the replica can hold.
-    source: where the numbers come from. method: the kind of that source.
-    decode_host_per_seq_s: the host's time per sequence of a decode step, where it runs beside the GPU's; 0 where
-        that is not known. expert_ranks: GPUs that hold different experts, with expert parallelism; otherwise 1.
-    compute_per_seq_s: added for each decoding sequence beyond `compute_bound_batch`, where the matrix products take
-        longer than reading their weights.
-    draft_steps: with speculative decoding, the decode steps by batch size from 0. They replace the steps that the
-        methods below describe.
-    host_per_token_s: the part of `decode_host_per_seq_s` that a framework spends on each generated token.
-    experts_per_seq_s: a decoding sequence's products in the experts, which count once they take longer than reading
-        them. least_per_seq_s: all its products at the GPUs' peak, which bounds every step from below.
-    resubmission_s: the host's time for a request that continues a turn, as after a chunk, beyond its admission and
-        prefill. The default is an estimate from the H200 traces (docs/reference/costs.md). resubmission_wait_s: what
-        such a request waits before the scheduler sees it, which holds up no step.
-    attention_ranks: the data-parallel ranks among the engine's `tp` GPUs. The coefficients then hold for work that is
-        spread evenly over them, and `capture_tokens` is their sum. prefill_per_rank_token_s: the part of
-        `prefill_per_token_s` that a token's own rank has to do.
+    At most ten coefficients are fitted, and one is a measured slope. A resubmission is a request that resumes
+    an unfinished turn, for example after a chunk of generation.
+
+    Attributes:
+        decode_base_s: A decode step's fixed time, for reading weights, launching and scheduling.
+        decode_per_seq_s: The time per decoding sequence, including padding.
+        decode_per_context_token_s: The time per context token of decoding sequences, with an unfragmented KV
+            cache.
+        prefill_base_s, prefill_per_token_s: The fixed and per-token times of a step with prefill (w and l in
+            the module's formula), counting all its tokens.
+        prefill_per_attention_s: The time per pair of a prefilled token and a context token that it attends
+            to.
+        graph_host_s, eager_host_s: The host time to launch a step with prefill (H), up to and above
+            `capture_tokens` tokens.
+        host_per_seq_s: The extra launch time per prefilling or decoding sequence.
+        admission_s: The time from submitting a request until the scheduler sees it, plus the time to return
+            the response.
+        admission_per_seq_s: The extra admission time per running sequence, whose tokens the same front end
+            streams.
+        admission_per_token_s: The extra admission time per prompt token. Even cached tokens are validated,
+            sent to the engine's process and hashed.
+        dispersed_kv_factor: The multiplier for `decode_per_context_token_s` once the KV cache is fragmented,
+            as after minutes of multi-turn load. It is 1 for a fresh engine.
+        experts_s: The time to read all experts of all layers once, or 0 for a dense model.
+        num_experts, experts_per_token: E and k in the module's formula.
+        capture_tokens: The size of the largest CUDA graph. With 0 (`enforce_eager`), decode steps are also
+            launched kernel by kernel. Like `async_scheduling` and `blocking_launch`, this is an engine
+            setting.
+        blocking_launch: Whether the scheduler's thread launches the steps, as in vLLM at TP 1. With
+            asynchronous scheduling, it neither returns tokens nor schedules while launching a step with
+            prefill, and prompts that arrive meanwhile spend their per-token time on that thread.
+        api_server_per_token_s: The API server's CPU time per generated token. It runs in one thread, parallel
+            to the engine, so it only caps the rate of decode steps.
+        kv_capacity_tokens: The replica's KV cache capacity.
+        source, method: The origin of the numbers, and its category.
+        decode_host_per_seq_s: A decode step's host time per sequence, which overlaps with the GPU, or 0 if
+            unknown.
+        expert_ranks: The expert-parallel size, or 1 without expert parallelism.
+        compute_per_seq_s: The extra time per decoding sequence above `compute_bound_batch`, the size at which
+            matmuls take longer than reading their weights.
+        draft_steps: The speculative decoding steps, indexed by batch size from 0. They replace the decode
+            steps that this class's methods describe.
+        host_per_token_s: The part of `decode_host_per_seq_s` that an RL framework spends on each generated
+            token.
+        experts_per_seq_s: A decoding sequence's expert matmul time, which counts once it exceeds the time to
+            read the experts.
+        least_per_seq_s: A decoding sequence's total matmul time at peak FLOP/s, a lower bound for every step.
+        resubmission_s: A resubmission's host time, beyond admission and prefill. The default is estimated
+            from the H200 traces (docs/reference/costs.md).
+        resubmission_wait_s: A resubmission's delay before the scheduler sees it, which blocks no step.
+        attention_ranks: The number of data-parallel ranks among the `tp` GPUs. The coefficients assume evenly
+            spread work, and `capture_tokens` is summed over the ranks.
+        prefill_per_rank_token_s: The part of `prefill_per_token_s` that falls on the token's own rank.
     """
 
     gpu: str
@@ -157,28 +182,31 @@ class ReplicaCost:
 
     @property
     def rank_capacity_tokens(self) -> int:
-        """The KV cache of one attention rank, which a sequence cannot exceed."""
+        """The KV cache capacity of one data-parallel attention rank, which caps a sequence's length."""
         return self.kv_capacity_tokens // self.attention_ranks
 
     def fullest(self, count: int) -> int:
-        """Of so many sequences, those on the fullest attention rank if they are spread as evenly as they can be."""
+        """Return how many of `count` evenly spread sequences land on the busiest data-parallel attention rank."""
         return -(-count // self.attention_ranks)
 
     def crowding(self, count: int) -> float:
-        """The work of the fullest attention rank over that of the mean one, for so many equal sequences."""
+        """Return the ratio of maximum to mean load over data-parallel ranks, for `count` equal sequences."""
         return self.fullest(count) * self.attention_ranks / count if count else 1.0
 
     def crowded_prefill_s(self, num_prompts: int, prefill_tokens: int, attention: float) -> float:
-        """What `prefill_gpu_s` leaves out where so many prompts do not occupy all attention ranks alike."""
+        """Return the extra prefill time, beyond `prefill_gpu_s`, if prompts load data-parallel ranks unevenly."""
         own_s = self.prefill_per_rank_token_s * prefill_tokens + self.prefill_per_attention_s * attention
         return (self.crowding(num_prompts) - 1.0) * own_s
 
     def captured(
         self, max_num_seqs: int, enforce_eager: bool, max_tokens: int | None = None
     ) -> "ReplicaCost":
-        """The cost with the graphs that vLLM captures under these settings; unchanged where it never captures any.
+        """Return a copy that models the CUDA graphs that vLLM captures under these settings.
 
-        max_tokens: of the largest graph, in place of vLLM's default.
+        The cost of an engine that never captures graphs is unchanged.
+
+        Args:
+            max_tokens: The size of the largest graph, overriding vLLM's default.
         """
         if not self.capture_tokens:
             return self
@@ -192,10 +220,13 @@ class ReplicaCost:
         per_prefill: float | None = None,
         per_resubmission: float | None = None,
     ) -> "ReplicaCost":
-        """The cost with every engine step, on the GPU and on the host, taking `factor` times as long.
+        """Return a copy in which engine steps take `factor` times as long, on both GPU and host.
 
-        per_seq, per_prefill: other factors for what grows with its sequences, and with its prefilled tokens.
-        per_resubmission: for the times of a resubmission, which otherwise follow the sequences.
+        Args:
+            per_seq: A separate factor for per-sequence times.
+            per_prefill: A separate factor for times per prefilled token.
+            per_resubmission: A separate factor for resuming an unfinished turn. It defaults to the
+                per-sequence factor.
         """
         factors = [factor, per_seq or factor, per_prefill or factor]
         by_term = [*factors, per_resubmission or factors[1]]
@@ -209,9 +240,9 @@ class ReplicaCost:
         return replace(self, source=f"{self.source}, times {shown}", **times)
 
     def padded(self, batch: int) -> int:
-        """Sequences of the CUDA graph that runs a decode step of `batch`: vLLM captures 1, 2, 4, 8, 16, 24, ...
+        """Round a decode batch size up to the next CUDA graph that vLLM captures (1, 2, 4, 8, 16, 24, ...).
 
-        Every attention rank runs the graph of the fullest one.
+        Every data-parallel attention rank runs the same graph as the busiest rank.
         """
         each, ranks = self.fullest(batch), self.attention_ranks
         if batch > self.capture_tokens:
@@ -220,10 +251,11 @@ class ReplicaCost:
         return ranks * next((size for size in (0, 1, 2, 4) if each <= size), -(-each // step) * step)
 
     def experts_read_s(self, tokens: int) -> float:
-        """Reading the experts that `tokens` tokens are expected to be routed to.
+        """Return the expected time to read the weights of the experts that `tokens` tokens are routed to.
 
-        With expert parallelism each layer waits for the GPU that reads the most. Its count is the expected maximum of
-        `expert_ranks` binomial counts, by the normal approximation with Blom's plotting position.
+        With expert parallelism, each layer waits for the GPU that reads the most experts. That count is the
+        expected maximum of `expert_ranks` binomial counts, by the normal approximation with Blom's plotting
+        position.
         """
         if not self.num_experts:
             return 0.0
@@ -236,7 +268,7 @@ class ReplicaCost:
         return self.experts_s * min(1.0, busiest)
 
     def decode_fixed_s(self, batch: int) -> float:
-        """A(B): the part of a pure decode step that does not depend on contexts."""
+        """Return the part of a pure decode step's time that is independent of context length."""
         beyond = batch - self.compute_bound_batch
         fixed_s = (
             self.decode_base_s
@@ -247,24 +279,31 @@ class ReplicaCost:
         return max(fixed_s, self.least_per_seq_s * batch)
 
     def decode_s(self, batch: int, context_tokens: int) -> float:
-        """A pure decode step of `batch` sequences with `context_tokens` in all, KV blocks freshly laid out."""
+        """Return the GPU time of a pure decode step with `context_tokens` in total and an unfragmented KV cache."""
         context_s = self.decode_per_context_token_s * self.crowding(batch)
         return self.decode_fixed_s(batch) + context_s * context_tokens
 
     @property
     def mixed_per_seq_s(self) -> float:
-        """A decoding sequence in a step with prefill: one more token, and no less than it costs in a decode step."""
+        """The time that each decoding sequence adds to a step that also prefills.
+
+        The sequence counts as one more prefill token, but never costs less than in a pure decode step.
+        """
         return max(self.decode_per_seq_s, self.prefill_per_token_s, self.least_per_seq_s)
 
     @property
     def resubmission_per_token_s(self) -> float:
-        """`admission_per_token_s` of a request that continues a turn, which is hashed even where that is unknown."""
+        """The admission time per prompt token of a request that resumes an unfinished turn.
+
+        The prompt is always hashed, so a measured default applies if `admission_per_token_s` is unknown.
+        """
         return self.admission_per_token_s or _HASH_PER_TOKEN_S
 
     def prefill_gpu_s(self, batch: int, context_tokens: int, prefill_tokens: int, attention: float) -> float:
-        """The GPU's time for a step with prefill beside `batch` decodes.
+        """Return the GPU time of a step that prefills `prefill_tokens` while `batch` sequences decode.
 
-        `attention` is the sum over prefill chunks of chunk * (tokens before the chunk + chunk / 2).
+        Args:
+            attention: The sum over prefill chunks of chunk * (tokens before the chunk + chunk / 2).
         """
         linear_s = (
             self.prefill_base_s
@@ -279,12 +318,16 @@ class ReplicaCost:
         )
 
     def host_s(self, tokens: int, num_seqs: int) -> float:
-        """H: the host's time to launch a step of `tokens` tokens of `num_seqs` sequences that holds any prefill."""
+        """Return the host time to launch a step with prefill that has `tokens` tokens in `num_seqs` sequences."""
         level_s = self.graph_host_s if tokens <= self.capture_tokens else self.eager_host_s
         return level_s + self.host_per_seq_s * num_seqs
 
     def decode_host_s(self, batch: int) -> float:
-        """Least time of a decode step: the API server's, or the scheduler's, which without a graph launches too."""
+        """Return the lower bound that host work puts on a decode step's time.
+
+        This is the larger of the API server's time and the scheduler's, which includes kernel launches if no
+        CUDA graph applies.
+        """
         host_s = self.decode_host_per_seq_s * batch
         if batch > self.capture_tokens:
             host_s = self.eager_host_s + (host_s or self.host_per_seq_s * batch)
@@ -292,14 +335,15 @@ class ReplicaCost:
         return host_s if host_s > server_s else server_s
 
     def prompt_s(self, prompt_tokens: int, chunk_tokens: int) -> float:
-        """Time to first token of one prompt on an idle engine without a cached prefix, in chunks."""
+        """Return the time to first token of one uncached prompt on an idle engine, with chunked prefill."""
         total_s = self.admission_s + self.admission_per_token_s * prompt_tokens
         before, head_start_s = 0, 0.0
         while before < prompt_tokens:
             chunk = min(chunk_tokens, prompt_tokens - before)
             attention = chunk * (before + chunk / 2)
             gpu_s = self.prefill_gpu_s(0, 0, chunk, attention) + self.crowded_prefill_s(1, chunk, attention)
-            # The host launches the next chunk while the one before runs: rule E6 of `sim.model.engine.base`.
+            # The host launches the next chunk while the previous one runs (rule E6 of
+            # `sim.model.engine.base`).
             wait_s = self.host_s(chunk * self.attention_ranks, self.attention_ranks) - head_start_s
             step_s = max(gpu_s, wait_s)
             if self.async_scheduling:

@@ -1,1 +1,1 @@
-"""Time and memory of a train step under a parallel layout."""
+"""Models of a train step's time and memory under a parallel layout."""

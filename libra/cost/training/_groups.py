@@ -1,4 +1,4 @@
-"""The time of training on given groups, for the simulator and for a real run's prediction."""
+"""The predicted time to train on given GRPO groups, for both simulations and training jobs."""
 
 from collections.abc import Sequence
 
@@ -11,9 +11,11 @@ from libra.cost.training.streaming import part_s
 def groups_s(
     cost: TrainCost, groups: Sequence[Group], num_ranks: int, *, shares: bool, streamed: bool, last: bool
 ) -> float:
-    """Return the seconds of a step, or of a part of a streamed one.
+    """Return the seconds to train on these groups, as a whole step or as one part of a streamed step.
 
-    num_ranks: the data-parallel ranks that compute it, 0 for all. shares: a group's prompt is computed once.
+    Args:
+        num_ranks: The number of data-parallel ranks that compute, or 0 for all.
+        shares: Whether a group's common prompt is computed only once.
     """
     lengths, num_ranks = [n for _, members in groups for n in members], num_ranks or cost.layout.dp
     if not (lengths or (streamed and last)):

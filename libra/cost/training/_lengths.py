@@ -1,7 +1,7 @@
-"""The length by which the attention of a batch is priced.
+"""The effective sequence length for modeling the attention cost of a batch with mixed lengths.
 
-A sequence of n tokens has n^2 / 2 causal pairs, so a batch has sum(n^2) / 2. Sequences of one length L with the same
-tokens have sum(n) * L / 2. The two are equal for L = sum(n^2) / sum(n), the mean weighted by tokens.
+A sequence of n tokens has n^2 / 2 causal pairs, so a batch has sum(n^2) / 2. The same tokens in sequences of
+equal length L have sum(n) * L / 2. The two agree for L = sum(n^2) / sum(n), the token-weighted mean.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from libra.cost.training.step_time import TrainCostConfig
 
 
 def priced_length(lengths: Sequence[int], config: TrainCostConfig) -> float:
-    """Return the `mean_sequence_tokens` of `TrainCost.step` for sequences of these lengths."""
+    """Return the mean sequence length to pass to `TrainCost.step`, token-weighted if the config says so."""
     total = sum(lengths)
     if not total:
         return 0.0

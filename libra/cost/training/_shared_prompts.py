@@ -1,7 +1,7 @@
-"""Decides which trajectories compute their common prompt together, for the trainer and for its price.
+"""Bundling of trajectories so that their common prompt is computed once, for the trainer and its cost model.
 
-A bundle is one copy of a prompt followed by the rest of each member, and lies within one micro-batch. Large bundles
-save the most, but small ones are easier to balance over ranks, so several sizes are tried.
+A bundle is one copy of a prompt followed by each member's continuation, within one micro-batch. Large bundles
+save the most, but small bundles are easier to balance over ranks, so several sizes are tried.
 """
 
 import heapq
@@ -13,19 +13,30 @@ from libra.cost.training._cudnn import CUDNN_FROM_TOKENS
 from libra.cost.training.step_time import TrainCost, forward_time
 
 _KEYS_SHARE: Final = 8
-"""Each further member keeps its own copy of the prompt's keys and values, up to an eighth of its activations."""
+"""The divisor for the memory of each extra bundle member's copy of the prompt's keys and values, which is at
+most an eighth of the prompt's activations.
+"""
 _SLOWER_ATTENTION: Final = 1.7
-"""Assumed for FlashAttention-2 over cuDNN from Hopper on. Without the custom kernels, bundles cannot use cuDNN."""
+"""The assumed slowdown of FlashAttention-2 relative to cuDNN on Hopper or newer. Without the custom kernels,
+shared prompts cannot use cuDNN.
+"""
 _SLOWER_CUSTOM_ATTENTION: Final = 434 / 380
-"""The same for the custom kernel, from their TFLOP/s on an H200 at about 4,000 keys."""
+"""The slowdown of the custom attention kernel relative to cuDNN, from their TFLOP/s on an H200 at about 4,000
+keys.
+"""
 
 Group = tuple[int, Sequence[int]]
-"""The tokens of a common prompt, and the whole length of each trajectory that begins with it."""
+"""The length of a group's common prompt, and the full length of each of its trajectories."""
 
 
 class Bundle(NamedTuple):
-    """members: indices among the trajectories of all groups, end to end. tokens: that are computed. held_tokens: that
-    count against a micro-batch's budget. pairs: twice the pairs of tokens that attention visits.
+    """Trajectories that are packed together behind a single copy of their common prompt.
+
+    Attributes:
+        members: Indices into the concatenated trajectories of all groups.
+        tokens: The number of tokens computed.
+        held_tokens: The number of tokens counted against a micro-batch's budget.
+        pairs: Twice the number of token pairs that attention visits.
     """
 
     prompt_tokens: int
@@ -35,12 +46,12 @@ class Bundle(NamedTuple):
     pairs: int
 
     def work(self, attention_tokens: float) -> float:
-        """Return its cost in tokens without attention."""
+        """Return the bundle's compute cost, including attention, in units of one token's non-attention cost."""
         return self.tokens + self.pairs * self.slowdown / attention_tokens
 
     @property
     def slowdown(self) -> float:
-        """The factor on the time of its attention, on a GPU that has cuDNN's kernel."""
+        """The factor by which prompt sharing slows this bundle's attention on a GPU with cuDNN attention."""
         is_long = self.prompt_tokens and self.pairs >= CUDNN_FROM_TOKENS * self.tokens
         return _SLOWER_ATTENTION if is_long else 1.0
 
@@ -58,9 +69,12 @@ def bundles_of(
     attention_tokens: float,
     cp_size: int = 1,
 ) -> list[Bundle]:
-    """Return the bundles under which the busiest rank ends soonest, which may be one for each trajectory."""
-    # Under CP, a rank has two chunks of each member, and the plain attention copies the whole prompt's keys for both.
-    # The budget is that of all CP ranks together.
+    """Bundle trajectories that share a prompt, at the size limit that lets the busiest rank finish soonest.
+
+    The result may be one bundle per trajectory.
+    """
+    # Under CP, a rank has two chunks of each member, and plain attention copies the whole prompt's keys for
+    # both. The budget covers all CP ranks together.
     num_copies = 2 * cp_size if cp_size > 1 else 1
 
     def duration(bundles: list[Bundle]) -> float:
@@ -75,9 +89,9 @@ def bundles_of(
 
 
 def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) -> tuple[float, float]:
-    """Return the factors on the busiest rank's tokens, and on the mean length that sets their attention.
+    """Return the factors by which prompt sharing scales the busiest rank's tokens and mean sequence length.
 
-    The output layer runs only on trained tokens, so its share of a pass is not saved.
+    The output layer runs only on trained tokens, so sharing saves none of its time.
     """
     layout, attention_tokens = cost.layout, attention_tokens_of(cost.model)
     has_cudnn = cost.gpu.peak_fp8_flops > 0 and layout.cp == 1 and layout.dtype == "bfloat16"
@@ -144,7 +158,7 @@ def _bundled(
 
 
 def _busiest(works: Sequence[float], num_ranks: int) -> list[int]:
-    """The items of the busiest rank, when each goes to the least loaded one, largest first."""
+    """Assign items to the least loaded rank, largest first, and return the busiest rank's item indices."""
     ranks: list[tuple[float, int, list[int]]] = [(0.0, rank, []) for rank in range(num_ranks)]
     for item in sorted(range(len(works)), key=lambda i: -works[i]):
         load, rank, items = ranks[0]

@@ -1,10 +1,10 @@
-"""How a trainer's GPUs share one model, and what share of its parameters each then holds.
+"""The trainer's parallel layout, its validation, and the number of parameters on each GPU.
 
-Guarantees that a layout which Megatron-Core would refuse to build is refused here, in one line with the name of the
-setting; what fits in memory is another question (`libra.cost.training.memory`).
+A layout that Megatron-Core cannot build is rejected here, with a one-line error that gives the setting.
+Memory is checked separately, in `libra.cost.training.memory`.
 
-Ranks are numbered as Megatron-Core numbers them: TP fastest, then CP, DP, PP. Experts are spread over the ranks of
-one pipeline stage (`expert parallel folding`): `tp * cp * dp = ep * etp * expert data parallel`.
+Ranks are numbered as in Megatron-Core: TP varies fastest, then CP, DP and PP. Experts are spread over the
+ranks of one pipeline stage (expert parallel folding), so `tp * cp * dp = ep * etp * expert data parallel`.
 """
 
 import math
@@ -25,20 +25,28 @@ _UNEVEN_FROM_PARAMS: Final = 64e9
 
 @dataclass(frozen=True, slots=True)
 class TrainLayout:
-    """Degrees of parallelism and what else decides memory and time of a train step.
+    """The parallel sizes and other settings that determine a train step's memory and time.
 
-    tp, pp, cp, dp: tensor, pipeline, context, data. ep, etp: GPUs that share one layer's experts, and one expert.
-    micro_batch_tokens: tokens (packed, no padding) of one forward pass of one data-parallel replica.
-    sequence_parallel: norms and residuals are split over TP as well. recompute: activations that are not kept but
-    computed again: none, the scores of attention, or all but the inputs of layers. With `full`, recompute_layers
-    limits that to so many layers of each stage; 0 for all. `auto` counts as `full` until `fit_recompute` decides it
-    for a GPU and sequences of up to max_sequence_tokens. attention: unfused holds all scores of a head at once.
-    use_distributed_optimizer: fp32 weights and Adam's moments are split over DP and CP. optimizer_offload_fraction:
-    share of these kept in host memory. reference_model: a second set of bf16 weights, for a KL term.
-    logits_chunk_tokens: logits are made and used up for so many tokens at a time; 0 for all of a micro-batch.
-    implementation: the executor's trainer (`libra`), or Megatron-Core as published (`generic`); the manual
-    compares them. mini_batches: optimizer steps of a train step. fp8, fsdp, grad_reduce_in_fp32, reference_offload:
-    as in `TrainerLayoutConfig`; of these, the executor's trainer has only fsdp. memory_plan_version: as there too.
+    Attributes:
+        tp, pp, cp, dp: The tensor, pipeline, context and data-parallel sizes.
+        ep, etp: The numbers of GPUs that share one layer's experts, and one expert.
+        micro_batch_tokens: The packed tokens, without padding, per forward pass of one data-parallel replica.
+        sequence_parallel: Whether norms and residuals are also sharded over TP.
+        recompute: The activations to recompute: `none`, attention scores (`selective`), or all but layer
+            inputs (`full`). `auto` counts as `full` until `fit_recompute` resolves it for a GPU and
+            `max_sequence_tokens`.
+        recompute_layers: The number of layers per stage that `full` recomputes, or 0 for all.
+        attention: The attention kernel. `unfused` keeps all of a head's scores in memory.
+        use_distributed_optimizer: Whether fp32 weights and Adam's moments are sharded over DP and CP.
+        optimizer_offload_fraction: The fraction of that optimizer state kept in host memory.
+        reference_model: Whether there is a second set of bf16 weights, for a KL term.
+        logits_chunk_tokens: The number of tokens whose logits exist at once, or 0 for a whole micro-batch.
+        implementation: The executor's trainer (`libra`) or stock Megatron-Core (`generic`). The manual
+            compares them.
+        mini_batches: The number of optimizer steps per train step.
+        fp8, fsdp, grad_reduce_in_fp32, reference_offload: As in `TrainerLayoutConfig`. Of these, the
+            executor's trainer supports only `fsdp`.
+        memory_plan_version: As in `TrainerLayoutConfig`.
     """
 
     tp: int = 1
@@ -90,61 +98,61 @@ class TrainLayout:
             )
 
     def __str__(self) -> str:
-        """The degrees above 1, and DP."""
+        """Format the parallel sizes above 1, and always DP, as in `TP 2 x DP 4`."""
         names = ("tp", "pp", "cp", "ep", "etp")
         parts = [f"{name.upper()} {getattr(self, name)}" for name in names if getattr(self, name) > 1]
         return " x ".join([*parts, f"DP {self.dp}"])
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """The layout as events and actions have it: `libra.core.events.LAYOUT`."""
+        """The parallel sizes and micro-batch size, as the tuple used in events (`libra.core.events.LAYOUT`)."""
         return tuple(getattr(self, name) for name in LAYOUT)
 
     def with_numbers(self, numbers: tuple[int, ...]) -> "TrainLayout":
-        """The same trainer in another layout. Raises UserError where it is none."""
+        """Return a copy with the sizes in `numbers`, in `LAYOUT` order, or raise `UserError` if they are invalid."""
         return replace(self, **dict(zip(LAYOUT, numbers, strict=True)))
 
     @property
     def is_libra_fsdp(self) -> bool:
-        """Whether this is the executor's backend on transformers and FSDP2."""
+        """Whether the layout uses the executor's FSDP backend, which is built on transformers and FSDP2."""
         return self.fsdp and self.implementation == "libra"
 
     @property
     def num_gpus(self) -> int:
-        """GPUs of the trainer."""
+        """The total number of trainer GPUs."""
         return self.tp * self.pp * self.cp * self.dp
 
     @property
     def copy_gpus(self) -> int:
-        """GPUs of a whole copy of the model: TP x PP x CP, or several of these where experts are spread over them."""
+        """The number of GPUs that store one whole model: TP x PP x CP, or a multiple if the experts span more."""
         return self.pp * math.lcm(self.tp * self.cp, self.ep * self.etp)
 
     @property
     def model_gpus(self) -> int:
-        """GPUs of one data-parallel replica."""
+        """The number of GPUs in one data-parallel replica."""
         return self.tp * self.pp * self.cp
 
     @property
     def expert_dp(self) -> int:
-        """GPUs of a stage that hold the same experts."""
+        """The expert data-parallel size: how many GPUs of a pipeline stage store the same experts."""
         return self.tp * self.cp * self.dp // (self.ep * self.etp)
 
     @property
     def sequence_shards(self) -> int:
-        """GPUs that share the norms' and residuals' activations of a sequence, beside CP."""
+        """The number of GPUs over which sequence parallelism shards norm and residual activations, excluding CP."""
         return self.tp if self.sequence_parallel else 1
 
     def recomputed_share(self, model: Model) -> float:
-        """The share of a stage's layers that run their whole forward pass twice."""
+        """Return the fraction of a pipeline stage's layers whose whole forward pass is recomputed."""
         if self.recompute in ("none", "selective"):
             return 0.0
         return min(1.0, self.recompute_layers * self.pp / model.num_layers) or 1.0
 
     def stage_layers(self, model: Model) -> list[int]:
-        """The number of layers in each pipeline stage.
+        """Return the number of layers in each pipeline stage.
 
-        Where PP does not divide them, the stages nearest the ends have one fewer, because the ends also hold the
-        output layer and the embedding.
+        If PP does not divide the layers evenly, the outer stages get one fewer, because the first and last
+        also store the embedding and the output layer.
         """
         fewest, longer = divmod(model.num_layers, self.pp)
         before = (self.pp - longer) // 2
@@ -152,7 +160,7 @@ class TrainLayout:
 
 
 def check_layout(model: Model, layout: TrainLayout) -> None:
-    """Refuse in one UserError what Megatron-Core does not build for this model."""
+    """Raise `UserError` if the trainer cannot build this model with this layout."""
     if layout.is_libra_fsdp and layout.model_gpus * layout.ep * layout.etp > 1:
         raise UserError(
             f"{layout}, but the FSDP backend is only data-parallel; leave the other sizes out", key="trainer"
@@ -194,7 +202,10 @@ def check_layout(model: Model, layout: TrainLayout) -> None:
 
 
 def _check_tp(model: Model, layout: TrainLayout) -> None:
-    """The generic trainer also takes a multiple of the KV heads, and pads the vocabulary."""
+    """Raise `UserError` unless TP divides the model's heads, FFN width and vocabulary.
+
+    The `generic` trainer also accepts a multiple of the KV head count, and pads the vocabulary.
+    """
     tp, is_libra = layout.tp, layout.implementation == "libra"
     sizes: list[tuple[str, int]] = []
     for layer, _ in model.kinds:
@@ -213,10 +224,10 @@ def _check_tp(model: Model, layout: TrainLayout) -> None:
 
 
 def is_searched(model: Model, tp: int, pp: int) -> bool:
-    """Whether a search tries these sizes where the experiment leaves them open.
+    """Return whether an automatic layout search should consider these TP and PP sizes.
 
-    Searches keep to whole KV heads and, below `_UNEVEN_FROM_PARAMS`, to equal stages, so the executor can run the
-    result.
+    So that the executor can run the result, TP must divide the KV heads, and stages must be equal for models
+    below `_UNEVEN_FROM_PARAMS` parameters.
     """
     if any(layer.mixer.kv_heads % tp for layer, _ in model.kinds if layer.mixer.kind != "latent"):
         return False
@@ -226,19 +237,19 @@ def is_searched(model: Model, tp: int, pp: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class StageParams:
-    """Parameters that one GPU of a pipeline stage holds: `dense` and, of the experts' weights, `expert`."""
+    """The numbers of dense and expert parameters on one GPU of a pipeline stage."""
 
     dense: float
     expert: float
 
     @property
     def total(self) -> float:
-        """Both."""
+        """The sum of dense and expert parameters."""
         return self.dense + self.expert
 
 
 def trained_params(model: Model, params: StageParams) -> StageParams:
-    """Return those of a GPU's parameters that get gradients. An adapter is spread as the layers' matrices are."""
+    """Return a GPU's trainable parameter counts. A LoRA adapter is sharded like the layers' matrices."""
     if model.lora is None:
         return params
     return StageParams(model.adapter_params * params.dense / (model.num_params - model.expert_params), 0.0)
@@ -247,10 +258,14 @@ def trained_params(model: Model, params: StageParams) -> StageParams:
 def stage_params(
     model: Model, layout: TrainLayout, *, first: bool, last: bool, stage: int | None = None
 ) -> StageParams:
-    """Parameters on one GPU of a stage. stage: its index; None for the first or the last, as the flags say.
+    """Count the parameters on one GPU of a pipeline stage.
 
-    TP splits the projections, the FFN, embedding and output layer; norms and router are copied. The embedding stands
-    on the first stage and the output layer on the last; where they are tied, each of the two holds a copy.
+    TP shards the projections, FFN, embedding and output layer, while norms and routers are replicated. The
+    embedding is on the first stage and the output layer on the last. If they are tied, both stages store a
+    copy.
+
+    Args:
+        stage: The stage's index, or None to infer it from `first` and `last`.
     """
     tp, kinds = layout.tp, model.kinds
     if not model.layers and model.num_layers % layout.pp == 0:

@@ -1,7 +1,7 @@
-"""The trainer's layout of an experiment: what a file gives, and the rest chosen so that it fits.
+"""Selection of the trainer's parallel layout, filling in the sizes that a config omits so that the model fits.
 
-Guarantees that a layout comes from here or not at all: the configuration is checked with it, the simulator computes
-with it, and one that does not fit is refused before a run with the line that says which part is too large.
+Config validation and the simulator both get their layouts from here. A layout that does not fit is rejected
+before the run, with a breakdown of its memory.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from libra.cost.training.layout import Implementation, TrainDtype, TrainLayout, 
 from libra.cost.training.memory import AUTO_MEMORY_SHARE, Feasibility, feasibility
 
 CONTEXT_DEGREES: Final = (1, 2, 4, 8)
-"""Degrees of context parallelism that are searched by default."""
+"""The context-parallel sizes that are searched by default."""
 _GENERIC_ONLY: Final = {"fp8": False, "grad_reduce_in_fp32": True, "reference_offload": False}
 FSDP_SETTINGS: Final[dict[str, tuple[Any, ...]]] = {
     **{f"train_{name}_size": (0, 1) for name in ("tp", "pp", "cp", "ep")},
@@ -32,15 +32,16 @@ FSDP_SETTINGS: Final[dict[str, tuple[Any, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class TrainerOptimizerConfig:
-    """Memory switches of the optimizer, with Megatron-Core's names."""
+    """Options that reduce the optimizer's GPU memory, named as in Megatron-Core."""
 
     use_distributed_optimizer: bool = True
     """Shard optimizer state over data-parallel ranks."""
     optimizer_cpu_offload: bool | None = False
-    """Keep optimizer state in host memory. Null, the default of a real job, leaves that to the memory plan if the
-    trainer is colocated, and is false otherwise."""
+    """Keep optimizer state in host memory. With null, the default in a training job, the memory plan decides
+    for a colocated trainer, and other trainers do not offload.
+    """
     optimizer_offload_fraction: float = 1.0
-    """Share of the optimizer state that `optimizer_cpu_offload` keeps in host memory."""
+    """The fraction of the optimizer state that `optimizer_cpu_offload` keeps in host memory."""
     use_precision_aware_optimizer: bool = False
     """Keep only the 16 bits of each master weight that its bfloat16 weight lacks, which saves 2 bytes a parameter."""
 
@@ -60,20 +61,23 @@ _RELEASED: Final = positional_order(
 
 @dataclass(frozen=True, slots=True)
 class TrainerLayoutConfig(TrainerKeys, _RELEASED):
-    """How the trainer's GPUs share the model, in simulations, plans and real runs."""
+    """The trainer's parallelism and memory settings, for simulations, plans and training jobs."""
 
     expert_tensor_parallel_size: int = 1
     """Tensor-parallel size within an expert."""
     reference_model: bool = False
-    """Count a reference model's weights and forward pass; a real job follows `executor.trainer.grpo.kl_coef`."""
+    """Account for a reference model's weights and forward pass. A training job derives this from
+    `executor.trainer.grpo.kl_coef`.
+    """
     optimizer: TrainerOptimizerConfig = field(default_factory=TrainerOptimizerConfig)
     dtype: TrainDtype = "bfloat16"
     """Data type of weights and activations."""
     mini_batches: int = 1
     """Optimizer steps per batch."""
     implementation: Implementation = "generic"
-    """The trainer to simulate: the executor's (`libra`, the default of a real job) or Megatron-Core as published
-    (`generic`, simulated only)."""
+    """The trainer to simulate: the executor's (`libra`, the default in a training job) or stock Megatron-Core
+    (`generic`, simulated only).
+    """
     fp8: bool = False
     """Run the layers' matrix products in FP8, with bfloat16 weights; simulated only."""
     grad_reduce_in_fp32: bool = True
@@ -81,11 +85,15 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
     reference_offload: bool = False
     """Keep the reference model in host memory between its passes; simulated only."""
     plan_memory: bool = False
-    """Choose recomputation, the micro-batch, a colocated optimizer's place and `colocated_engines` for the shortest
-    step that fits, where the job leaves them open. It is on in a real job on GPUs; false takes the least memory."""
+    """Choose unset memory options for the fastest step that fits: recomputation, micro-batch size, offloading
+    of a colocated optimizer, and `colocated_engines`. It is on by default in a training job on GPUs; false
+    minimizes memory instead.
+    """
     memory_plan_version: Literal[1, 2] = 1
-    """The rules of the memory plan. Version 2, the default of a real job on GPUs, never spends the memory that
-    another key has freed, and leaves room for sleeping engines. Version 1 reproduces earlier runs."""
+    """The version of the rules by which `plan_memory` chooses. Version 2, the default in a training job on
+    GPUs, never uses up memory that another setting has freed, and reserves memory for sleeping engines.
+    Version 1 reproduces earlier runs.
+    """
 
     def __post_init__(self) -> None:
         self._check_implementation()
@@ -135,7 +143,7 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
 
 @dataclass(frozen=True, slots=True)
 class TrainerPool:
-    """The GPUs that a layout is for. longest_sequence_tokens: that a trajectory may reach, prompt included."""
+    """The GPUs available to the trainer, and the longest sequence (prompt included) that it must handle."""
 
     gpu: Gpu
     num_gpus: int
@@ -144,10 +152,14 @@ class TrainerPool:
 
 
 def choose_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str) -> TrainLayout:
-    """The layout that `config` gives, with what it leaves open chosen.
+    """Return the trainer's layout, choosing the sizes that `config` leaves unset so that it fits in memory.
 
-    Raises UserError, at `place` where no setting is to blame: sizes that do not make the GPUs, a layout that cannot
-    be built, or none that fits; the last with the parts of the one that comes nearest.
+    Args:
+        place: The config key to report if no single setting is at fault.
+
+    Raises:
+        UserError: If the sizes do not match the GPU count, the layout cannot be built, or no layout fits. The
+            last case shows the memory breakdown of the closest layout.
     """
     layout = nearest_layout(config, model, pool, place)
     found = _feasibility(layout, model, pool)
@@ -158,9 +170,9 @@ def choose_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, 
 
 
 def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str) -> TrainLayout:
-    """Like `choose_layout`, but where nothing fits, return the layout that needs the least memory.
+    """Return the first allowed layout that fits in memory, or else the layout that needs the least.
 
-    With `recompute: auto`, layouts that keep within its share of the memory come first.
+    With `recompute: auto`, layouts that stay within `AUTO_MEMORY_SHARE` of the memory are preferred.
     """
     if config.fp8 and not pool.gpu.peak_fp8_flops:
         raise UserError(f"{pool.gpu.name} has no FP8 matrix units; set it to false", key="trainer.fp8")
@@ -185,7 +197,7 @@ def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool,
     raise UserError(problem, fix=working_layout(config, model, pool))
 
 
-@lru_cache(maxsize=4096)  # Completing a job asks about the same layouts for each placement that it tries.
+@lru_cache(maxsize=4096)  # Resolving a job's config checks the same layouts for each placement that it tries.
 def _feasibility(layout: TrainLayout, model: Model, pool: TrainerPool) -> Feasibility:
     return feasibility(pool.gpu, model, layout, longest_sequence_tokens=pool.longest_sequence_tokens)
 
@@ -197,9 +209,11 @@ def working_layout(
     accepts: Callable[[TrainLayout], bool] = lambda layout: True,
     most_gpus: int = 0,
 ) -> str:
-    """A layout that fits, and the fewest settings that lead from `config` to it, in words; empty if there is none.
+    """Return advice on a layout that fits and the fewest changes to `config` that reach it, or "" if none fits.
 
-    accepts: a further condition, such as host memory. most_gpus: also try larger trainers, up to this size.
+    Args:
+        accepts: An extra condition on the layout, such as fitting in host memory.
+        most_gpus: Also try larger trainers, up to this many GPUs.
     """
     for num_gpus in range(pool.num_gpus, max(pool.num_gpus, most_gpus) + 1):
         larger = replace(pool, num_gpus=num_gpus)
@@ -228,7 +242,7 @@ _SIZE_KEYS: Final = {
 
 
 def _leaner(config: TrainerLayoutConfig) -> Iterator[TrainerLayoutConfig]:
-    """`config`, and then with ever more of the switches that save memory."""
+    """Yield `config`, then variants with progressively more memory-saving options."""
     yield config
     optimizer = replace(config.optimizer, use_distributed_optimizer=True)
     config = replace(
@@ -245,11 +259,12 @@ def _leaner(config: TrainerLayoutConfig) -> Iterator[TrainerLayoutConfig]:
     yield replace(
         config, optimizer=replace(optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
     )
-    yield replace(config, optimizer=replace(optimizer, optimizer_cpu_offload=False))  # for a small host
+    # For hosts with little memory.
+    yield replace(config, optimizer=replace(optimizer, optimizer_cpu_offload=False))
 
 
 def _any_sizes(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> Iterator[TrainLayout]:
-    """Every layout with these switches that can be built."""
+    """Yield every valid layout with the options of `config`, ignoring its parallel sizes."""
     for cp in (1,) if config.implementation == "libra" and config.fsdp else CONTEXT_DEGREES:
         sizes = dict.fromkeys(_SIZE_KEYS, 0) | {"train_cp_size": cp, "expert_tensor_parallel_size": 1}
         for layout in _candidates(replace(config, **sizes), model, pool):
@@ -261,9 +276,9 @@ def _any_sizes(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> 
 
 
 def _changes(given: TrainerLayoutConfig, lean: TrainerLayoutConfig, layout: TrainLayout) -> list[str]:
-    """The `key=value` assignments that turn `given` into `lean` with the sizes of `layout`."""
+    """Return the `key=value` overrides that turn `given` into `lean` with the sizes of `layout`."""
     sizes = {key: getattr(layout, name) for key, name in _SIZE_KEYS.items()}
-    # An open DP follows from the other sizes, and a dense model has no EP to state.
+    # An unset DP follows from the other sizes, and a dense model needs no EP setting.
     sizes["train_dp_size"] *= bool(given.train_dp_size)
     sizes["train_ep_size"] *= bool(given.train_ep_size or layout.ep > 1)
     wanted = replace(lean, **sizes, optimizer=given.optimizer)
@@ -290,7 +305,7 @@ def _sizes(config: TrainerLayoutConfig) -> str:
 
 
 def _candidates(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> Iterator[TrainLayout]:
-    """Layouts with the sizes of `config`, by GPUs of a model, then stages, then EP."""
+    """Yield the layouts that match the sizes set in `config`, ordered by TP x PP, then PP, then EP."""
     cp = config.train_cp_size
     sizes: list[tuple[int, int, int]] = []
     for tp in _open(config.train_tp_size, pool.num_gpus, pool.gpus_per_node):
@@ -310,7 +325,7 @@ def _candidates(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) ->
 
 
 class Degrees(NamedTuple):
-    """Sizes of a layout that a configuration may leave open."""
+    """The parallel sizes that a layout search chooses."""
 
     tp: int
     pp: int
@@ -320,7 +335,7 @@ class Degrees(NamedTuple):
 
 
 def layout_with(config: TrainerLayoutConfig, degrees: Degrees, longest_sequence_tokens: int) -> TrainLayout:
-    """The layout of these degrees, everything else as configured. Raises UserError where EP does not divide it."""
+    """Build a layout from these parallel sizes and `config`, raising `UserError` if EP does not divide the ranks."""
     optimizer = config.optimizer
     return TrainLayout(
         **degrees._asdict(),
@@ -350,7 +365,7 @@ def layout_with(config: TrainerLayoutConfig, degrees: Degrees, longest_sequence_
 
 
 def _open(given: int, whole: int, most: int) -> list[int]:
-    """The size that is given, or every divisor of `whole` up to `most`."""
+    """Return `[given]` if it is nonzero, or else every divisor of `whole` up to `most`."""
     if given:
         return [given]
     return [size for size in range(1, min(whole, most) + 1) if whole % size == 0]

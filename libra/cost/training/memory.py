@@ -1,17 +1,20 @@
-"""What a train step needs of one GPU's memory, by part, and whether that fits.
+"""A model of a train step's memory per GPU, by component.
 
-By definition, per parameter: bf16 weights 2 bytes, fp32 gradients 4, fp32 master weights 4, Adam's two moments 8:
-18 without any sharding. The distributed optimizer splits the last 12 over the GPUs that hold the same parameters;
-the precision-aware one keeps only the 2 bytes of a master weight that its bf16 weight lacks; offloading moves a share
-of the state to host memory. FSDP shards fp32 weights, gradients and moments, and gathers two layers at a time.
-With LoRA only the adapter has gradients and optimizer state, and the frozen weights are their own reference model.
+Without sharding, a parameter takes 18 bytes: 2 for bf16 weights, 4 for fp32 gradients, 4 for fp32 master
+weights and 8 for Adam's moments. The distributed optimizer shards the last 12 over the GPUs that store the
+same parameters. The precision-aware optimizer keeps only the 2 bytes of a master weight that its bf16 weight
+lacks. Offloading moves a fraction of the state to host memory. FSDP shards fp32 weights, gradients and
+moments, and gathers two layers at a time. With LoRA, only the adapter has gradients and optimizer state, and
+the frozen weights double as the reference model.
 
-Activations follow Korthikanti et al. 2022 (arXiv 2205.05198), counted anew for this family: grouped KV heads, gated
-FFN, RMSNorm of Q and K, no dropout. With their shapes (KV heads = heads, 6 ffn = 16 hidden) one layer keeps tokens *
-hidden * (8 + 24 / t) bytes: their 34 less 2 for dropout masks. Backward needs in addition the gradients of one layer,
-and after full recomputation the layer itself: twice one layer beside the inputs of all. That is what prime-rl's
-published peaks ask for: 415 KB a token for Qwen3-4B and 154 KB for Qwen3-0.6B between 16K and 64K tokens
-(benchmarks/baselines of 2026-01-15); this gives 404 and 147 KB.
+Activations follow Korthikanti et al. 2022 (arXiv 2205.05198), recounted for grouped KV heads, a gated FFN,
+RMSNorm on Q and K, and no dropout. With the paper's shapes (KV heads = heads, 6 ffn = 16 hidden), a layer
+keeps tokens * hidden * (8 + 24 / t) bytes, which is the paper's 34 minus 2 for dropout masks.
+
+The backward pass also needs one layer's gradients and, with full recomputation, that layer's activations. The
+peak is then two layers' worth plus the inputs of all layers. This matches prime-rl's published peaks between
+16K and 64K tokens (benchmarks/baselines of 2026-01-15): 415 KB per token for Qwen3-4B and 154 KB for
+Qwen3-0.6B, against 404 and 147 KB here.
 """
 
 import dataclasses
@@ -30,41 +33,51 @@ from libra.cost.training.layout import StageParams, TrainLayout, check_layout, s
 GRADIENT_BYTES: Final = 4
 MOMENTS_BYTES: Final = 8
 OPTIMIZER_BYTES: Final = 4 + MOMENTS_BYTES
-"""fp32 master weights 4, Adam's moments 8."""
+"""The bytes of optimizer state per parameter: 4 for the fp32 master weight and 8 for Adam's moments."""
 
 LOGITS_BYTES: Final = 16
-"""Per entry of the vocabulary and token, forward and backward together: bf16 and fp32 logits, probabilities, their
-gradients. prime-rl's runs without chunks: 17.2 for Qwen3-0.6B (8K and 16K tokens), 16.2 for Qwen3-4B."""
+"""The bytes per token and vocabulary entry for bf16 and fp32 logits, probabilities and their gradients.
+prime-rl's unchunked runs show 17.2 for Qwen3-0.6B (8K and 16K tokens) and 16.2 for Qwen3-4B.
+"""
 
 BUFFER_BYTES: Final = 24
-"""Per token of a step that waits on a GPU: ids, mask, advantage, log-probs of engine, trainer and reference."""
+"""The bytes per token of a batch buffered on a GPU: ids, mask, advantage, and engine, trainer and reference
+log-probs.
+"""
 
 TRAIN_WORKSPACE_GIB: Final = 3.0
-"""CUDA context, cuBLAS, NCCL's buffers, fragmentation. aiconfigurator-core 0.12.0 has 3.6 GiB for serving; prime-rl
-leaves 1.3 GiB unexplained on a single GPU, beside the context."""
+"""The memory reserved for the CUDA context, cuBLAS, NCCL buffers and fragmentation. aiconfigurator-core
+0.12.0 uses 3.6 GiB for serving, and prime-rl leaves 1.3 GiB unexplained on a single GPU, excluding the
+context.
+"""
 
 STREAMED_PARAMS: Final = 2**26
 STREAMED_BYTES: Final = 20
-"""Libra's trainer updates offloaded state on the GPU, in chunks of so many parameters with so many bytes each."""
+"""The GPU bytes per parameter while Libra's trainer updates offloaded optimizer state, in chunks of
+`STREAMED_PARAMS` parameters.
+"""
 
 BUCKET_GIB: Final = 1.0
-"""Libra's trainer exports and sends weights in buckets of this size."""
+"""The size of the buckets in which Libra's trainer exports and sends weights."""
 
 FSDP_CHUNK_TOKENS: Final = 2048
-"""The executor's FSDP backend makes logits for so many tokens at a time, unless `logits_chunk_tokens` is set."""
+"""The tokens per logits chunk in the executor's FSDP backend, unless `logits_chunk_tokens` is set."""
 
 
 AUTO_MEMORY_SHARE: Final = 0.9
-"""Share of a GPU that `recompute: auto` fills. The rest allows for fragmentation and for errors of the estimate."""
+"""The fraction of GPU memory that `recompute: auto` fills. The rest allows for fragmentation and estimation error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What depends on a trainer's code and not on its layout; the defaults are those of the module.
+    """The memory constants that depend on a trainer's implementation rather than on its parallel layout.
 
-    number_bytes: of a weight and an activation; fp32 weights are their own master weights. ffn_tensors: of the FFN's
-    width, kept for the backward pass: gate, up and their product where the activation is fused. logits_bytes: see
-    `LOGITS_BYTES`. pads_long_sequences: see `_padding_bytes`.
+    Attributes:
+        number_bytes: The bytes per weight or activation. fp32 weights need no separate master weights.
+        ffn_tensors: The number of FFN-wide tensors saved for backward. A fused activation saves gate, up and
+            their product.
+        logits_bytes: The bytes per token and vocabulary entry, as in `LOGITS_BYTES`.
+        pads_long_sequences: Whether long sequences are copied and padded for cuDNN (`_padding_bytes`).
     """
 
     number_bytes: int = BF16_BYTES
@@ -74,7 +87,7 @@ class Footprint:
 
     @property
     def optimizer_bytes(self) -> int:
-        """Per parameter."""
+        """The bytes of optimizer state per parameter."""
         return OPTIMIZER_BYTES if self.number_bytes == BF16_BYTES else MOMENTS_BYTES
 
 
@@ -82,7 +95,10 @@ FUSED_BF16: Final = Footprint()
 
 
 def footprint_of(layout: TrainLayout, gpu: Gpu | None = None) -> Footprint:
-    """The fused log-probs of Libra's trainer keep only the logits and their gradient."""
+    """Return the memory constants for the layout's trainer implementation and dtype.
+
+    Libra's trainer computes log-probs in a fused kernel, which keeps only the logits and their gradient.
+    """
     number_bytes = 4 if layout.dtype == "float32" else BF16_BYTES
     is_fused = layout.implementation == "libra"
     has_cudnn = gpu is not None and has_cudnn_attention(gpu) and number_bytes == BF16_BYTES
@@ -92,7 +108,7 @@ def footprint_of(layout: TrainLayout, gpu: Gpu | None = None) -> Footprint:
 
 
 def state_bytes(layout: TrainLayout, footprint: Footprint | None = None) -> int:
-    """Bytes of optimizer state per parameter."""
+    """Return the bytes of optimizer state per parameter."""
     if layout.is_libra_fsdp:  # The master weights are the shards themselves, and are never offloaded.
         return MOMENTS_BYTES
     whole = (footprint or footprint_of(layout)).optimizer_bytes
@@ -100,7 +116,7 @@ def state_bytes(layout: TrainLayout, footprint: Footprint | None = None) -> int:
 
 
 def owned_params(layout: TrainLayout, params: StageParams) -> float:
-    """How many of the parameters on a GPU it keeps optimizer state for."""
+    """Return the number of parameters for which one GPU stores optimizer state."""
     if not (layout.use_distributed_optimizer or layout.fsdp):
         return params.total
     return params.dense / (layout.dp * layout.cp) + params.expert / layout.expert_dp
@@ -108,7 +124,11 @@ def owned_params(layout: TrainLayout, params: StageParams) -> float:
 
 @dataclass(frozen=True, slots=True)
 class TrainMemory:
-    """GiB on the fullest GPU, by part. host_gib: what offloading keeps in host memory instead, for that GPU."""
+    """The memory of the fullest trainer GPU in GiB, by component.
+
+    Attributes:
+        host_gib: The memory that this GPU offloads to the host.
+    """
 
     weights_gib: float
     gradients_gib: float
@@ -122,11 +142,11 @@ class TrainMemory:
 
     @property
     def total_gib(self) -> float:
-        """All parts on the GPU."""
+        """The total GPU memory, excluding offloaded state."""
         return sum(_MEMORY_PARTS(self)) - self.host_gib
 
     def parts(self) -> str:
-        """`weights 28.0, gradients 55.0, ...`; parts of nothing are left out, but never the first five."""
+        """Format the breakdown as `weights 28.0, gradients 55.0, ...`, omitting zeros after the first five parts."""
         named = [(f.name.removesuffix("_gib"), getattr(self, f.name)) for f in dataclasses.fields(self)]
         shown = [f"{name} {gib:.1f}" for i, (name, gib) in enumerate(named) if i < 5 or gib >= 0.05]
         return ", ".join(shown).replace("host", "and in host memory")
@@ -136,15 +156,16 @@ _MEMORY_PARTS: Final = attrgetter(*(field.name for field in dataclasses.fields(T
 
 
 def layer_bytes_per_token(model: Model, layout: TrainLayout, sequence_tokens: float) -> float:
-    """Bytes that one layer keeps of a token for the backward pass, on one GPU, with nothing recomputed.
+    """Return the activation bytes per token that one layer saves on one GPU, without recomputation.
 
-    sequence_tokens: length of the sequence that the token belongs to; only unfused attention depends on it.
+    Args:
+        sequence_tokens: The length of the token's sequence, which matters only for unfused attention.
     """
     return _linear_bytes(model, layout, FUSED_BF16) + _scores_bytes(model, layout, sequence_tokens)
 
 
 def _linear_bytes(model: Model, layout: TrainLayout, footprint: Footprint) -> float:
-    """All but the scores, in a mean layer."""
+    """Return an average layer's activation bytes per token, excluding attention scores."""
     total = 0.0
     for layer, count in model.kinds:
         total += count / model.num_layers * _kept_bytes(layer, model.hidden, layout, footprint)
@@ -152,32 +173,37 @@ def _linear_bytes(model: Model, layout: TrainLayout, footprint: Footprint) -> fl
 
 
 def _kept_bytes(layer: Layer, hidden: int, layout: TrainLayout, footprint: Footprint) -> float:
-    """Each tensor is counted once, at two bytes a number."""
+    """Return a layer's saved activation bytes per token, counting each tensor once at two bytes per element."""
     mixer, ffn = layer.mixer, layer.ffn
-    residual = BF16_BYTES * 2 * layer.num_blocks * hidden  # inputs and outputs of the norms
-    residual += 4 * ffn.num_experts  # the router's logits
-    attention = BF16_BYTES * mixer.kept_width + 4 * mixer.heads  # the last term is flash attention's sums
-    if layout.implementation == "libra":  # the keys and values gathered from the other CP ranks
+    residual = BF16_BYTES * 2 * layer.num_blocks * hidden  # Inputs and outputs of the norms.
+    residual += 4 * ffn.num_experts  # The router's logits.
+    # The last term is flash attention's softmax sums.
+    attention = BF16_BYTES * mixer.kept_width + 4 * mixer.heads
+    if layout.implementation == "libra":  # Keys and values gathered from the other CP ranks.
         attention += BF16_BYTES * mixer.kv_width * mixer.kv_heads * (layout.cp - 1)
     dense = BF16_BYTES * footprint.ffn_tensors * ffn.width / layout.tp
-    # A token is at `experts_per_token` experts, each with its own input and output.
+    # A token visits `experts_per_token` experts, each with its own input and output.
     one = BF16_BYTES * (2 * hidden + footprint.ffn_tensors * ffn.expert_width / layout.etp)
     routed = ffn.experts_per_token * one * layout.etp / layout.tp
     return residual / layout.sequence_shards + attention / layout.tp + dense + routed
 
 
 def _scores_bytes(model: Model, layout: TrainLayout, sequence_tokens: float) -> float:
-    """Scores of unfused attention: 5 bytes each, as published (softmax in and out at two bytes, a mask)."""
+    """Return a layer's bytes per token for unfused attention scores.
+
+    As published, a score takes 5 bytes: two each for the softmax input and output, and one for a mask.
+    """
     if layout.attention == "flash":
         return 0.0
     return 5 * model.num_heads * sequence_tokens / layout.tp
 
 
 def _padding_bytes(model: Model, layout: TrainLayout) -> float:
-    """Return the second copy of a mean layer's queries, keys, values and attention output.
+    """Return the bytes per token of the extra copy of Q, K, V and attention output in an average layer.
 
-    From Hopper on, Libra's Megatron trainer pads each long sequence for cuDNN, and joins the outputs. With mixed
-    lengths, 8,192 tokens of Qwen3-4B took 5.2 GiB more on an H200 than one sequence did; this gives 5.8.
+    On Hopper or newer, Libra's Megatron trainer pads each long sequence for cuDNN and concatenates the
+    outputs. On an H200, 8,192 tokens of Qwen3-4B took 5.2 GiB more in mixed lengths than as one sequence.
+    This formula gives 5.8.
     """
     widths = (count * (each.mixer.pair_flops / 2 + each.mixer.exchanged_width) for each, count in model.kinds)
     return BF16_BYTES * sum(widths) / model.num_layers / layout.tp
@@ -191,15 +217,16 @@ def activation_bytes_per_token(
     footprint: Footprint = FUSED_BF16,
     stage_layers: int = 0,
 ) -> float:
-    """Bytes of activations on one GPU of a stage, per token that it has of one micro-batch.
+    """Return the activation bytes on one GPU of a pipeline stage, per token of its micro-batch slice.
 
-    stage_layers: 0 for an equal share of the model's.
+    Args:
+        stage_layers: The number of layers in the stage, or 0 for an even split.
     """
     linear, scores = _linear_bytes(model, layout, footprint), _scores_bytes(model, layout, sequence_tokens)
     if footprint.pads_long_sequences and sequence_tokens >= CUDNN_FROM_TOKENS:
         scores += _padding_bytes(model, layout)  # Like the scores, they exist only within attention.
     kept = linear + scores
-    working = kept  # gradients of the layer that is at work
+    working = kept  # The gradients of the layer that is running its backward pass.
     if layout.recompute == "selective":
         kept = linear
     elif share := layout.recomputed_share(model):
@@ -221,12 +248,18 @@ def train_memory(
     workspace_gib: float = TRAIN_WORKSPACE_GIB,
     footprint: Footprint | None = None,
 ) -> TrainMemory:
-    """Memory of the fullest GPU of the pipeline. Raises UserError for a layout that cannot be built.
+    """Estimate a train step's peak memory on the fullest GPU of the pipeline.
 
-    longest_sequence_tokens: a micro-batch holds at least one sequence, so this many tokens even where they exceed
-    `micro_batch_tokens`; unfused attention grows with it. 0 means all of a micro-batch is one sequence.
-    num_micro_batches: of a step, which bounds how many a stage holds in 1F1B; 0 means enough of them.
-    buffered_tokens: tokens of a step that one GPU holds log-probs and the like for. footprint: None for the layout's.
+    Args:
+        longest_sequence_tokens: The longest sequence, which a micro-batch must contain even if it exceeds
+            `micro_batch_tokens`. Unfused attention grows with it. 0 treats a micro-batch as one sequence.
+        num_micro_batches: The micro-batches per step, which caps how many a stage has in flight under 1F1B,
+            or 0 for no cap.
+        buffered_tokens: The tokens per step for which one GPU buffers log-probs and similar data.
+        footprint: The implementation's memory constants, or None to derive them from the layout.
+
+    Raises:
+        UserError: If the layout cannot be built.
     """
     check_layout(model, layout)
     footprint = footprint or footprint_of(layout)
@@ -234,7 +267,8 @@ def train_memory(
     tokens = max(layout.micro_batch_tokens, longest_sequence_tokens) / layout.cp
     counts, final = layout.stage_layers(model), layout.pp - 1
     chunk_tokens = layout.logits_chunk_tokens or FSDP_CHUNK_TOKENS * layout.is_libra_fsdp
-    # Among equal stages an end is the fullest. In 1F1B, each stage holds one micro-batch fewer than the one before.
+    # If stages are equal, the first or last is the fullest. In 1F1B, each stage has one fewer micro-batch in
+    # flight than the previous stage.
     are_equal = len(model.kinds) == 1 and model.num_layers % layout.pp == 0
     candidates = [
         _stage_memory(
@@ -279,8 +313,8 @@ def _stage_memory(
     if layout.is_libra_fsdp:
         activations += _gathered_bytes(model, layout, footprint.number_bytes)
     if layout.implementation == "libra":
-        # The largest weight's gradient exists once more before it is accumulated. The buffers of the optimizer and of
-        # a sync reuse the memory that the backward pass has freed.
+        # The largest weight's gradient has a temporary copy before it is accumulated. The optimizer and
+        # weight sync buffers reuse memory that the backward pass has freed.
         activations += 0 if model.lora else footprint.number_bytes * model.embedding_params / layout.tp
         streamed = STREAMED_BYTES * min(STREAMED_PARAMS, owned * layout.optimizer_offload_fraction)
         bucket = min(BUCKET_GIB * GIB, footprint.number_bytes * model.trained_params)
@@ -316,16 +350,19 @@ def _weights_and_gradients(
     frozen = number_bytes * owned_params(layout, params) if model.lora else 0.0
     if layout.is_libra_fsdp:
         return frozen + 4 * owned, gradient_bytes * owned
-    # The shards of the weights are the master weights, which the optimizer's part counts in bf16 training.
+    # In bf16 training, the weight shards are the master weights, which are counted as optimizer state.
     unit = max(params.total * layout.pp / model.num_layers, model.embedding_params / layout.tp)
     weights = number_bytes * (2 * unit + (0.0 if number_bytes == BF16_BYTES else owned))
     return frozen + weights, gradient_bytes * owned + (0.0 if model.lora else number_bytes * unit)
 
 
 def _gathered_bytes(model: Model, layout: TrainLayout, number_bytes: int) -> float:
-    """Return what the executor's FSDP backend holds whole during a pass: both ends, two layers, and gradients."""
+    """Return the bytes that the executor's FSDP backend keeps unsharded during a pass.
+
+    These are the embedding, the output layer, two transformer layers and temporary gradients.
+    """
     if layout.dp == 1 and (model.lora or number_bytes == GRADIENT_BYTES):
-        return 0.0  # One rank computes on the weights themselves, unless they need a cast.
+        return 0.0  # A single rank computes directly on its weights, unless they need a cast.
     ends = model.embedding_params * (1 if model.tied_embeddings else 2)
     ends += count_lookup_params(model.kinds)
     layer = max(each.split_params + each.ffn.num_experts * each.ffn.expert_params for each, _ in model.kinds)
@@ -364,13 +401,14 @@ def fit_recompute(gpu: Gpu, model: Model, layout: TrainLayout) -> TrainLayout:
         memory = feasibility(gpu, model, tried, longest_sequence_tokens=layout.max_sequence_tokens).memory
         return memory.total_gib <= AUTO_MEMORY_SHARE * gpu.memory_gib
 
-    # Recomputing the first layer saves nothing, because it is rebuilt beside all that the others keep.
+    # Recomputing only one layer saves nothing, because it is rebuilt while the others' activations are still
+    # stored.
     return recomputing(0 if fits(0) else bisect_left(range(num_layers), True, lo=1, key=fits))
 
 
 @dataclass(frozen=True, slots=True)
 class Feasibility:
-    """Whether a layout fits, with one line that says why."""
+    """The result of checking whether a layout fits in GPU memory, with a one-line explanation."""
 
     fits: bool
     memory: TrainMemory
@@ -378,7 +416,7 @@ class Feasibility:
     explanation: str
 
     def require(self, place: str) -> None:
-        """Raise UserError at `place` unless it fits."""
+        """Raise `UserError` for the config key `place` if the layout does not fit."""
         if not self.fits:
             raise UserError(
                 self.explanation,
@@ -397,7 +435,7 @@ def feasibility(
     num_micro_batches: int = 0,
     buffered_tokens: float = 0.0,
 ) -> Feasibility:
-    """Whether the fullest GPU holds it all; arguments of `train_memory`. Raises UserError as that does."""
+    """Check whether a train step fits in GPU memory. The arguments and errors are those of `train_memory`."""
     memory = train_memory(
         model,
         layout,

@@ -1,21 +1,22 @@
-"""The duration of a train step: compute, recomputation, log-probs, pipeline bubble, communication and optimizer.
+"""A model of train step time: compute, recomputation, log-probs, pipeline bubble, communication and optimizer.
 
-A layer's linear part (projections, FFN, norms, rotations, residuals) takes
+A layer's linear part (projections, FFN, norms, rotary embeddings, residuals) takes
 
     max(launch, matrix FLOPs / (peak * gemm_efficiency) + passes over activations / memory bandwidth)
 
-so its share of peak (MFU) follows from the work in its kernels: it falls with fewer tokens in a micro-batch, with a
-narrower shard (TP) and with a smaller hidden size. Measured for this module on one H200 (PyTorch 2.11, bf16, eager;
-forward and backward of one layer; shapes of Qwen3-0.6B, 4B and 14B, shards of TP 1, 2, 4, 8; 512 to 32,768 tokens in
-sequences of 512): the 36 points above the launch time are met within 3 % on average, 12 % at most, by the constants
-below; the 48 others took 1.76 to 2.56 ms, whatever was in them. Experts: grouped products of 128 experts of 768.
+so its MFU follows from the work in its kernels. It falls with smaller micro-batches, narrower TP shards and a
+smaller hidden size. Attention is causal, so it counts half of all pairs. Backward always costs twice the
+forward pass.
 
-Attention's FLOPs are causal: half of all pairs. Backward costs twice the forward pass, in everything.
+The constants are fitted to one layer's forward and backward pass on one H200 (PyTorch 2.11, bf16, eager;
+shapes of Qwen3-0.6B, 4B and 14B; shards of TP 1, 2, 4, 8; 512 to 32,768 tokens in sequences of 512). The 36
+points above the launch time match within 3 % on average and 12 % at worst. The other 48 took 1.76 to 2.56 ms
+regardless of size. Experts were measured as grouped matmuls of 128 experts of width 768.
 
-Whole steps are checked against prime-rl's benchmark runs (benchmarks/baselines of 2026-01-15: full recomputation, two
-micro-batches a step). Their MFU (13.9 and 35.4 % for Qwen3-4B on 8 H100 at 16K and 64K tokens, 2.9 and 15.4 % for
-Qwen3-30B-A3B) includes the weight export at about 1.6 GB/s; their step times alone give 27, 36, 18 and 30 %. Here
-`libra.cost.sync` prices the export.
+Whole steps are checked against prime-rl's benchmark runs (benchmarks/baselines of 2026-01-15; full
+recomputation, two micro-batches per step). Their MFU on 8 H100 at 16K and 64K tokens (13.9 and 35.4 % for
+Qwen3-4B, 2.9 and 15.4 % for Qwen3-30B-A3B) includes the weight export at about 1.6 GB/s. Their step times
+alone give 27, 36, 18 and 30 %. Libra models the export separately, in `libra.cost.sync`.
 """
 
 import dataclasses
@@ -35,56 +36,80 @@ from libra.cost.training.layout import StageParams, TrainLayout, stage_params, t
 from libra.cost.training.memory import GRADIENT_BYTES, fit_recompute, owned_params, state_bytes
 
 RESIDUAL_PASSES: Final = 44.0
-"""Times that forward and backward move a token's `hidden` numbers. Fitted, see the module."""
+"""How many times a layer's forward and backward pass read or write a token's hidden state, fitted on an H200."""
 
 HEAD_PASSES: Final = 142.0
-"""The same for its Q, K and V: norms and rotation without fused kernels. Fitted."""
+"""The fitted number of memory passes over a token's Q, K and V, for unfused norms and rotary embeddings."""
 
 ROUTED_PASSES: Final = 13.0
-"""The same for what is sent to experts (`experts_per_token * hidden`). Fitted to 15.2 ms at 32,768 tokens."""
+"""The number of memory passes over the activations sent to experts (`experts_per_token * hidden`), fitted to
+15.2 ms at 32,768 tokens.
+"""
 
 HALF_ROWS: Final = 200.0
-"""Rows of one expert at which its products reach half the efficiency of large ones. Fitted to 4.75 ms at 8,192."""
+"""The tokens per expert at which its matmuls reach half the efficiency of large matmuls, fitted to 4.75 ms at
+8,192 tokens.
+"""
 
 LOGITS_TRAFFIC_BYTES: Final = 43.0
-"""Per entry of the vocabulary and token. Measured, output layer and cross-entropy: 42, 43, 44."""
+"""The memory traffic of the output layer and cross-entropy per token and vocabulary entry, measured as 42, 43
+and 44 bytes.
+"""
 
 FUSED_LOGITS_TRAFFIC_BYTES: Final = 12.0
-"""The same with fused log-probs. Not measured: bf16 logits and their gradient are written once and read twice."""
+"""The memory traffic per logit with fused log-probs. It is counted, not measured: bf16 logits and their
+gradient are written once and read twice.
+"""
 
 SCORE_PASSES: Final = 6.0
-"""Times that an unfused forward pass moves an attention score. Counted: product, mask, softmax and weighted sum."""
+"""How many times an unfused forward pass reads or writes an attention score, counting the matmul, mask,
+softmax and weighted sum.
+"""
 
 FLOAT32_SHARE: Final = 67 / 989
-"""Peak FLOP/s in float32 without TF32, which is PyTorch's default, over the bf16 peak (H100 datasheet)."""
+"""The ratio of peak FLOP/s in float32 (without TF32, as PyTorch defaults to) to bf16, from the H100 datasheet."""
 
 BACKWARD: Final = 2.0
-"""Cost of the backward pass in forward passes."""
+"""The cost of a backward pass relative to a forward pass."""
 
 _FUSED_SPEEDUP: Final = 1.55
-"""Speed of the dense layers in Libra's Megatron trainer, relative to `trainer_efficiency`. This and the next two are
-from a kernel profile of Qwen3-4B at 8,192 tokens on one H200 (benchmarks/data/h200/whole_run)."""
+"""The speed of dense layers in Libra's Megatron trainer, relative to `trainer_efficiency`. This,
+`_FUSED_TRAFFIC` and `_FUSED_ATTENTION` come from a kernel profile of Qwen3-4B at 8,192 tokens on one H200
+(benchmarks/data/h200/whole_run).
+"""
 _FUSED_TRAFFIC: Final = 0.6
-"""The share of the passes over activations that its fused norms, rotations and activation functions leave."""
+"""The fraction of activation memory traffic that remains with fused norms, rotary embeddings and activation
+functions.
+"""
 _FUSED_ATTENTION: Final = 0.63
-"""Speed of its attention on Hopper, forward and backward, relative to `attention_efficiency`."""
+"""The attention speed of Libra's Megatron trainer on Hopper, forward and backward, relative to
+`attention_efficiency`.
+"""
 _H100_FLOPS: Final = 989e12
 
 _FUSED_MOE_SPEEDUP: Final = 2.0
-"""Speed of its MoE layers, relative to `trainer_efficiency * moe_factor`. It is fitted to one rank of Qwen3-30B-A3B
-on an H200, which waited for no other rank's experts (benchmarks/data/h200/at_2731f7b1)."""
+"""The speed of MoE layers in Libra's Megatron trainer, relative to `trainer_efficiency * moe_factor`. It is
+fitted to one rank of Qwen3-30B-A3B on an H200, which never waited for other ranks' experts
+(benchmarks/data/h200/at_2731f7b1).
+"""
 _LONG_ATTENTION: Final = 0.76
-"""In place of `_FUSED_ATTENTION`, the speed that its attention approaches on long sequences. This and the next are
-fitted to sequences of 4,096 to 40,960 tokens (benchmarks/data/h200/at_88f2e5fa/cp_attention.jsonl)."""
+"""The relative attention speed that Libra's Megatron trainer approaches on long sequences, replacing
+`_FUSED_ATTENTION`. This and `_ATTENTION_SETUP_TOKENS` are fitted to sequences of 4,096 to 40,960 tokens
+(benchmarks/data/h200/at_88f2e5fa/cp_attention.jsonl).
+"""
 _ATTENTION_SETUP_TOKENS: Final = 800.0
-"""Attention's fixed work for each query, as so many tokens more in its sequence."""
+"""Attention's fixed overhead per query, expressed as extra sequence length."""
 _HEAD_EXCHANGE_TOKENS: Final = 2300.0
-"""The same for the copies around CP's exchange of heads. It is fitted to one timing of CP 4, which is not stored."""
+"""The cost of the copies around context parallelism's exchange of heads, expressed as extra sequence length.
+It is fitted to one timing at CP 4, which is not stored.
+"""
 
 _ADAPTER_PASSES: Final = (6.0, 10.0)
-"""Times that peft's forward and backward move an adapted matrix's input, and its output. Counted, not measured."""
+"""How many times peft's forward and backward pass move a LoRA-adapted matrix's input and output (counted, not
+measured).
+"""
 _ADAPTER_LAUNCH_SHARE: Final = 0.1
-"""What one adapted matrix adds to the launch time of a layer. Counted: about 12 kernels beside a layer's 120."""
+"""The fraction that each LoRA-adapted matrix adds to a layer's launch time: about 12 kernels on top of 120."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +119,11 @@ class ComputeConfig:
     gemm_efficiency: float = stamp(
         0.67, "measured: one H200, PyTorch 2.11 (see libra.cost.training.step_time)"
     )
-    """Share of peak FLOP/s that large matrix products reach."""
+    """The fraction of peak FLOP/s that large matrix products reach."""
     attention_efficiency: float = stamp(
         0.65, "0.63 fitted to prefills on H200; 0.67 from prime-rl's steps of Qwen3-4B at 16K and 64K tokens"
     )
-    """Share of peak FLOP/s that causal flash attention reaches."""
+    """The fraction of peak FLOP/s that causal flash attention reaches."""
     trainer_efficiency: float = stamp(
         0.70,
         "0.65 to 0.75 in prime-rl's steps of Qwen3-4B on H100 and H200 (baselines of 2026-01-15); with "
@@ -110,15 +135,23 @@ class ComputeConfig:
     launch_s: float = stamp(2.2e-3, "measured: one H200 machine, 1.76 to 2.56 ms a layer")
     """Minimum time per layer, forward and backward, set by kernel launches."""
     moe_launch_s: float = stamp(0.0, "a framework's profile sets it")
-    """What a MoE layer adds to `launch_s`, for launching its experts and waiting for their token counts."""
+    """The time that a MoE layer adds to `launch_s`, for launching its experts and waiting for their token counts."""
     scales_by_gpu: bool = True
-    """Scale the efficiencies, which are Hopper's, by the share of its peak that the GPU sustains."""
+    """Scale the efficiencies, which describe Hopper GPUs, by the fraction of its peak that the chosen GPU
+    sustains.
+    """
     fused_kernels: bool = True
-    """Price Libra's Megatron trainer in bfloat16 on a GPU by its own measured kernels, instead of generic ones."""
+    """Use the measured speeds of Libra's fused kernels instead of generic ones, for its Megatron trainer in
+    bfloat16 on a GPU.
+    """
     bounded: bool = True
-    """Keep all products within the GPU's peak FLOP/s. Records that predate this key replay with false."""
+    """Keep all predicted matrix products within the GPU's peak FLOP/s. Records that predate this key replay
+    with false.
+    """
     fitted_to_ranks: bool = True
-    """With `fused_kernels`, price experts and attention as large ranks were timed; old records have false."""
+    """With `fused_kernels`, use the MoE and attention speeds measured on trainer ranks with large models and
+    long sequences. Older records use false.
+    """
 
     def __post_init__(self) -> None:
         shares = (self.gemm_efficiency, self.attention_efficiency, self.trainer_efficiency, self.moe_factor)
@@ -131,9 +164,10 @@ class ComputeConfig:
 
 @dataclass(frozen=True, slots=True)
 class MicroBatchTime:
-    """Seconds of one forward pass of one micro-batch on one GPU of the slowest stage, usually the last.
+    """The seconds of one micro-batch's forward pass on a GPU of the slowest pipeline stage, usually the last.
 
-    frozen_s: what the backward pass saves with LoRA, which needs no gradients of the model's own matrices.
+    Attributes:
+        frozen_s: The backward time saved with LoRA, because frozen matrices need no gradients.
     """
 
     linear_s: float
@@ -143,14 +177,18 @@ class MicroBatchTime:
 
     @property
     def forward_s(self) -> float:
-        """All of it."""
+        """The total time of the forward pass."""
         return self.linear_s + self.attention_s + self.logits_s
 
 
 def forward_time(
     gpu: Gpu, model: Model, layout: TrainLayout, config: ComputeConfig, tokens: float, sequence_tokens: float
 ) -> MicroBatchTime:
-    """A forward pass over `tokens` of one replica (all of a CP group), in sequences of `sequence_tokens`."""
+    """Predict the forward pass time of a micro-batch whose sequences have `sequence_tokens` tokens each.
+
+    Args:
+        tokens: The micro-batch size of one data-parallel replica, summed over its CP group.
+    """
     if tokens <= 0:
         return MicroBatchTime(0.0, 0.0, 0.0)
     mine = tokens / layout.cp
@@ -164,7 +202,7 @@ def forward_time(
         if config.fitted_to_ranks:
             moe_factor *= _FUSED_MOE_SPEEDUP
             sequence_tokens = _with_attention_setup(sequence_tokens, layout)
-    # The efficiencies multiply the share that a GPU sustains, so together they may exceed its peak.
+    # The efficiencies multiply the GPU's sustained rate, so the product could exceed its peak.
     headroom = gpu.peak_bf16_flops / _sustained_flops(gpu, config) if config.bounded else math.inf
     attention_efficiency = min(attention_efficiency, headroom)
     most = headroom / config.gemm_efficiency
@@ -188,10 +226,10 @@ def forward_time(
         linear_s += count / layout.pp * layer_s * forward
     pairs = mine * sequence_tokens / 2
     attention = model.attention_flops / layout.pp / layout.tp * pairs
-    if model.layers:  # windows and recurrences do not attend to all pairs
+    if model.layers:  # Sliding-window and recurrent layers do not attend to all pairs.
         attention = model.sequence_flops(sequence_tokens) / layout.pp / layout.tp * mine
     attention_s = attention / (peak * attention_efficiency)
-    if layout.attention == "unfused":  # computes the masked half too, and keeps the scores in memory
+    if layout.attention == "unfused":  # It also computes the masked half, and stores the scores.
         heads = sum(count * layer.mixer.heads for layer, count in model.kinds if layer.mixer.kv_width)
         scores = 2 * pairs * heads / layout.pp / layout.tp
         attention_s = 2 * attention_s + SCORE_PASSES * BF16_BYTES * scores / bandwidth
@@ -213,14 +251,17 @@ def forward_time(
 
 
 def _is_fused(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> bool:
-    """Return whether the trainer runs the kernels that were measured."""
+    """Return whether the measured speeds of the fused kernels in Libra's Megatron trainer apply."""
     is_megatron = layout.implementation == "libra" and not layout.fsdp
     is_flash = layout.dtype != "float32" and layout.attention == "flash"
     return config.fused_kernels and is_megatron and is_flash and not is_cpu(gpu)
 
 
 def _fused_attention(gpu: Gpu, sustained_flops: float, config: ComputeConfig) -> float:
-    """Return the factor on fused attention's efficiency. A GPU below an H100 comes closer to its peak, not ahead."""
+    """Return the multiplier for `attention_efficiency` with fused kernels.
+
+    A GPU slower than an H100 gets closer to its own peak, but never overtakes the H100.
+    """
     if not config.bounded:
         return _FUSED_ATTENTION if has_cudnn_attention(gpu) else 1.0
     on_hopper = _LONG_ATTENTION if config.fitted_to_ranks else _FUSED_ATTENTION
@@ -228,7 +269,7 @@ def _fused_attention(gpu: Gpu, sustained_flops: float, config: ComputeConfig) ->
 
 
 def _with_attention_setup(sequence_tokens: float, layout: TrainLayout) -> float:
-    """Return the length at which attention alone would take as long as it does with its fixed work."""
+    """Return the sequence length plus extra tokens that represent attention's fixed overhead."""
     if not sequence_tokens:  # The caller leaves attention out.
         return 0.0
     exchange_tokens = _HEAD_EXCHANGE_TOKENS if layout.cp > 1 else 0.0
@@ -243,9 +284,9 @@ def _adapter_s(lora: LoraConfig, layer: Layer, tokens: float, peak: float, bandw
 
 
 def _rates(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> tuple[float, float]:
-    """Peak FLOP/s in the trainer's data type, and the memory bandwidth for traffic that is counted in bf16."""
+    """Return the sustained FLOP/s and memory bandwidth for the trainer's dtype, with traffic counted in bf16."""
     peak = _sustained_flops(gpu, config)
-    if layout.dtype == "float32" and not is_cpu(gpu):  # a CPU's figures are rough, and hold for either type
+    if layout.dtype == "float32" and not is_cpu(gpu):  # A CPU's rough rates apply to either dtype.
         return peak * FLOAT32_SHARE, gpu.memory_bytes_per_s / 2
     return peak, gpu.memory_bytes_per_s
 
@@ -257,7 +298,7 @@ def _sustained_flops(gpu: Gpu, config: ComputeConfig) -> float:
 def layer_kernels_s(
     gpu: Gpu, model: Model, layout: TrainLayout, config: ComputeConfig, tokens: float
 ) -> float:
-    """Forward and backward of a mean layer's linear part on one GPU with `tokens`, as its kernels alone take."""
+    """Return the bare kernel time of an average layer's forward and backward pass on one GPU, without attention."""
     rates = _rates(gpu, layout, config)
     return sum(
         count / model.num_layers * _kernels_s(gpu, layer, model.hidden, layout, config, tokens, rates)
@@ -286,7 +327,7 @@ def _kernels_s(
     passes += HEAD_PASSES * mixer.elementwise_width / layout.tp
     expert_s = 0.0
     if ffn.num_experts:
-        # Routed tokens of the whole group meet the experts of this GPU: on average what it sent away.
+        # This GPU's experts receive tokens from the whole group, on average as many as the GPU sends.
         routed = tokens * ffn.experts_per_token / layout.tp * layout.etp
         rows = routed * layout.ep / ffn.num_experts
         slowed = (rows + HALF_ROWS) / rows
@@ -296,38 +337,43 @@ def _kernels_s(
 
 
 ADAM_BYTES: Final = 30
-"""Per parameter: fp32 weight, gradient and moments read (16), weight and moments written (12), bf16 weight (2)."""
+"""Adam's memory traffic per parameter: it reads the fp32 weight, gradient and moments (16), and writes the
+weight and moments (12) and the bf16 weight (2).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainCostConfig:
-    """Coefficients of a train step."""
+    """Coefficients of the model that predicts train step times."""
 
     compute: ComputeConfig = field(default_factory=ComputeConfig)
     collectives: CollectiveConfig = field(default_factory=CollectiveConfig)
     recompute_logprobs: bool = True
-    """Add a separate forward pass for log-probs under the trainer's weights; in a real job it follows
-    `trainer.mini_batches`."""
+    """Add a separate forward pass for log-probs under the trainer's weights. A training job derives this from
+    `trainer.mini_batches`.
+    """
     cp_overlap: float = stamp(0.5, "assumption")
-    """Share of context-parallel communication that overlaps with attention, in the `generic` trainer."""
+    """The fraction of context-parallel communication that overlaps with attention, in the `generic` trainer."""
     dp_overlap: float = stamp(0.5, "Libra's public artifact has 0.5 with a pipeline, 0.3 without")
-    """Share of data-parallel communication that overlaps with the last backward pass."""
+    """The fraction of data-parallel communication that overlaps with the last backward pass."""
     adam_efficiency: float = stamp(
         0.72, "measured: H200, 1e9 parameters in 8.09 ms (PyTorch 2.11, fused AdamW)"
     )
-    """Share of GPU memory bandwidth that the optimizer step reaches."""
+    """The fraction of GPU memory bandwidth that the optimizer step reaches."""
     host_adam_bytes_per_s: float = stamp(127e9, "measured: 16 cores of an H200 host, 4e8 parameters in 88 ms")
     """Memory throughput of an offloaded optimizer step, per GPU, in the `generic` trainer."""
     pinned_copy_efficiency: float = stamp(0.866, "measured: H200, 51.6 GiB/s of PCIe 5's 64 GB/s")
-    """Share of PCIe bandwidth that pinned copies reach."""
+    """The fraction of PCIe bandwidth that pinned-memory copies reach."""
     fixed_s: float = stamp(1.0, "assumption")
     """Fixed overhead per step, such as gathering the batch and logging."""
     time_factor: float = stamp(1.0, "`python -m sim calibrate --run` fits it")
-    """Factor on the whole time of a step."""
+    """A multiplier for the total step time."""
     skip_equal_rewards: bool = False
-    """Leave groups whose rewards are all equal out of a step's work, as the executor does; true in a real job."""
+    """Exclude groups whose rewards are all equal from a step's work, as the executor does; true in a training job."""
     weighted_attention: bool = True
-    """Price attention by the mean length weighted by tokens, which a long tail raises; old records have false."""
+    """Model attention with the token-weighted mean sequence length, which accounts for a long tail. Older
+    records use false.
+    """
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.cp_overlap <= 1.0 and 0.0 <= self.dp_overlap <= 1.0):
@@ -351,10 +397,13 @@ class TrainCostConfig:
 
 @dataclass(frozen=True, slots=True)
 class TrainStepTime:
-    """Seconds of a step by part; communication is what is left after what overlaps.
+    """The seconds of a train step, by component. Communication times exclude what overlaps with compute.
 
-    compute_s: forward and backward. recompute_s: activations computed again. logprob_s: forward passes for
-    log-probabilities, with their own communication and bubble. bubble_s: the pipeline filling and draining.
+    Attributes:
+        compute_s: The forward and backward passes.
+        recompute_s: Activation recomputation.
+        logprob_s: The forward passes for log-probs, including their communication and pipeline bubble.
+        bubble_s: Filling and draining the pipeline.
     """
 
     compute_s: float
@@ -371,11 +420,11 @@ class TrainStepTime:
 
     @property
     def total_s(self) -> float:
-        """All parts."""
+        """The total step time."""
         return sum(getattr(self, part.name) for part in dataclasses.fields(self))
 
     def parts(self) -> str:
-        """`compute 10.2, tp_comm 1.1, ... s`, largest first; parts below a thousandth of the total are left out."""
+        """Format the breakdown as `compute 10.2, tp_comm 1.1, ... s`, largest first, omitting parts below 0.1 %."""
         named = [
             (part.name.removesuffix("_s"), getattr(self, part.name)) for part in dataclasses.fields(self)
         ]
@@ -385,7 +434,7 @@ class TrainStepTime:
 
 @dataclass(frozen=True, slots=True)
 class TrainCost:
-    """Training cost of one model in one layout on nodes of `gpus_per_node` GPUs of one kind."""
+    """A predictor of train step times for one model and parallel layout, on nodes of identical GPUs."""
 
     gpu: Gpu
     model: Model
@@ -399,14 +448,14 @@ class TrainCost:
 
     @property
     def fabric(self) -> Fabric:
-        """The links between the trainer's GPUs."""
+        """The model of the interconnect between the trainer's GPUs."""
         return Fabric(self.gpu, self.gpus_per_node, self.config.collectives)
 
     def micro_batches(self, num_tokens: float, mean_sequence_tokens: float = 0.0) -> tuple[int, float]:
-        """How many micro-batches a replica has in a step, and the tokens of each.
+        """Return the number of micro-batches per data-parallel replica in a step, and the tokens in each.
 
-        Sequences are not cut and replicas get equal shares: one with fewer sequences than replicas waits for the
-        others, and a micro-batch holds at least one.
+        Tokens are divided evenly among replicas, but sequences are never split. So a micro-batch has at least
+        one sequence, and some replicas idle if there are fewer sequences than replicas.
         """
         tokens = max(num_tokens / self.layout.dp, min(num_tokens, mean_sequence_tokens))
         most = max(self.layout.micro_batch_tokens, mean_sequence_tokens)
@@ -414,9 +463,11 @@ class TrainCost:
         return count, tokens / count
 
     def step(self, num_tokens: float, mean_sequence_tokens: float = 0.0) -> TrainStepTime:
-        """A step on `num_tokens` (prompts and outputs), in sequences whose token-weighted mean length is given.
+        """Predict the time of a train step on `num_tokens` prompt and output tokens, by component.
 
-        0 leaves attention out, which is right within 10 % up to about 2,700 tokens on Qwen3-4B.
+        Args:
+            mean_sequence_tokens: The token-weighted mean sequence length. 0 ignores attention, which is
+                accurate within 10 % up to about 2,700 tokens on Qwen3-4B.
         """
         if num_tokens < 0 or mean_sequence_tokens < 0:
             raise UserError(f"a train step of {num_tokens} tokens; give 0 or more")
@@ -433,12 +484,12 @@ class TrainCost:
         return TrainStepTime(*(layout.mini_batches * part for part in parts[:-1]), fixed_s=config.fixed_s)
 
     def _update(self, num_tokens: float, mean_sequence_tokens: float) -> TrainStepTime:
-        """One mini-batch and its optimizer step."""
+        """Predict the time of one mini-batch and its optimizer step."""
         layout, config = self.layout, self.config
         count, tokens = self.micro_batches(num_tokens, mean_sequence_tokens)
         once = forward_time(self.gpu, self.model, layout, config.compute, tokens, mean_sequence_tokens)
         recompute_s = self._recompute_s(once)
-        # Passes of communication: forward, backward, and forward again where layers are computed again.
+        # Communication happens in the forward pass, the backward pass and any recomputed forward pass.
         again = layout.recomputed_share(self.model)
         tp_s = (2 + again) * self._tp_s(tokens)
         cp_s = self._exposed_ring_s(tokens, 3 + again, (1 + BACKWARD + again) * once.attention_s)
@@ -466,11 +517,14 @@ class TrainCost:
         )
 
     def step_s(self, num_tokens: float, mean_sequence_tokens: float = 0.0) -> float:
-        """Seconds of `step`."""
+        """Predict the total seconds of a train step, with the same arguments as `step`."""
         return self.step(num_tokens, mean_sequence_tokens).total_s
 
     def flops_per_token(self, mean_sequence_tokens: float = 0.0) -> float:
-        """Useful FLOPs of one token of the model: 6 per active parameter, causal attention; nothing done twice."""
+        """Return the useful training FLOPs per token: 6 per active parameter, plus causal attention.
+
+        Recomputation is not counted.
+        """
         model = self.model
         lookup = 0 if model.tied_embeddings else model.embedding_params
         forward = 2.0 * (model.num_active_params - lookup) + model.sequence_flops(mean_sequence_tokens)
@@ -478,13 +532,13 @@ class TrainCost:
         return (1 + BACKWARD) * forward - frozen
 
     def mfu(self, num_tokens: float, mean_sequence_tokens: float = 0.0) -> float:
-        """Share of the GPUs' peak that a step's useful FLOPs are (fraction)."""
+        """Return a train step's model FLOPs utilization (MFU), as a fraction of the GPUs' peak."""
         useful = self.flops_per_token(mean_sequence_tokens) * num_tokens
         seconds = self.step_s(num_tokens, mean_sequence_tokens)
         return useful / (seconds * self.layout.num_gpus * self.gpu.peak_bf16_flops) if seconds else 0.0
 
     def _recompute_s(self, once: MicroBatchTime) -> float:
-        """Of one micro-batch. Selective: attention alone, whose scores were not kept."""
+        """Return one micro-batch's recomputation time. Selective recomputation repeats only attention."""
         if self.layout.recompute == "selective":
             return once.attention_s
         return self.layout.recomputed_share(self.model) * (once.attention_s + once.linear_s)
@@ -494,8 +548,11 @@ class TrainCost:
         return number_bytes * self.model.hidden * tokens / self.layout.cp
 
     def _tp_s(self, tokens: float) -> float:
-        """One pass of one micro-batch over a stage's layers: two all-reduces a layer, or with sequence parallelism a
-        reduce-scatter and an all-gather in place of each."""
+        """Return the tensor-parallel communication time of one micro-batch's pass through a stage.
+
+        A layer needs two all-reduces. Sequence parallelism replaces each with a reduce-scatter and an
+        all-gather.
+        """
         layout, fabric = self.layout, self.fabric
         group, num_bytes = fabric.group(layout.tp), self._residual_bytes(tokens)
         if layout.sequence_parallel:
@@ -505,9 +562,10 @@ class TrainCost:
         return self.model.num_blocks / layout.pp * one_s
 
     def _exposed_ring_s(self, tokens: float, passes: float, attention_s: float) -> float:
-        """Context parallelism: keys and values go round the ring; backward sends their gradients along as well.
+        """Return the context-parallel communication time that does not overlap with attention.
 
-        Libra's trainer gathers the same bytes before attention begins, so nothing overlaps.
+        Keys and values travel around a ring, and the backward pass also sends their gradients. Libra's
+        trainer gathers the same bytes before attention begins, so nothing overlaps.
         """
         layout, model = self.layout, self.model
         if layout.cp == 1:
@@ -516,7 +574,8 @@ class TrainCost:
         ring_s = 0.0
         for layer, count in model.kinds:
             mixer = layer.mixer
-            # A recurrence swaps tokens for heads and back, so each other rank gets only its share.
+            # A recurrent layer reshards from tokens to heads and back, so each other rank receives only its
+            # slice.
             width = mixer.exchanged_width / (layout.cp if mixer.kind == "linear" else 1)
             num_bytes = BF16_BYTES * width / layout.tp * tokens / layout.cp
             hop_s = self.fabric.point_to_point_s(num_bytes, same_node=same_node)
@@ -525,7 +584,10 @@ class TrainCost:
         return ring_s - overlap * min(ring_s, attention_s)
 
     def _ep_s(self, tokens: float) -> float:
-        """One pass: tokens go to their experts and come back, two all-to-alls a layer, over TP-sharded tokens."""
+        """Return the expert-parallel communication time of one pass through a stage.
+
+        Each MoE layer sends its TP-sharded tokens to their experts and back, in two all-to-alls.
+        """
         layout, model, fabric = self.layout, self.model, self.fabric
         if not model.num_experts:
             return 0.0
@@ -534,11 +596,11 @@ class TrainCost:
         inside = fabric.group(layout.etp)
         one_s += (
             fabric.all_gather_s(num_bytes * layout.etp, inside) if layout.etp > 1 else 0.0
-        )  # every GPU of an expert needs all its tokens
+        )  # Every GPU that shards an expert needs all of that expert's tokens.
         return model.num_expert_layers / layout.pp * 2 * one_s
 
     def _pp_s(self, tokens: float) -> float:
-        """A micro-batch's residual stream (or its gradient) to the next stage."""
+        """Return the time to send a micro-batch's activations, or their gradient, to the adjacent pipeline stage."""
         layout = self.layout
         if layout.pp == 1:
             return 0.0
@@ -549,13 +611,16 @@ class TrainCost:
 
     @property
     def _trained(self) -> StageParams:
-        """The parameters with gradients on a GPU of the last stage."""
+        """The trainable parameter counts on a GPU of the last pipeline stage."""
         held = stage_params(self.model, self.layout, first=self.layout.pp == 1, last=True)
         return trained_params(self.model, held)
 
     def _dp_s(self, backward_s: float) -> float:
-        """Gradients are summed once a step; with the distributed optimizer each GPU gets its share of them and hands
-        out its share of the new weights. Libra's trainer sums whole gradients on every GPU in either case."""
+        """Return the non-overlapped time of the data-parallel gradient sync, which happens once per optimizer step.
+
+        The distributed optimizer reduce-scatters gradients and all-gathers the new weights. Libra's trainer
+        all-reduces whole gradients in either case.
+        """
         layout, fabric = self.layout, self.fabric
         held = self._trained
         dense = fabric.group(layout.dp * layout.cp, layout.tp)
@@ -571,7 +636,7 @@ class TrainCost:
         return comm_s - self.config.dp_overlap * min(comm_s, backward_s)
 
     def _fsdp_s(self, busy_s: float, num_logprob_passes: int, forward_s: float) -> float:
-        """What one micro-batch waits for FSDP, which gathers weights ahead of each pass and scatters gradients."""
+        """Return how long one micro-batch waits for FSDP to prefetch weights and reduce-scatter gradients."""
         layout, fabric = self.layout, self.fabric
         held = stage_params(self.model, layout, first=layout.pp == 1, last=True)
         dense = fabric.group(layout.dp * layout.cp, layout.tp)
@@ -585,7 +650,7 @@ class TrainCost:
         )
 
     def _reference_swap_s(self) -> float:
-        """A mini-batch's share of swapping in an offloaded reference model, and the policy's weights out and back."""
+        """Return the time per mini-batch to swap an offloaded reference model in, and the policy out and back."""
         layout = self.layout
         if self.model.lora or not (layout.reference_model and layout.reference_offload):
             return 0.0
@@ -599,8 +664,9 @@ class TrainCost:
         )
 
     def _optimizer_s(self) -> float:
-        """Adam reads and writes its states; the offloaded share on the host, with gradients down and weights up.
+        """Return the time of an Adam step, from its memory traffic.
 
+        The `generic` trainer updates offloaded state on the host, copying gradients there and weights back.
         Libra's trainer instead copies the offloaded state to the GPU and back.
         """
         layout, config, gpu = self.layout, self.config, self.gpu

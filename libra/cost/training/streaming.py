@@ -1,8 +1,8 @@
-"""The duration of the parts of a streamed train step.
+"""The time model for streaming training, which computes a step's gradients in parts as rollouts finish.
 
-A part lasts as long as its busiest data-parallel rank: trajectories are not cut, so a few of them leave ranks idle.
-Every part pays the fixed overhead and its own pipeline bubble. Only the last one sums the gradients over the ranks
-and steps the optimizer.
+A part lasts as long as its busiest data-parallel rank. Trajectories are never split, so a small part leaves
+ranks idle. Every part pays the fixed overhead and its own pipeline bubble. Only the last part reduces the
+gradients across ranks and steps the optimizer.
 """
 
 from collections.abc import Sequence
@@ -19,10 +19,11 @@ def part_s(
     last: bool,
     factors: tuple[float, float] = (1.0, 1.0),
 ) -> float:
-    """Seconds of forward and backward passes over trajectories of these lengths, and of the update if `last`.
+    """Return the seconds to accumulate gradients over these trajectories, plus the weight update if `last`.
 
-    num_ranks: the data-parallel ranks that share them. factors: on their tokens and their mean length, where prompts
-    are computed once.
+    Args:
+        num_ranks: The number of data-parallel ranks that share the trajectories.
+        factors: Multipliers for the token count and mean length, to model prompt sharing.
     """
     tokens, count, squares = _busiest_rank(trajectory_tokens or (1,), num_ranks)
     length = factors[1] * squares / tokens if cost.config.weighted_attention else factors[1] * tokens / count
@@ -31,7 +32,10 @@ def part_s(
 
 
 def _busiest_rank(lengths: Sequence[int], num_ranks: int) -> tuple[int, int, int]:
-    """Its tokens, trajectories and sum of squared lengths, when each goes to the emptiest rank, longest first."""
+    """Return the busiest rank's tokens, trajectory count and sum of squared lengths.
+
+    Trajectories are assigned longest first, each to the least loaded rank.
+    """
     ranks = [(0, 0, 0)] * num_ranks
     for length in sorted(lengths, reverse=True):
         tokens, count, squares = ranks[0]
