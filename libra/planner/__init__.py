@@ -1,1 +1,4 @@
-"""The Global Resource Planner: which split of the GPUs is best, and how to get there. Pure: no clock, no I/O."""
+"""The Global Resource Planner, which finds the best split of GPUs between training and rollout.
+
+It also plans the transition to that split. It reads no clock and does no I/O.
+"""

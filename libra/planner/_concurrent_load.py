@@ -1,4 +1,4 @@
-"""The other trajectories that share the replicas with a batch's longest one, under any plan."""
+"""A plan-independent model of the load that competes with a batch's longest trajectory."""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -11,18 +11,25 @@ from libra.planner.problem import Problem
 from libra.workloads.table import Floats
 
 QUEUE_PARTS: Final = 8
-"""Positions in the queue for a start that are told apart."""
+"""The number of discrete positions used to model the queue of trajectories that wait to start."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConcurrentLoad:
-    """The work beside a trajectory, if all trajectories of a cycle begin side by side.
+    """The work of other trajectories that competes with a trajectory while it generates.
 
-    longest_tokens: output of the longest trajectory. overlap: by trajectory, the share of a cycle's work that others
-    do while it generates, or before it may begin, [n]; no more than the concurrency limit lets them.
-    queueing: for equal parts of those that begin together, how far they stand in the queue for a start, from 0
-    (none) to 1 (its end), [parts, 1]. num_trajectories: whose work a cycle holds. num_draws: the independent
-    trajectories that a batch amounts to. reloaded: what weight loads compute again, for each that starts.
+    All trajectories of a cycle are assumed to run concurrently. A cycle lasts from a weight sync until all
+    trajectories that it admitted have been trained on.
+
+    Attributes:
+        longest_tokens: The expected output of the longest trajectory.
+        overlap: For each trajectory, the fraction of a cycle's work that others do while it generates or
+            waits to start, bounded by the concurrency limit, [n].
+        queueing: The admission queue position of each equal part of a batch, from 0 (not queued) to 1 (last),
+            [parts, 1].
+        num_trajectories: The number of trajectories whose work a cycle contains.
+        num_draws: The effective number of independent trajectories in a batch.
+        reloaded: The context tokens recomputed after weight loads, per started trajectory.
     """
 
     longest_tokens: float
@@ -36,7 +43,13 @@ class ConcurrentLoad:
     def of(
         cls, problem: Problem, sizes: TrajectorySizes, num_trajectories: float = 0.0, num_draws: float = 0.0
     ) -> "ConcurrentLoad":
-        """See the class. By default, a cycle holds what the work ahead lets start, and siblings are independent."""
+        """Estimate the competing load for a planning problem and a sample of trajectory sizes.
+
+        Args:
+            num_trajectories: The concurrent trajectories. The default is all that the staleness limit admits.
+            num_draws: The independent trajectories per batch. The default treats a group's samples as
+                independent.
+        """
         output, cycle = sizes.output_tokens.astype(np.float64), problem.cycle
         num_trajectories = num_trajectories or cycle.num_trajectories
         num_draws = num_draws or cycle.num_beginning
@@ -44,10 +57,11 @@ class ConcurrentLoad:
         # All sequences get one token a step. So while one generates n tokens, another of m generates min(n, m).
         beside = _mean_of_the_shorter(output)
         if problem.counts_all_work:
-            # Only its own batch begins beside it. The others generate evenly: E[m] tokens each in a whole cycle.
+            # Only its own batch starts with it. The others generate at a constant rate, E[m] tokens each per
+            # cycle.
             own_batch = min(1.0, cycle.num_beginning / num_trajectories)
             beside = own_batch * beside + (1 - own_batch) * output.mean() * output / longest_tokens
-        # Under the concurrency limit, only this share of the cycle's trajectories gets a token in each step.
+        # Under the concurrency limit, only this fraction of the cycle's trajectories gets a token per step.
         at_once = min(1.0, problem.max_concurrent_rollouts / num_trajectories)
         queued_share = cycle.num_queued / num_trajectories
         overlap = np.minimum(np.minimum(beside, at_once * output) / output.mean() + queued_share, 1.0)
@@ -58,7 +72,7 @@ class ConcurrentLoad:
 
 
 def _mean_of_the_shorter(values: Floats) -> Floats:
-    """Return E[min(n, m)] for each value n, over all values m."""
+    """Return, for each value n, the mean of min(n, m) over all values m."""
     rising = np.sort(values)
     num_shorter = np.searchsorted(rising, values)
     sums = np.concatenate([[0.0], np.cumsum(rising)])

@@ -1,6 +1,7 @@
-"""The contexts that are in flight, which a weight load computes again and a KV cache has to hold.
+"""Estimates of the in-flight context tokens, which fill KV caches and are recomputed after weight loads.
 
-A batch starts after each weight load. A trajectory's context grows evenly from its first prompt to its end.
+The model assumes that a batch starts after each weight load, and that a context grows linearly from the first
+prompt to the end of the trajectory.
 """
 
 from typing import Any, Final, NamedTuple
@@ -13,25 +14,40 @@ from libra.planner.problem import Problem
 from libra.workloads.table import Floats
 
 _PHASES: Final = (0.125, 0.375, 0.625, 0.875)
-"""Shares of the time between two loads at which the contexts are added up."""
+"""The points between two weight loads, as fractions of the interval, at which in-flight contexts are summed."""
 _THRASHING: Final = 5.0
-"""The peak of the contexts, as a multiple of the KV cache, from which every turn finds its own evicted. It is fitted
-to simulations of three agents' presets, with caches from 1 to 7 times too small."""
+"""The ratio of peak context tokens to KV cache capacity at which every turn suffers an eviction.
+
+It is fitted to simulations of three agent presets, with caches 1 to 7 times too small.
+"""
 
 
 class Tokens(NamedTuple):
-    """Tokens of contexts on all replicas together: those of first prompts, which siblings share, and the others."""
+    """Context tokens summed over all replicas.
+
+    Attributes:
+        prompts: The tokens of first prompts, which a group's samples share.
+        own: All other tokens.
+    """
 
     prompts: float = 0.0
     own: float = 0.0
 
     def on_replica(self, share: Any, num_ranks: Any, group_size: int) -> Any:
-        """Return those on a replica with this share of the trajectories. Each of its ranks holds a prompt once."""
+        """Return the context tokens on a replica that serves the fraction `share` of all trajectories.
+
+        Each of its attention ranks stores a shared prompt once.
+        """
         return share * self.own + np.minimum(share, num_ranks / group_size) * self.prompts
 
 
 class Contexts(NamedTuple):
-    """reloaded: computed again after weight loads, for each trajectory that starts. peak: the most in flight."""
+    """Estimates of the context tokens that rollout recomputes and keeps in KV cache.
+
+    Attributes:
+        reloaded: The tokens recomputed after weight loads, per started trajectory.
+        peak: The most tokens in flight at once.
+    """
 
     reloaded: Tokens = Tokens()
     peak: Tokens = Tokens()
@@ -40,11 +56,16 @@ class Contexts(NamedTuple):
 def contexts_of(
     problem: Problem, sizes: TrajectorySizes, lives_in_steps: Floats, num_started: float
 ) -> Contexts:
-    """Return the contexts of trajectories with these lives, of which so many start in a step."""
+    """Estimate the context tokens recomputed after weight loads, and the peak tokens in flight.
+
+    Args:
+        lives_in_steps: Each trajectory's duration, in train steps.
+        num_started: The trajectories started per train step.
+    """
     lives, num_batch = lives_in_steps / problem.sync_interval, num_started * problem.sync_interval
 
     def tokens_at(first_age: float, num: float) -> Tokens:
-        """Add up the batches of `num` trajectories that are so many intervals old, one more, two more, and so on."""
+        """Sum the in-flight contexts of batches of `num` trajectories, aged `first_age` + 0, 1, ... syncs."""
         count = np.maximum(np.ceil(lives - first_age), 0.0)
         progress = (first_age + (count - 1) / 2) / lives
         own = count * progress * (sizes.context_tokens - sizes.prompt_tokens)
@@ -58,12 +79,15 @@ def contexts_of(
 
 
 def recomputed_token_s(cost: ReplicaCost, problem: Problem, context_tokens: float) -> float:
-    """Return the time for a token of contexts of this length that are prefilled in full steps."""
+    """Return the time per token to prefill contexts of this length in full-size chunks."""
     chunk = problem.max_num_batched_tokens * cost.attention_ranks
     gpu_s = cost.prefill_gpu_s(0, 0, chunk, chunk * context_tokens / 2)
     return max(gpu_s, cost.host_s(chunk, cost.attention_ranks)) / chunk
 
 
 def evicted_share(held_per_capacity: Floats) -> Floats:
-    """Return the share of turns whose context is evicted once, during a tool call or by a preemption."""
+    """Return the fraction of turns whose KV cache is evicted once, given the ratio of demand to capacity.
+
+    An eviction happens during a tool call or by preemption.
+    """
     return np.clip((held_per_capacity - 1.0) / (_THRASHING - 1.0), 0.0, 1.0)

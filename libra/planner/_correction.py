@@ -1,4 +1,4 @@
-"""Applies a correction of the step model to simulated steps too."""
+"""Applies the calibration of the analytic step time model to simulated step times too."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,7 +11,11 @@ from libra.planner.step_model import StepModel
 
 
 def with_correction(evaluation: Evaluation, before: Problem, after: Problem) -> Evaluation:
-    """Scale each plan's simulated step as the correction scales its predicted one, since both use the same costs."""
+    """Wrap a simulation-based plan evaluator so that it reflects the step time model's calibration.
+
+    Each simulated step time is scaled by the ratio of the plan's predictions under `after` and `before`. This
+    is valid because the simulator and the model use the same costs.
+    """
 
     def evaluate(plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
         old, new = StepModel(before, sizes), StepModel(after, sizes)

@@ -1,32 +1,31 @@
-"""The step time that the limits on staleness allow, given how long trajectories take.
+"""The shortest step time that the staleness limits allow, given the trajectories' durations.
 
-The symbols, here and beside the code:
+The docstrings and comments use these symbols:
 
     S   the step time                      A   the batches that may start ahead of the next step's
-    T   its training, T = t * S            K   the age limit, in steps
+    T   its training time, T = t * S       K   the age limit, in steps
     L   the duration of a trajectory       I   the sync interval, in steps
     C   the cycle: the expected L of a batch's longest trajectory
 
-Durations are kept as shares of the cycle, l = L / C. Each limit is solved for c = C / S, the longest cycle that it
-allows, counted in steps. Arrays over t have a row for each of `_TRAIN_SHARES`.
+Durations are stored as fractions of the cycle, l = L / C. Each limit is solved for c = C / S, the longest
+cycle that it allows, in steps. Arrays over t have a row for each of `_TRAIN_SHARES`.
 
-The work ahead. Each weight sync lets one batch more start, and a step needs a batch of complete groups. It has them
-once at most A batches are unfinished. The batches that have started are by then S - T, 2 S - T, 3 S - T, ... old.
-So S is the least time with
+The first limit is on the batches ahead. Each weight sync admits one more batch, and a step needs a batch of
+complete groups. It has one once at most A batches are unfinished. By then the started batches have the ages S
+- T, 2 S - T, 3 S - T, ..., so S is the least time with
 
-    sum over j = 1, 2, ... of P(a batch slot takes longer than j S - T to fill)  <=  A.                          (1)
+    sum over j = 1, 2, ... of P(a batch slot takes longer than j S - T to fill)  <=  A.            (1)
 
-A batch slot is the room for one group in a batch. Its first group fills it, unless that is discarded for equal
-rewards or for its age. Another group then starts, and their durations add up.
+A batch slot is one group's place in a batch. If its group is discarded, for equal rewards or for its age,
+another group starts, and their durations add up.
 
-The age limit, for a trainer that waits for old groups. It waits for as long as a batch's longest trajectory outlasts
-the K steps that may pass meanwhile:
+The second limit is on age, for a trainer that waits for old groups. It waits as long as a batch's longest
+trajectory outlasts the K steps that may pass meanwhile:
 
-    S = T + E[max(L - K S, 0)].                                                                                  (2)
+    S = T + E[max(L - K S, 0)].                                                                    (2)
 
-This exceeds what the mean L would give, because a batch that is early does not make up for one that is late.
-
-With a sync interval, both hold for a whole interval.
+This exceeds what the mean L would give, because an early batch does not make up for a late one. With a sync
+interval, both equations apply to a whole interval.
 """
 
 from collections.abc import Callable
@@ -40,19 +39,22 @@ from libra.planner.problem import Problem
 from libra.workloads.table import Floats, Ints
 
 _TRAIN_SHARES: Final = np.linspace(0.0, 1.0, 21)
-"""The values of t at which the limits are solved."""
+"""The grid of t, the fraction of a step spent on training, on which the staleness limits are solved."""
 _USUAL: Final = 10
-"""The row of `_TRAIN_SHARES` at which the work of rollout is estimated: training takes half of a step."""
+"""The row of `_TRAIN_SHARES` used to estimate rollout's work, in which training takes half of a step."""
 _NUM_GROUPS: Final = 512
 _LEAST_GROUPS: Final = 16
-"""A history with fewer groups cannot tell how alike siblings are."""
+"""The minimum number of groups needed to estimate how similar the durations within a group are."""
 _NUM_BATCHES: Final = 16
 _BISECTIONS: Final = 14
 _LEAST_CYCLE: Final = 1e-3
 
 
 def is_paced(problem: Problem) -> bool:
-    """Return whether the step time needs a `Pace`. Otherwise it follows from the cycle alone."""
+    """Return whether predicting the step time needs the detailed staleness model, `Pace`.
+
+    Otherwise the duration of a batch's longest trajectory is enough.
+    """
     if problem.has_two_limits:
         return True
     has_slack = problem.batches_ahead > 0 and problem.sync.config.mode != "none"
@@ -60,10 +62,15 @@ def is_paced(problem: Problem) -> bool:
 
 
 class _BatchSlots(NamedTuple):
-    """What it takes to fill the slots of batches, with a row for each t.
+    """The time and tokens needed to fill each group's place (slot) in a batch, counting discarded groups.
 
-    durations: l until each slot is filled, [t, groups], with 0 for each discarded group. num_kept: the other groups.
-    started: the tokens that are generated for each token of a mean batch. trained: those of them that are trained on.
+    Each array has a row for each value in `_TRAIN_SHARES`.
+
+    Attributes:
+        durations: The relative time l to fill each slot, [t, groups], with 0 for discarded groups.
+        num_kept: The number of groups that are not discarded.
+        started: The tokens generated, relative to a mean batch.
+        trained: The tokens trained on, relative to a mean batch.
     """
 
     durations: Floats
@@ -73,24 +80,26 @@ class _BatchSlots(NamedTuple):
 
 
 class Pace:
-    """Relates the cycle to the step time.
+    """Predicts the shortest step time that the staleness limits allow, from trajectory durations.
 
-    life_s: L of each trajectory among the others. num_draws: see `independent_draws`.
+    If old groups are dropped, the trained groups are shorter than average. A step then means the time to
+    train on a mean batch's number of tokens, so that no plan gains by dropping more.
 
-    Where old groups are dropped, the trained ones are shorter than the mean. A step then stands for the time in which
-    as many tokens are trained on as a mean batch has, so that no plan gains by dropping more.
+    Args:
+        life_s: Each trajectory's duration under load.
+        num_draws: The effective number of independent trajectories in a batch (`independent_draws`).
     """
 
     def __init__(self, problem: Problem, life_s: Floats, sizes: TrajectorySizes, num_draws: float) -> None:
         self._problem = problem
         durations = life_s / expected_longest(life_s, num_draws)
         self._durations, self._tokens = _groups(durations, sizes, problem.group_size)
-        # Multiples of two unrelated irrational numbers order the groups and filter them, without chance.
+        # Multiples of two unrelated irrational numbers shuffle and filter the groups deterministically.
         self._has_advantage = np.arange(len(self._durations)) * np.sqrt(2.0) % 1.0 < problem.kept_share
         self._without_drops = self._slots_within(np.full(len(_TRAIN_SHARES), np.inf))
         cycles = np.minimum(self._within_work_ahead(), self._within_age(durations, num_draws))
         slots = self._slots(cycles)
-        # c by t. More training never allows a longer cycle.
+        # The value of c for each t. More training never allows a longer cycle.
         self._cycles: Floats = np.minimum.accumulate(np.maximum(cycles * slots.trained, 1e-9))
         self.steps_in_a_cycle = float(self._cycles[0])
         """The steps that end while a batch's longest trajectory is generated, if training takes no time."""
@@ -104,7 +113,13 @@ class Pace:
         """The batches whose work is done beside a batch's longest trajectory."""
 
     def step_s(self, cycle_s: Any, train_s: Any) -> Any:
-        """Return the least step time, for numbers or arrays. It is below `train_s` where training sets the pace."""
+        """Return the shortest step time that the staleness limits allow, for scalars or arrays.
+
+        The result is below `train_s` if training is the bottleneck.
+
+        Args:
+            cycle_s: The expected duration of a batch's longest trajectory.
+        """
         with np.errstate(divide="ignore", invalid="ignore"):
             ratio: Floats = np.nan_to_num(train_s / cycle_s)
         # T / C = t / c(t) rises with t, so it gives t, and that gives c.
@@ -114,7 +129,10 @@ class Pace:
         return (cycle_s + train_s) / (cycles + share)
 
     def _within_work_ahead(self) -> Floats:
-        """Return the largest c with which enough groups are complete in time, [t]."""
+        """Return how many steps a batch's longest trajectory may last under the limit on batches started ahead.
+
+        This is the largest c for which enough groups complete in time, for each value in `_TRAIN_SHARES`.
+        """
         problem = self._problem
         if problem.waits_for_old and not problem.has_two_limits and problem.kept_share == 1:
             return np.full(len(_TRAIN_SHARES), np.inf)  # The age limit is the stricter one.
@@ -122,11 +140,15 @@ class Pace:
             # On-policy, a step waits for its last slot: S = T + C E[max l], so c = (1 - t) / E[max l].
             durations = self._without_drops.durations[0, self._has_advantage]
             return (1 - _TRAIN_SHARES) / expected_longest(durations, problem.batch_size / problem.group_size)
-        # Of the steps between two syncs, the last has the fewest batches to spare, and the first the least time.
+        # Among the steps between two syncs, the last has the fewest spare batches, and the first the least
+        # time.
         return np.minimum.reduce([self._in_time_for(number) for number in {1, problem.sync_interval}])
 
     def _in_time_for(self, number: int) -> Floats:
-        """Solve (1) for the step of this number after a sync, and return c, [t]."""
+        """Return how many steps the longest trajectory may last without delaying the `number`-th step after a sync.
+
+        This solves the module's equation (1) for c, for each value in `_TRAIN_SHARES`.
+        """
         problem, interval = self._problem, self._problem.sync_interval
         # The right side of (1), in intervals. With half a group more, it holds for the expected order statistic.
         spare = (problem.batches_ahead + 1 - number + problem.group_size / problem.batch_size / 2) / interval
@@ -140,22 +162,28 @@ class Pace:
             unfilled = np.ceil(np.maximum(cycles[:, None] * slots.durations - first_age, 0.0) / interval)
             return unfilled.sum(axis=1) <= spare * slots.num_kept
 
-        # By Little's law, more than this would keep more than `spare` intervals of work in flight.
+        # By Little's law, a larger c would keep more than `spare` intervals of work in flight.
         most = (spare + 1) * interval / float(self._durations.mean())
         return _largest(is_in_time, most)
 
     def _within_age(self, durations: Floats, num_draws: float) -> Floats:
-        """Solve (2), and return c, [t]. durations: l of each trajectory."""
+        """Return how many steps a batch's longest trajectory may last if the trainer waits for old groups.
+
+        This solves the module's equation (2) for c, for each value in `_TRAIN_SHARES`.
+
+        Args:
+            durations: Each trajectory's duration, relative to a batch's longest.
+        """
         problem, interval = self._problem, self._problem.sync_interval
         if not problem.waits_for_old or problem.max_head_offpolicyness >= NO_AGE_LIMIT:
             return np.full(len(_TRAIN_SHARES), np.inf)
-        # The longest of n draws has the quantile q^(1/n) of one draw at its own quantile q.
+        # The q-quantile of the maximum of n draws is the q^(1/n)-quantile of one draw.
         quantiles = (np.arange(_NUM_BATCHES) + 0.5) / _NUM_BATCHES
         longest = np.quantile(durations, quantiles ** (1 / num_draws))
         # Divided by S, (2) reads  idle = E[max(c l - in_time, 0)],  where idle = 1 - t and in_time = K for I = 1.
         idle = interval * (1 - _TRAIN_SHARES)
         in_time = self._most_steps() - idle
-        # Suppose that the slowest share p of the batches is late, and that they have the share w of all l. Then
+        # Suppose that the slowest fraction p of the batches is late, and has the fraction w of all l. Then
         #     idle = c w - p in_time,  so  c = (p in_time + idle) / w.
         # Any wrong p underestimates the wait, and so gives a larger c. Row j has j + 1 late batches.
         late_share = (np.arange(_NUM_BATCHES)[:, None] + 1) / _NUM_BATCHES
@@ -163,27 +191,31 @@ class Pace:
         return ((late_share * in_time + idle) / late_weight).min(axis=0)
 
     def _most_steps(self) -> Floats:
-        """Return the steps that a group may take before it is too old, [t]. For I = 1 that is K + 1 - t."""
+        """Return how many steps a group may take before it is too stale, for each value in `_TRAIN_SHARES`.
+
+        With a sync after every step, this is K + 1 - t, for age limit K and training fraction t.
+        """
         in_time, interval = self._problem.max_head_offpolicyness + 1, self._problem.sync_interval
-        # Up to the next sync, further steps end. Each of them must begin by then, so its training counts too.
+        # More steps end before the next sync. Each must start by then, so its training time counts too.
         num_steps = -(-in_time // interval) * interval
         return num_steps - (1 + num_steps - in_time) * _TRAIN_SHARES
 
     def _slots(self, cycles: Floats) -> _BatchSlots:
-        """Return the batch slots under these values of c."""
+        """Return the cost of filling a batch if its longest trajectory lasts `cycles` train steps."""
         problem = self._problem
         if problem.waits_for_old or problem.batches_ahead == 0:
             return self._without_drops
-        # A group is dropped once c l exceeds the steps that it may take. The shortest stays, so that the run goes on.
+        # A group is dropped once c l exceeds its allowed steps. The shortest is kept, so that the run
+        # progresses.
         shortest = self._durations[self._has_advantage].min()
         return self._slots_within(np.maximum(self._most_steps() / cycles, shortest))
 
     def _slots_within(self, longest: Floats) -> _BatchSlots:
-        """Return the batch slots if groups are dropped at these values of l, [t]."""
+        """Return the cost of filling a batch if groups are dropped at the relative durations `longest`, [t]."""
         problem, limit = self._problem, longest[:, None]
         is_in_time = self._durations <= limit
         is_kept = self._has_advantage & is_in_time
-        # Groups follow each other in a slot until one is kept, which gets the time since the last kept one.
+        # A slot runs groups until one is kept. That group is charged the time since the previous kept one.
         in_flight = np.minimum(self._durations, limit)
         filled = np.maximum.accumulate(np.cumsum(in_flight, axis=1) * is_kept, axis=1)
         durations = np.diff(filled, axis=1, prepend=0.0)
@@ -197,9 +229,10 @@ class Pace:
 
 
 def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) -> float:
-    """Return how many independent trajectories have as long a longest one as a batch, whose siblings are alike.
+    """Return a batch's effective number of independent trajectories, given that a group's are correlated.
 
-    The answer lies between the batch's groups, for identical siblings, and its trajectories.
+    That many independent draws have the same expected longest duration as the batch. The result lies between
+    the number of groups, for identical samples, and the number of trajectories.
     """
     num, members = problem.cycle.num_beginning, _siblings(sizes, problem.group_size)
     if problem.group_size == 1 or len(members) < _LEAST_GROUPS:
@@ -210,16 +243,16 @@ def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) 
 
 
 def _siblings(sizes: TrajectorySizes, group_size: int) -> Ints:
-    """Return the history's entries as groups, [groups, samples].
+    """Return the trajectory indices arranged into prompt groups, [groups, samples].
 
-    A history does not say which trajectories were siblings, but those have first prompts of equal length.
+    The history does not record groups, so they are inferred from equal first prompt lengths.
     """
     by_prompt = np.argsort(sizes.prompt_tokens, kind="stable")
     return np.resize(by_prompt, (max(1, len(sizes) // group_size), group_size))
 
 
 def _groups(durations: Floats, sizes: TrajectorySizes, group_size: int) -> tuple[Floats, Floats]:
-    """Return the durations and output tokens of groups, spread evenly over those of the history, in a mixed order."""
+    """Return the durations and output tokens of an evenly spaced, shuffled sample of the history's groups."""
     members = _siblings(sizes, group_size)
     of_groups, tokens = durations[members].max(axis=1), sizes.output_tokens[members].sum(axis=1)
     ranks = ((np.arange(_NUM_GROUPS) + 0.5) * GOLDEN % 1.0 * len(members)).astype(np.int64)
@@ -228,7 +261,7 @@ def _groups(durations: Floats, sizes: TrajectorySizes, group_size: int) -> tuple
 
 
 def _largest(holds: Callable[[Floats], Any], most: float) -> Floats:
-    """Return, for each t, the largest c up to `most` for which a condition holds."""
+    """Bisect for the largest value up to `most` that satisfies `holds`, for each value in `_TRAIN_SHARES`."""
     low, high = np.full(len(_TRAIN_SHARES), _LEAST_CYCLE), np.full(len(_TRAIN_SHARES), most)
     for _ in range(_BISECTIONS):
         middle = np.sqrt(low * high)

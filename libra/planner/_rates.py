@@ -1,4 +1,4 @@
-"""The rates of replicas of each TP size, whatever the plan. `libra.planner.step_model` combines them."""
+"""Plan-independent rollout costs for each TP size, which `libra.planner.step_model` combines."""
 
 from dataclasses import dataclass, replace
 
@@ -15,12 +15,15 @@ from libra.workloads.table import Floats, Ints
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ReplicaRates:
-    """One entry a TP degree, rising, [d]; seconds.
+    """The modelled rollout costs of a replica, as arrays with one entry per TP size, in increasing order.
 
-    work_s: what a mean trajectory adds to a replica's time. steps_s: the steps of a mean trajectory without what
-    sequences add to them. longest_s: the duration of the longest trajectory of a batch on a replica that it has to
-    itself. overlap: share of a cycle's work that others do meanwhile. slots: sequences that a replica
-    holds at once. load_s: how long it serves nothing in a train step, because it takes new weights.
+    Attributes:
+        work_s: The time that a mean trajectory adds to the replica's busy time.
+        steps_s: The batch-independent part of a mean trajectory's decode steps.
+        longest_s: The duration of a batch's longest trajectory when alone on the replica.
+        overlap: The fraction of the other trajectories' work that delays the longest one.
+        slots: The number of sequences that fit on the replica at once.
+        load_s: The pause for loading weights, per train step.
     """
 
     tp: Ints
@@ -33,31 +36,39 @@ class ReplicaRates:
 
 
 def replica_rates(problem: Problem, sizes: TrajectorySizes) -> ReplicaRates:
-    """Rates of all degrees whose cost the problem has."""
+    """Return the modelled rollout costs of each TP size for which the problem has a cost model."""
     return rates_of(degrees_of(problem, sizes), SteadyState.of(problem, sizes).company)
 
 
 def degrees_of(problem: Problem, sizes: TrajectorySizes) -> list[ReplicaModel]:
-    """Return the replicas of each size whose cost is known, the smallest first."""
+    """Return a replica model for each TP size whose cost is known, smallest first."""
     return [ReplicaModel(cost, problem, sizes) for cost in sorted(problem.replicas, key=lambda cost: cost.tp)]
 
 
 def rates_of(degrees: list[ReplicaModel], company: ConcurrentLoad) -> ReplicaRates:
-    """Return their rates under this load."""
+    """Return the rollout costs of these replica models under the concurrent load `company`."""
     rows = [each.rates(company) for each in degrees]
     return ReplicaRates(np.array([each.cost.tp for each in degrees], dtype=np.int64), *np.array(rows).T)
 
 
 def trajectory_loads(problem: Problem, sizes: TrajectorySizes, tp: int) -> TrajectoryLoads:
-    """By the same law as `replica_rates`, trajectory by trajectory. Raises UserError for a degree without a cost."""
-    # The caller plays the steps, and adds what they recompute.
+    """Return each trajectory's duration and work on a replica of size `tp`, modelled as in `replica_rates`.
+
+    Raises:
+        UserError: If the TP size has no cost model.
+    """
+    # The caller simulates the steps, and adds their recomputation itself.
     alone = replace(problem, counts_all_work=False)
     return ReplicaModel(problem.replica(tp), alone, sizes).loads(ConcurrentLoad.of(alone, sizes))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SteadyState:
-    """How trajectories pass through rollout under any plan. num_started: for each step, discarded ones included."""
+    """A plan-independent estimate of rollout's concurrency, staleness and context sizes in steady state.
+
+    Attributes:
+        num_started: The trajectories started per train step, including discarded ones.
+    """
 
     pace: Pace | None
     company: ConcurrentLoad
@@ -66,7 +77,10 @@ class SteadyState:
 
     @classmethod
     def of(cls, problem: Problem, sizes: TrajectorySizes) -> "SteadyState":
-        """Durations keep their proportions on other replicas, so those on one of a middle size stand for all."""
+        """Estimate rollout's steady state for a planning problem and a sample of trajectory sizes.
+
+        Relative durations are similar on all replicas, so the median TP size represents them all.
+        """
         company = ConcurrentLoad.of(problem, sizes)
         if not (problem.counts_all_work or is_paced(problem)):
             return cls(None, company, problem.batch_size, Contexts())
@@ -76,8 +90,9 @@ class SteadyState:
         if is_paced(problem):
             pace = Pace(problem, durations_s, sizes, num_draws)
             lives_in_steps, num_started = pace.lives_in_steps, problem.batch_size * pace.started
-            # What other batches do while the longest trajectory waits for a tool does not delay it:
-            #     trajectories beside it = its own batch + the share of its time in which it generates * the others
+            # Other batches do not delay the longest trajectory while it waits for a tool:
+            #     concurrent trajectories = its own batch + the fraction of its time spent generating * the
+            # others
             chance = chance_of_longest(durations_s, num_draws)
             generating = 1 - float(chance @ sizes.waits_s) / float(chance @ durations_s)
             own = problem.cycle.num_beginning
@@ -85,7 +100,7 @@ class SteadyState:
             company = ConcurrentLoad.of(problem, sizes, own + generating * others, num_draws)
         else:
             pace, num_started = None, problem.batch_size
-            # The longest is in flight for all steps of a cycle, and the others in proportion.
+            # The longest trajectory is in flight for the whole cycle, and the others in proportion.
             lives_in_steps = durations_s * problem.cycle.num_steps / durations_s.max()
             company = ConcurrentLoad.of(problem, sizes, num_draws=num_draws)
         if not problem.counts_all_work:
@@ -95,7 +110,7 @@ class SteadyState:
         return cls(pace, company, num_started, contexts)
 
 
-# Their released names.
+# Aliases for the names in earlier releases.
 Company = ConcurrentLoad
 Degree = ReplicaModel
 Flow = SteadyState

@@ -1,12 +1,13 @@
-"""Corrects the step time model by the train steps that this run has measured.
+"""Calibration of the planner's step time model against the run's measured train steps.
 
-The correction is two factors, on the predicted training time and on the predicted rollout time.
+The calibration is two scale factors, on the predicted training time and on the predicted rollout time.
 
-- Training is measured directly. Its factor is the median ratio of measured to predicted time over the last steps,
-  each priced with its own tokens and layout. The median discounts steps that also took a checkpoint.
-- Rollout shows only in how long the trainer waits. Its factor is the one with which the model predicts the measured
-  step time. While the trainer never waits, that is only an upper bound, and a lower factor found earlier stays.
-  A difference that the scatter of the steps could explain counts less, or not at all.
+- Training is measured directly. Its factor is the median ratio of measured to predicted time over recent
+  steps, each modelled with its own tokens and layout. The median discounts steps that also saved a
+  checkpoint.
+- Rollout is visible only in how long the trainer waits. Its factor is the value that makes the model predict
+  the measured step time. If the trainer never waits, that is only an upper bound, so a lower earlier factor
+  is kept. A difference that step-to-step noise could explain is discounted or ignored.
 
 All times come from events, so a replay finds the same factors.
 """
@@ -31,18 +32,22 @@ from libra.policies.planning._settled_steps import Mean, SettledSteps
 _TRAIN_STEPS: Final = 5
 _WAIT_STEPS: Final = 16
 _TOLERANCE: Final = 1.15
-"""A factor changes only by more than this ratio, so that noise does not move loans back and forth."""
+"""The ratio by which a scale factor must change to be updated, so that noise does not start and recall GPU loans."""
 _WAITING_SHARE: Final = 0.1
-"""Share of a step that the trainer must wait for rollout to count as the limit."""
+"""The fraction of a step that the trainer must spend waiting for rollout to count as the bottleneck."""
 _MAX_FACTOR: Final = 1e4
 _CLEAR: Final = 2.0
-"""Standard errors by which the measured wait must differ from the predicted one."""
+"""The number of standard errors by which the trainer's measured wait must differ from the prediction."""
 _LEAST_TRIAL_STEPS: Final = 3
 _FEW_STEPS: Final = 8
 
 
 class StepTimes:
-    """Follow a run's steps. `problem` is the planning problem with the factors found so far."""
+    """Fits scale factors for the predicted training and rollout times to the measured train steps.
+
+    Attributes:
+        problem: The planning problem with the latest factors.
+    """
 
     def __init__(self, problem: Problem, layout: TrainLayout) -> None:
         self.problem = self._uncorrected = problem
@@ -50,13 +55,13 @@ class StepTimes:
         self._plan: Plan | None = None
         self._ratios: deque[float] = deque(maxlen=_TRAIN_STEPS)
         self._is_warm = False
-        self._waits_s: deque[float] = deque(maxlen=_WAIT_STEPS)  # under `_plan`
+        self._waits_s: deque[float] = deque(maxlen=_WAIT_STEPS)  # Measured under `_plan`.
         self._settled = SettledSteps(problem)
-        self._scale_before = 1.0  # the factor on rollout when `_plan` began
+        self._scale_before = 1.0  # The rollout factor when `_plan` took effect.
         self._ended_s = self._busy_s = self._streamed_s = self._publish_s = 0.0
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Take in what the trainer has spent its time on."""
+        """Record the time that the trainer spends on training, weight publication and resizing."""
         if isinstance(event, ev.GradientsAccumulated):
             self._streamed_s += event.finished_s - event.started_s
         elif isinstance(event, ev.WeightsPublished):
@@ -79,7 +84,7 @@ class StepTimes:
             return
         before, plan = self._plan, Plan(self._layout.with_numbers(view.trainer.layout), tuple(serving))
         self._plan, problem = plan, self._uncorrected
-        # The first wait fills the pipeline. It is a whole step's only where rollout and training take turns.
+        # The first wait fills the pipeline, so it is representative only if rollout and training alternate.
         if plan == before or (before is None and problem.cycle.num_steps == 1):
             self._waits_s.append(wait_s)
             self._settled.add(step_s, wait_s, event.num_tokens)
@@ -101,7 +106,7 @@ class StepTimes:
             self._ratios.append(ratio)
 
     def measured_step(self, plan: Plan, sizes: TrajectorySizes) -> Mean | None:
-        """Return the step of this plan, if it is the one that runs and has made enough steps."""
+        """Return the plan's measured mean step time, or None if it is not running or has too few steps."""
         serves = self._plan is not None and (self._plan.train, self._plan.rollout_tp) == (
             plan.train,
             plan.rollout_tp,
@@ -109,10 +114,17 @@ class StepTimes:
         return self._settled.step(sizes) if serves and len(self._settled) >= _LEAST_TRIAL_STEPS else None
 
     def corrected(self, sizes: TrajectorySizes, kept_share: float = 1.0) -> Problem:
-        """Update the factors for trajectories of these sizes, and return `problem`. Raises UserError."""
+        """Refit the time scale factors for these trajectory lengths, and return the updated problem.
+
+        Args:
+            kept_share: The fraction of groups that dynamic sampling keeps.
+
+        Raises:
+            UserError: If the step time cannot be predicted.
+        """
         problem = replace(self.problem, kept_share=kept_share)
         if self._ratios and self._plan is not None:
-            # The ratios are to steps of equal lengths that share no prompts.
+            # The ratios were predicted for equal-length trajectories without prompt sharing.
             found = median_low(self._ratios) / shared_fraction(problem, self._plan.train, sizes)
             found /= _ragged_factor(problem, self._plan.train, sizes)
             problem = replace(problem, train_scale=_settled(problem.train_scale, found))
@@ -129,13 +141,16 @@ class StepTimes:
         return problem
 
     def _knows_waits(self) -> bool:
-        """Return whether the waits of a whole cycle are known."""
+        """Return whether the trainer's wait has been measured on enough steps to fit the rollout factor.
+
+        That takes the steps of one staleness cycle, or `_WAIT_STEPS // 2` if fewer.
+        """
         known = self._settled if self.problem.counts_all_work else self._waits_s
         return len(known) >= min(self.problem.cycle.num_steps, _WAIT_STEPS // 2)
 
     def _wait_s(self, model: StepModel, plan: Plan, sizes: TrajectorySizes) -> float:
-        """Return the trainer's mean wait, drawn towards the expected one as far as scatter could explain it."""
-        if not model.problem.counts_all_work:  # Old records took every mean at its face value.
+        """Return the trainer's mean wait, shrunk towards the prediction as far as noise could explain."""
+        if not model.problem.counts_all_work:  # Old records used the raw mean.
             return fmean(self._waits_s)
         train_s, measured = model.train_s(plan.train), self._settled.wait(sizes)
         rollout = model.rollout(model.counts(plan.rollout_tp)[None])
@@ -143,7 +158,7 @@ class StepTimes:
         def expected_with(scale: float) -> float:
             return float(model.rollout_side_s(scale * rollout, train_s)[0]) - train_s
 
-        # A trainer that hides rollout has nothing to say against the factor that was found last.
+        # If training hides rollout completely, the waits cannot contradict the latest factor.
         is_hidden = expected_with(self.problem.rollout_scale) <= 0
         expected_s = expected_with(self.problem.rollout_scale if is_hidden else self._scale_before)
         surprise_s, scatter_s = measured.value_s - max(0.0, expected_s), _CLEAR * measured.error_s
@@ -152,7 +167,7 @@ class StepTimes:
         wait_s = measured.value_s - scatter_s**2 / surprise_s
         if surprise_s > 0 or model.problem.cycle.num_steps == 1:
             return wait_s
-        # Short waits come from rare stragglers, which a few steps may well lack.
+        # Short waits come from rare stragglers, which a small sample of steps may miss.
         unseen_s = _WAITING_SHARE * train_s * min(1.0, _FEW_STEPS / len(self._settled))
         return max(wait_s, min(expected_s, unseen_s))
 
@@ -168,7 +183,7 @@ class StepTimes:
                 high = middle
         # Without staleness the trainer waits for all of rollout, however short that is.
         is_limit = wait_s >= _WAITING_SHARE * (train_s + wait_s) or model.problem.cycle.num_steps == 1
-        if model.problem.counts_all_work:  # The wait has allowed for what the steps cannot show.
+        if model.problem.counts_all_work:  # `_wait_s` has already allowed for unobserved waits.
             return high
         return high if is_limit else min(high, self.problem.rollout_scale)
 
@@ -179,7 +194,7 @@ def _settled(known: float, found: float) -> float:
 
 
 def _ragged_factor(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes) -> float:
-    """Return the time of a train step on these lengths, over that on equal ones."""
+    """Return the ratio of a train step's time on these lengths to its time on equal lengths."""
     mean = float(sizes.context_tokens.mean())
     ragged_s = modelled_train_s(problem, layout, problem.batch_size * mean, priced_tokens(problem, sizes))
     return ragged_s / modelled_train_s(problem, layout, problem.batch_size * mean, mean)

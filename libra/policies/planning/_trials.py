@@ -1,7 +1,7 @@
-"""Remembers how fast each plan of a run really was, so that a change that lost is undone and not repeated.
+"""Measured step times of each GPU plan, so that a harmful plan change is undone and not repeated.
 
-A trial keeps the ratio of measured to predicted steps. That ratio carries over to other lengths, so a plan that lost
-becomes a candidate again once the workload has changed in its favour.
+Each plan keeps its ratio of measured to predicted step time. The ratio carries over to other trajectory
+lengths, so a slower plan becomes a candidate again once the workload shifts in its favour.
 """
 
 from dataclasses import dataclass
@@ -13,14 +13,20 @@ from libra.planner.step_model import StepModel
 from libra.policies.planning._settled_steps import Mean
 
 _CLEAR: Final = 2.0
-"""Standard errors by which two plans must differ."""
+"""The number of standard errors by which two plans' step times must differ to be significant."""
 
 _Split: TypeAlias = tuple[int, tuple[int, ...]]
 
 
 @dataclass(slots=True)
 class _Trial:
-    """ratio, error: of the measured step to the predicted one. step_s: what that makes of today's prediction."""
+    """The measured performance of one GPU plan.
+
+    Attributes:
+        ratio: The measured step time divided by the predicted one.
+        error: The relative standard error of `ratio`.
+        step_s: The prediction for the current workload, times `ratio`.
+    """
 
     plan: Plan
     ratio: float
@@ -30,16 +36,21 @@ class _Trial:
 
 
 class Trials:
-    """See the module. min_gain_ratio: the share of a step that an earlier plan must have saved."""
+    """Compares the GPU plans that a run has used by their measured step times.
+
+    Args:
+        min_gain_ratio: The fraction of the step time that a plan must save to count as faster.
+    """
 
     def __init__(self, min_gain_ratio: float) -> None:
         self._min_gain_ratio = min_gain_ratio
         self._trials: dict[_Split, _Trial] = {}
 
     def update(self, model: StepModel, plan: Plan, measured: Mean | None) -> None:
-        """Take in the steps of the plan in force, and price all trials for today's lengths.
+        """Record the current plan's measured step time, and re-estimate all plans for the current lengths.
 
-        model: without corrections, so that all ratios have the same basis.
+        Args:
+            model: The uncalibrated step model, so that all plans' ratios have the same basis.
         """
         if measured is not None:
             ratio = measured.value_s / model.predict(plan).step_s
@@ -48,7 +59,7 @@ class Trials:
             trial.step_s = trial.ratio * model.predict(trial.plan).step_s
 
     def to_return_to(self, plan: Plan) -> Plan | None:
-        """Return the earlier plan that was clearly faster than this one, which has then lost."""
+        """Return the fastest earlier plan that clearly beat `plan`, and mark `plan` as slower, or return None."""
         current = self._trials.get(_split(plan))
         if current is None:
             return None
@@ -59,12 +70,12 @@ class Trials:
         return min(faster, key=lambda each: each.step_s).plan
 
     def measured_gain(self, before: Plan, after: Plan) -> float | None:
-        """Return the share of a step that a change saves, or None if the measured steps show no gain."""
+        """Return the fraction of the step time that a plan change saves, or None without a clear measured gain."""
         old, new = self._trials.get(_split(before)), self._trials.get(_split(after))
         return None if old is None or new is None else self._clear_gain(old, new)
 
     def has_lost(self, plan: Plan) -> bool:
-        """Return whether this plan was given up for an earlier one."""
+        """Return whether this plan was marked for rollback because an earlier plan was faster."""
         trial = self._trials.get(_split(plan))
         return trial is not None and trial.has_lost
 

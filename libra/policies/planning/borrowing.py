@@ -1,16 +1,13 @@
-"""How many replicas the trainer borrows from rollout, and which are lent first.
+"""Decides how many rollout replicas the trainer borrows, and which are lent first.
 
-What each number would do to a step is predicted by the planner's model (`libra.planner.step_model`) from trajectories
-that have finished lately, with the replicas that would still serve. The published rule compares times of training and
-rollout. The authors' code measures them, and here they are predicted as well: how long rollout takes by itself cannot
-be measured while it waits for the trainer.
+For each candidate number, `libra.planner.step_model` predicts the step time from recently finished
+trajectories and the replicas that would still serve. The published rule compares training time with rollout
+time. The authors' code measures both. This module predicts them, because rollout's own duration cannot be
+measured while it waits for the trainer.
 
-The cost of a change, there and back: GPUs that move do nothing for a train step, until the trainer can take them in,
-and while their engines start again; all others of the trainer stand still while replicas join and leave it.
-
-The first and last steps of a run are no steady state. At first only short trajectories are known and rollout seems
-faster than it is, so our rule lends for a large gain only. When nothing more will begin, it goes by the time until
-the run ends instead (`libra.planner.last_steps`).
+The first and last steps of a run are not a steady state. At first only short trajectories have finished and
+rollout looks too fast, so Libra's own rule lends only for a large gain. Once no more trajectories will start,
+it minimizes the time to the end of the run instead (`libra.planner.last_steps`).
 """
 
 from dataclasses import replace
@@ -33,15 +30,17 @@ from libra.planner.step_model import Prediction, StepModel
 
 _OVER: Final = (Place.FINISHED, Place.TRAINING)
 _MAX_CHOICES: Final = 17
-"""Numbers of loans that are weighed in the last steps: routing waits meanwhile, by the square of this."""
+"""The most loan sizes to compare in a run's last steps. The comparison blocks routing, and is quadratic in this."""
 _EARLY_GAIN_RATIO: Final = 1 / 3
-"""Least gain of a loan while only short trajectories are known. Chosen between what they promise where the split is
-balanced, up to 29 % (experiments/elastic_short_steps.yaml), and where the trainer is too small, about 40 %
-(experiments/elastic_pool.yaml)."""
+"""The minimum predicted gain for lending replicas to the trainer while only short trajectories have finished.
+
+It lies between the gains predicted for a balanced split, up to 29 % (experiments/elastic_short_steps.yaml),
+and for an undersized trainer, about 40 % (experiments/elastic_pool.yaml).
+"""
 
 
 class Borrower:
-    """See the module. steps: of the run."""
+    """Decides from predicted step times how many rollout replicas to lend to the trainer, and which."""
 
     def __init__(
         self, config: PlannerConfig, problem: Problem, transitions: TransitionCost, total_steps: int
@@ -50,7 +49,7 @@ class Borrower:
         self.problem = problem
         self.transitions = transitions
         self._total_steps = total_steps
-        self.planned_train_gpus = 0  # of the last plan that was found
+        self.planned_train_gpus = 0  # In the planner's latest plan.
 
     def signal(
         self,
@@ -62,10 +61,16 @@ class Borrower:
         *,
         settled: bool = True,
     ) -> tuple[BorrowSignal, list[ReplicaId]]:
-        """What the configured rule wants after this train step, and `live` for `HybridPool.follow`.
+        """Return how many trainer replicas to borrow after this step, and the lendable rollout replicas.
 
-        pressure: see `PoolSituation`. settled: see `LengthHistory.is_settled`.
-        Raises UserError where a step cannot be predicted.
+        Both results are arguments for `HybridPool.follow`.
+
+        Args:
+            pressure: The utilization of rollout's queue or concurrency limit, whichever is higher.
+            settled: Whether the run's first groups have all finished (`LengthHistory.is_settled`).
+
+        Raises:
+            UserError: If the step time cannot be predicted.
         """
         problem, live = self.problem, self.lendable(view)
         signal = self._signal(step, pool, sizes, live, pressure, view, settled)
@@ -89,7 +94,7 @@ class Borrower:
     ) -> BorrowSignal:
         model = StepModel(self.problem, sizes)
         if self.counts_down(view):
-            # Loans only grow from here and cannot flap, so any gain will do once lengths are known.
+            # From here on loans only grow and cannot oscillate, so any gain counts once lengths are known.
             last = LastSteps(model, sizes, self.last_batches(view))
             return self._last_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO)
 
@@ -107,8 +112,8 @@ class Borrower:
             num_planned=max(0, self.planned_train_gpus - core.num_gpus) // pool.replica_gpus,
         )
 
-        # The rule reckons with as many steps as a signal lasts. Where fewer are left after the next one, during which
-        # replicas are on their way, a change costs more of each.
+        # The rule amortizes a change over the signal's TTL. The next step is spent moving replicas. If fewer
+        # steps than the TTL remain after it, the change costs more per step.
         ttl_steps = self._config.elastic_hybrid_signal_ttl_steps
         left = min(1.0, (self._total_steps - step - 1) / max(1, ttl_steps))
 
@@ -125,7 +130,7 @@ class Borrower:
     def _last_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float
     ) -> BorrowSignal:
-        """How many to have on loan from now, given that more can follow."""
+        """Choose how many replicas to borrow now to end the run soonest, given that more loans can follow."""
         numbers: dict[Plan, int] = {}
         for num in np.linspace(pool.num_lent, pool.capacity(live), _MAX_CHOICES).round().astype(int).tolist():
             numbers.setdefault(pool.outlook(num, live), num)
@@ -140,19 +145,21 @@ class Borrower:
         return BorrowSignal(step, num, reason)
 
     def counts_down(self, view: ClusterView) -> bool:
-        """Whether loans go by the time until the run ends."""
+        """Return whether the run is in its last steps, in which loans minimize the total remaining time."""
         return self._config.elastic_hybrid_rule == "paying" and bool(self.last_batches(view))
 
     def last_batches(self, view: ClusterView) -> list[list[int]]:
-        """`batches` of `LastSteps`, after a train step; none while further trajectories may begin.
+        """Return the tokens generated so far by the unfinished trajectories of each remaining train step.
 
-        None will where no more has begun than the remaining steps take, though the gates would have let it.
+        Call this after a train step, for `LastSteps`. The list is empty while more trajectories may start.
+        None will start if exactly those that the remaining steps need have started, although admission would
+        allow more.
         """
         problem, steps_left = self.problem, self._total_steps - view.trainer.version
         batches_allowed = view.serving_version + 1 + problem.batches_ahead
         if batches_allowed <= self._total_steps or view.num_active >= problem.max_concurrent_rollouts:
             return []
-        begun = [group for group in view.groups.values() if group.num_started]  # oldest first
+        begun = [group for group in view.groups.values() if group.num_started]  # Oldest first.
         if sum(group.size for group in begun) != steps_left * problem.batch_size:
             return []
         batches: list[list[int]] = [[] for _ in range(steps_left)]
@@ -164,9 +171,9 @@ class Borrower:
         return batches
 
     def lendable(self, view: ClusterView) -> list[ReplicaId]:
-        """Replicas that serve, those that are missed the least first: small ones, then those with little to do.
+        """Return the ready rollout replicas in lending order: smallest TP size first, then least loaded.
 
-        A router with a bucket for some TP degree cannot do without, so one of each degree is left out.
+        If the router needs certain TP sizes for its buckets, one replica of each size is excluded.
         """
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
         ready.sort(key=lambda replica: (replica.tp, replica.num_resident, replica.replica_id))
@@ -176,7 +183,11 @@ class Borrower:
         return [each.replica_id for each in ready if stays.get(each.tp) != each.replica_id]
 
     def _change_s(self, num: int, pool: HybridPool, train_s: float) -> float:
-        """See the module; in seconds of all GPUs."""
+        """Return the cost of lending and returning `num` trainer replicas, in GPU-seconds per cluster GPU.
+
+        The moving GPUs idle for a train step, until the trainer can add them, and again while their engines
+        restart. The trainer's other GPUs stall while replicas join and leave.
+        """
         placement, costs = pool.placement, self.transitions
         largest = max(replica.tp for replica in placement.replicas)
         idle_s = max(train_s, costs.config.join_boot_s) + costs.start_s(largest, warm=True)

@@ -1,21 +1,21 @@
-"""Lends replicas to the trainer and takes them back, by turning the orders of a `HybridPool` into actions.
+"""Lends rollout replicas to the trainer and recalls them, by turning `HybridPool` orders into actions.
 
-| state of the loan | what its members do here | it goes on when |
+| Loan state | What happens | The loan advances when |
 |---|---|---|
-| `requested` | replicas drain and stop | all are down |
-| `fetching_state`, `zero_sync`, `activating` | the trainer grows by their GPUs (`ResizeTrainer`) | it has grown |
-| `active` | the trainer trains with more data-parallel replicas | it is called back |
-| `returning` | the trainer gives the GPUs up, or replicas that are still there stop | all GPUs are free |
-| `returned` | replicas start where they were, under their old ids | |
+| `requested` | The replicas drain and stop | all are down |
+| `fetching_state`, `zero_sync`, `activating` | The trainer adds their GPUs (`ResizeTrainer`) | the resize ends |
+| `active` | The trainer has more data-parallel replicas | it is recalled |
+| `returning` | The trainer releases the GPUs, or replicas that are still up stop | all GPUs are free |
+| `returned` | The replicas restart in the same place, with their old ids | |
 
-Actions follow from the current state, so a late or missing answer leaves nothing half done. One resize either adds or
-removes whole data-parallel replicas. A loan returns if the trainer fails to grow or a member is lost, be it as an
-engine or as a trainer's rank. All loans end when the last serving replica is lost. A backend that refuses to resize
-is not asked again.
+Actions are derived from the current state, so a late or missing event leaves nothing half done. One resize
+either adds or removes whole data-parallel replicas. A loan is recalled if the trainer fails to grow, or one
+of its engines or trainer ranks is lost. All loans are recalled if the last serving replica is lost. A backend
+that rejects a resize is not asked again.
 
-Draining ends when waiting costs more than recomputing the remaining contexts (`worthwhile_drain_s`), at the latest
-after half of `elastic_hybrid_join_timeout_s`. After the whole timeout the loan returns, unless a resize is pending,
-which may wait for a long train step.
+Draining ends when waiting costs more than recomputing the remaining contexts (`worthwhile_drain_s`), or after
+half of `elastic_hybrid_join_timeout_s`. After the full timeout the loan is recalled, unless a resize is
+pending, since that may be waiting for a long train step.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -47,8 +47,13 @@ from libra.planner.transition import Transition
 
 
 class Waits(NamedTuple):
-    """until_s: how long to wait for turns. turns_s: how long each of them is expected to be waited for.
-    prefill_gpu_s: what it takes to compute their contexts again elsewhere, for this turn or the next."""
+    """The estimated cost of draining one rollout replica.
+
+    Attributes:
+        until_s: The longest time to wait for its in-flight turns.
+        turns_s: The expected wait for each of those turns.
+        prefill_gpu_s: The GPU time to recompute their contexts elsewhere, for this turn or the next.
+    """
 
     until_s: float
     turns_s: list[float]
@@ -61,9 +66,11 @@ Drains: TypeAlias = Mapping[ReplicaId, Waits]
 def drains(
     view: ClusterView, costs: Mapping[int, ReplicaCost], turn_tokens: float, most_s: float
 ) -> dict[ReplicaId, Waits]:
-    """Of every replica, if it were to leave now. Linear in trajectories.
+    """Estimate the cost of draining each replica now, in time linear in the number of trajectories.
 
-    turn_tokens: usual length of a turn. most_s: no replica waits longer.
+    Args:
+        turn_tokens: The mean output tokens of a turn.
+        most_s: The drain timeout.
     """
     contexts: dict[ReplicaId, int] = dict.fromkeys(view.replicas, 0)
     for trajectory in view.trajectories.values():
@@ -81,14 +88,17 @@ def drains(
 
 
 def _remaining_s(num_turns: int, mean_s: float) -> list[float]:
-    """As if lengths of turns were exponential: with the usual mean, whatever their age. A step takes what its weights
-    take, twice, for the batch."""
+    """Estimate the remaining time of each in-flight turn, as quantiles of an exponential distribution.
+
+    The distribution is memoryless, so a turn's age does not matter. The caller's `mean_s` assumes that
+    batching doubles a decode step's weight-reading time.
+    """
     return [-mean_s * log(1 - (i + 0.5) / num_turns) for i in range(num_turns)]
 
 
 _TIMER: Final = "loans"
 _EARLY_S: Final = 1e-3
-"""A timer may fire so much before its time, by the rounding of a clock."""
+"""The tolerance for timers that fire early because of clock rounding."""
 
 _HEARD: Final = (
     ev.ReplicaDrained,
@@ -103,30 +113,39 @@ _NOBODY: Final[frozenset[int]] = frozenset()
 
 
 class Lending:
-    """See the module. placement: who has which GPU when nothing is lent."""
+    """Executes loans of rollout replicas to the trainer, by emitting drain, resize and restart actions.
+
+    Args:
+        placement: The owner of each GPU when nothing is lent.
+    """
 
     def __init__(self, placement: Placement, config: PlannerConfig) -> None:
         self.pool = HybridPool(placement, config)
         self._config = config
         self._token = self.pool.take_over("planning")
-        self._training = _NOBODY  # loans (generations) whose GPUs the trainer has
-        self._next: frozenset[int] | None = None  # the same when the change under way is over
-        self._why: dict[int, str] = {}  # of each loan, what it was made or called back for
-        self._drains_until_s: dict[int, float] = {}  # of each loan
-        self._wakes_s = inf  # the last timer that was set
+        self._training = _NOBODY  # The generations of the loans whose GPUs the trainer has.
+        self._next: frozenset[int] | None = None  # The value of `_training` after the pending resize.
+        self._why: dict[int, str] = {}  # Why each loan was started or recalled.
+        self._drains_until_s: dict[int, float] = {}  # The drain deadline of each loan.
+        self._wakes_s = inf  # The time of the last timer set.
         self._refused = False
 
     @property
     def is_at_rest(self) -> bool:
-        """No loan is on its way, to the trainer or back."""
+        """Whether no lent replica is currently joining the trainer or returning to rollout."""
         return all(loan.state is LoanState.ACTIVE for loan in self.pool.loans.values())
 
-    # What the planner says
+    # Planner commands
 
     def follow(
         self, now: float, signal: BorrowSignal, live: Sequence[ReplicaId], leaving: Drains, view: ClusterView
     ) -> Iterator[Action]:
-        """Lend or call back as the signal says; `live` as for `HybridPool.follow`."""
+        """Yield the actions that lend or recall rollout replicas to match the signal's target.
+
+        Args:
+            live: The serving replicas, in order of preference for lending.
+            leaving: The drain estimate for each replica.
+        """
         if self._refused:
             return
         for order in self._noted(self.pool.follow(now, self._token, signal, live)):
@@ -139,24 +158,29 @@ class Lending:
         yield from self._go_on(now, view)
 
     def make_way(self, now: float, transition: Transition, view: ClusterView) -> Iterable[Action]:
-        """See `HybridPool.make_way`. Raises UserError where the plan cannot be changed."""
+        """Recall the lent replicas that a plan transition affects, and return the resulting actions.
+
+        Raises:
+            UserError: If `HybridPool.make_way` rejects the transition.
+        """
         self._noted(self.pool.make_way(now, self._token, transition))
         return self._go_on(now, view)
 
     def settle(self, placement: Placement) -> None:
-        """See `HybridPool.settle`."""
+        """Record the GPU placement that results from a completed or aborted plan transition."""
         self.pool.settle(self._token, placement)
 
     def missing(self, view: ClusterView) -> list[PlacedReplica]:
-        """Replicas that are down, those on loan left out."""
+        """Return the rollout replicas that are down, excluding those lent to the trainer."""
         lent = {replica for loan in self.pool.loans.values() for replica in loan.replicas}
         there = (each for each in self.pool.placement.replicas if each not in lent)
         return [each for each in there if view.replicas[each.replica_id].status in GONE]
 
     def let_go(self, view: ClusterView) -> bool:
-        """Replicas that were given up leave the placement: plans may use their GPUs. Whether there were any.
+        """Remove permanently failed replicas from the placement, and return whether any were removed.
 
-        Where none is left they stay, since there is no plan without a replica.
+        Later plans may then use their GPUs. Nothing is removed if no replica would remain, since a plan needs
+        one.
         """
         placement = self.pool.placement
         gone = [each for each in self.missing(view) if not view.replicas[each.replica_id].wanted]
@@ -166,10 +190,10 @@ class Lending:
         self.settle(replace(placement, replicas=stay))
         return True
 
-    # What happens
+    # Events
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Lead each loan on; to be called with every event."""
+        """Advance each loan of replicas to the trainer, and return its actions. Call this on every event."""
         if not self.pool.loans:
             return ()
         if self._next is not None and type(view.closed) is ResizeTrainer:
@@ -181,7 +205,7 @@ class Lending:
         return ()
 
     def _resized(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """The trainer has changed, or has not."""
+        """Advance the loans after a trainer resize has succeeded or failed."""
         before, after = self._training, self._next
         assert after is not None
         self._next = None
@@ -189,7 +213,7 @@ class Lending:
             self._refused |= event.kind is FailureKind.REFUSED
             for generation in sorted(after - before):
                 self._noted(self.pool.cancel(now, generation, event.message))
-            # GPUs that it would not give up are asked for again when something else has happened.
+            # A failed shrink is retried only after another event.
             yield from self._go_on(now, view, resize=False)
             return
         self._training = after
@@ -200,7 +224,7 @@ class Lending:
         yield from self._go_on(now, view)
 
     def _go_on(self, now: float, view: ClusterView, *, resize: bool = True) -> Iterator[Action]:
-        """Ask for what the loans need next."""
+        """Yield the next actions for each loan: stop or restart replicas, resize the trainer, set a timer."""
         pool = self.pool
         if self._next is None:
             self._noted(pool.on_time(now + _EARLY_S))
@@ -225,10 +249,10 @@ class Lending:
     # Engines
 
     def _empty(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
-        """Replicas that shall train are on their way out."""
+        """Stop a new loan's replicas as they drain, or cancel the loan if one is lost or fails to stop."""
         replicas = _members(loan, view)
         for replica in replicas:
-            if replica.status is ReplicaStatus.LOST or replica.wanted:  # it died, or would not go
+            if replica.status is ReplicaStatus.LOST or replica.wanted:
                 what = "was lost" if replica.status is ReplicaStatus.LOST else "did not stop"
                 reason = f"replica {replica.replica_id} {what}"
                 self._noted(self.pool.cancel(now, loan.generation, reason))
@@ -239,7 +263,7 @@ class Lending:
         yield from self._stop(replicas, loan, late=now + _EARLY_S >= self._drains_until_s[loan.generation])
 
     def _give_back(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
-        """When nobody has their GPUs any more, replicas start again. What serves already is left alone."""
+        """Restart a recalled loan's replicas once their GPUs are free, skipping those that already serve."""
         if loan.generation in self._training | (self._next or _NOBODY):
             return
         replicas = _members(loan, view)
@@ -254,7 +278,7 @@ class Lending:
             yield StartReplica(replica.replica_id, replica.tp, replica.node_id, reason)
 
     def _stop(self, replicas: Iterable[ReplicaView], loan: Loan, *, late: bool) -> Iterator[Action]:
-        """Stop those that have drained, and if it is late those that have not."""
+        """Stop the drained replicas and, if `late`, also those that are still draining."""
         for replica in replicas:
             drained = replica.status is ReplicaStatus.DRAINED
             if drained or (late and replica.status is ReplicaStatus.DRAINING):
@@ -263,13 +287,13 @@ class Lending:
     # The trainer
 
     def _check_ranks(self, now: float, loan: Loan, view: ClusterView) -> None:
-        """A stopped replica is lost when a trainer's rank on its GPUs is."""
+        """Recall the loan if a trainer rank on its GPUs has died, which shows as a lost replica."""
         lost = [each for each in loan.replicas if view.replicas[each.replica_id].status is ReplicaStatus.LOST]
         if lost:
             self._noted(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
 
     def _resize(self, view: ClusterView) -> Iterator[Action]:
-        """Give the trainer the GPUs of loans that are ready for it, or take those of loans that are over."""
+        """Shrink the trainer by the GPUs of recalled loans, or else grow it by those of drained loans."""
         loans = self.pool.loans
         shall = frozenset(
             number for number, loan in loans.items() if loan.state in (*_JOINING, LoanState.ACTIVE)
@@ -279,7 +303,7 @@ class Lending:
         changing = sorted(after ^ self._training)
         still_draining = any(loan.state is LoanState.REQUESTED for loan in loans.values())
         if not changing or (still_draining and not leaving):
-            return  # all who come join at once: each change waits for the end of a train step
+            return  # Join all new loans at once, since each resize waits for a train step to end.
         layout, node_gpus = list(view.trainer.layout), list(view.trainer.node_gpus)
         sign, model_gpus = (-1 if leaving else 1), prod(layout[:3])
         for number in changing:
@@ -290,23 +314,23 @@ class Lending:
         lent = sorted(replica.replica_id for number in after for replica in loans[number].replicas)
         yield ResizeTrainer(tuple(layout), tuple(node_gpus), self._reason(*changing), tuple(lent))
 
-    # Times and reasons
+    # Deadlines and reasons
 
     def _drain_s(self, order: Order, leaving: Drains) -> float:
-        """A loan joins as a whole, so its members may drain as long as the slowest."""
+        """Return a loan's drain timeout, which is its slowest replica's, since all join the trainer together."""
         if not self._config.runtime_drain_before_reconfigure:
             return 0.0
         worthwhile_s = max(leaving[replica.replica_id].until_s for replica in order.replicas)
         return min(worthwhile_s, self._config.elastic_hybrid_join_timeout_s / 2)
 
     def _due_s(self, now: float, loan: Loan) -> float:
-        """When somebody has to look after this loan if nothing happens."""
+        """Return the loan's next deadline: the end of its drain, or else its timeout."""
         drains_until_s = self._drains_until_s[loan.generation]
         drains = loan.state is LoanState.REQUESTED and now + _EARLY_S < drains_until_s
         return drains_until_s if drains else loan.deadline_s
 
     def _noted(self, orders: Sequence[Order]) -> Sequence[Order]:
-        """Remember what loans were made or called back for."""
+        """Record why each loan was started or recalled, and return the orders unchanged."""
         for order in orders:
             if order.state in (LoanState.REQUESTED, LoanState.RETURNING):
                 self._why[order.generation] = order.reason

@@ -1,15 +1,15 @@
-"""What trajectories are like, for the planner: those that have finished lately, carried on by their trend.
+"""The planner's workload forecast: recently finished trajectories, extrapolated by their trend.
 
-Of those that begin together the short ones finish first, so what has just finished is no fair sample. Groups are
-therefore counted in the order in which they began, up to the first that is still under way; a group's *position* is
-the number of batches begun before it. A run's history `is_settled` when all are over that it began with.
+Short trajectories finish first, so the latest results are a biased sample. Groups are therefore counted in
+start order, up to the first one still in flight. A group's *position* is the number of batches started before
+it.
 
-Each length is taken as it would be for those that begin while the next plan is in force. So a long history does no
-harm where lengths drift, and where they do not it keeps a few hard prompts from looking like a change. A trend that
-noise could explain counts less, or not at all. Tool outputs and tool latencies have trends of their own, taken per
-call so that trajectories which the context limit ends early do not look like a change.
+Each length is extrapolated to the period of the next plan. A long history is therefore harmless if lengths
+drift, and otherwise keeps a few hard prompts from looking like drift. A trend that noise could explain is
+discounted or ignored. Tool output sizes and latencies have their own trends, measured per call, so that
+trajectories truncated by the context limit do not look like drift.
 
-Memory: the last `_LOOK_BACK` x `most` trajectories, and a sum for each group under way.
+Memory use is the last `_LOOK_BACK` x `most` trajectories, plus sums for each group in flight.
 """
 
 from collections import deque
@@ -28,19 +28,21 @@ from libra.planner.history import GOLDEN, TrajectorySizes
 History: TypeAlias = tuple[
     tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[float, ...]
 ]
-"""The first five fields of a `SolvePlan`."""
+"""Per-trajectory prompt tokens, context tokens, output tokens, turns and wait times: `SolvePlan`'s first five
+fields.
+"""
 
 _MEMORY: Final = 64.0
-"""Train steps over which a trend fades."""
+"""The time constant, in train steps, with which a trend forgets old data."""
 _LOOK_BACK: Final = 4
-"""Trajectories remembered for each that the planner is given."""
+"""The number of trajectories stored for each one that is passed to the planner."""
 _CLEAR: Final = 3.0
-"""Standard errors by which a trend has to differ from none: noise gets there in three looks of a thousand."""
+"""The standard errors by which a slope must differ from zero. Noise exceeds this in 0.3 % of tests."""
 _AT_LIMIT: Final = 3
-"""Trajectories that end at the very same longest context, from which on that is no chance."""
+"""The number of trajectories that must share the longest context length for it to count as a context limit."""
 _LEAST_LATENCY_S: Final = 1e-3
 _USUAL_SLOPE: Final = 0.015
-"""Of log lengths, a train step: 2.5K to 11.5K tokens in about a hundred (arXiv 2606.03077)."""
+"""The typical growth of log length per train step: 2.5K to 11.5K tokens in about 100 steps (arXiv 2606.03077)."""
 
 
 class _Finished(NamedTuple):
@@ -53,8 +55,13 @@ class _Finished(NamedTuple):
 
 @dataclass(slots=True)
 class _Group:
-    """position: see the module. log_outputs: their sum, over the members that have finished. log_payloads,
-    log_latencies: theirs, over its tool calls."""
+    """Running sums for the trajectories of one prompt group.
+
+    Attributes:
+        position: The number of batches started before this group.
+        log_outputs: The sum of log output tokens over its finished trajectories.
+        log_payloads, log_latencies: The sums of log result tokens and log latency over its tool calls.
+    """
 
     position: float
     log_outputs: float = 0.0
@@ -65,16 +72,17 @@ class _Group:
 
 
 class Trend:
-    """A straight line through values by train step, older ones fading."""
+    """An online linear regression of log values on the train step, with exponential forgetting."""
 
     __slots__ = ("_num", "_step", "_step_squares", "_value", "_value_products", "_value_squares")
 
     def __init__(self) -> None:
         self._num = self._step = self._value = 0.0
-        self._step_squares = self._value_products = self._value_squares = 0.0  # of distances from the means
+        # Sums of squares and products of the deviations from the means.
+        self._step_squares = self._value_products = self._value_squares = 0.0
 
     def fade(self) -> None:
-        """A train step has passed."""
+        """Decay the weight of past observations by one train step."""
         keep = 1.0 - 1.0 / _MEMORY
         self._num *= keep
         self._step_squares *= keep
@@ -82,7 +90,7 @@ class Trend:
         self._value_squares *= keep
 
     def add(self, step: float, value: float) -> None:
-        """Take in one more."""
+        """Add an observation to the regression."""
         self._num += 1.0
         from_step, from_value = step - self._step, value - self._value
         self._step += from_step / self._num
@@ -92,9 +100,10 @@ class Trend:
         self._value_squares += from_value * (value - self._value)
 
     def change(self, steps: float) -> float:
-        """By how much log lengths change in so many steps, as far as is certain.
+        """Return the predicted change in log length over `steps` train steps.
 
-        A slope leans on what is usual, as much as the one measured is uncertain, and one that is not clear is none.
+        An uncertain slope is shrunk towards zero, with `_USUAL_SLOPE` as the prior's scale. An insignificant
+        slope counts as zero.
         """
         if self._num < 3.0 or self._step_squares <= 0.0:
             return 0.0
@@ -107,10 +116,10 @@ class Trend:
         return steps * slope * sure * _USUAL_SLOPE**2 / (_USUAL_SLOPE**2 + error_squared)
 
     def _level(self, step: float) -> float:
-        """Return the length at a step, relative to that at the middle of the fit.
+        """Return the length at `step`, relative to the length at the mean step of the fit.
 
-        Published runs grow about linearly, so the line through logarithms would overshoot. Below the middle it is
-        kept, since a length cannot fall to zero.
+        Growth is linear, as in published runs, since an exponential would overshoot. Decline stays
+        exponential, since a length cannot reach zero.
         """
         change = self.change(step - self._step)
         return 1.0 + change if change > 0.0 else exp(change)
@@ -121,9 +130,15 @@ class Trend:
 
 
 class LengthHistory:
-    """See the module. most: trajectories that the planner is given. ahead_steps: batches beyond the newest for which
-    lengths are expected. batch_size: trajectories of a train step. is_linear: trends continue as straight lines.
-    keeps_groups: the planner gets whole groups, also those that dynamic sampling drops as they end."""
+    """Tracks recently finished trajectories and extrapolates their lengths for the planner.
+
+    Args:
+        most: The target number of trajectories to pass to the planner.
+        ahead_steps: The forecast horizon, in batches beyond the newest one.
+        batch_size: The trajectories per train step.
+        is_linear: Whether to extrapolate growth linearly rather than exponentially.
+        keeps_groups: Whether to sample whole groups, including those that dynamic sampling drops.
+    """
 
     def __init__(
         self,
@@ -139,15 +154,17 @@ class LengthHistory:
         self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
-        self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far, start, reward
-        self._views: dict[TrajectoryId, TrajectoryView] = {}  # of the same, if groups are kept whole
-        self._turn_ends_s: dict[TrajectoryId, float] = {}  # of those that await their environment
-        self._groups: dict[GroupId, _Group] = {}  # in the order in which they began; not counted yet
-        self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)  # with positions
+        # The first prompt's tokens, the total wait so far, the start wait and the reward wait.
+        self._live: dict[TrajectoryId, list[float]] = {}
+        self._views: dict[TrajectoryId, TrajectoryView] = {}  # Filled only if `keeps_groups`.
+        self._turn_ends_s: dict[TrajectoryId, float] = {}  # Trajectories waiting for their environment.
+        self._groups: dict[GroupId, _Group] = {}  # Groups not yet counted, in start order.
+        # Each entry is paired with its group's position.
+        self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)
         self._trend, self._payload_trend, self._latency_trend = Trend(), Trend(), Trend()
-        self._start_s = self._calls_s = self._reward_s = 0.0  # of all trajectories so far
-        self._position = 0.0  # of the next group
-        # Of the groups that had begun when the first step ended, those that are not over.
+        self._start_s = self._calls_s = self._reward_s = 0.0  # Totals over all trajectories so far.
+        self._position = 0.0  # The position of the next group.
+        # The unfinished groups among those that had started when the first train step ended.
         self._first: set[GroupId] | None = None
 
     def __len__(self) -> int:
@@ -155,29 +172,34 @@ class LengthHistory:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all groups that the run began with are over: before that only its short ones are known."""
+        """Whether the run's first groups have all finished. Until then, the history is biased towards short ones."""
         return self._first is not None and not self._first
 
     @property
     def mean_turn_tokens(self) -> float:
-        """Generated in a turn."""
+        """The mean number of tokens generated per turn in recent trajectories."""
         turns = sum(done.num_turns for _, done in self._recent)
         return sum(done.output_tokens for _, done in self._recent) / turns if turns else 0.0
 
     @property
     def wait_shares(self) -> tuple[float, float]:
-        """The parts of all waits so far that were starts, and that were rewards."""
+        """The fractions of all non-generation time spent on environment startup and on rewards."""
         total_s = self._start_s + self._calls_s + self._reward_s
         return (self._start_s / total_s, self._reward_s / total_s) if total_s else (0.0, 0.0)
 
     def steps_to_change_by(self, factor: float) -> float:
-        """Return the steps in which the fastest clear trend changes its quantity by this factor; inf without one."""
+        """Return the train steps until the steepest significant workload trend changes by `factor`, or inf."""
         trends = (self._trend, self._payload_trend, self._latency_trend)
         slope = max(abs(trend.change(1.0)) for trend in trends)
         return log(factor) / slope if slope else inf
 
     def on_event(self, event: ev.Event, view: ClusterView) -> list[float]:
-        """Follow trajectories; to be called with every event. Returns mean log outputs of groups newly counted."""
+        """Update the history from an event. Call this on every event.
+
+        Returns:
+            After a train step, the mean log output length of each group newly added to the trend. Otherwise
+                empty.
+        """
         match event:
             case ev.ToolReturned():
                 live = self._live.get(event.trajectory_id)
@@ -204,7 +226,7 @@ class LengthHistory:
         return []
 
     def time_reward(self, now: float, event: ev.TurnFinished | ev.TrajectoryFinished) -> None:
-        """Count the wait for a reward, whose length no event states. To be called before `on_event`."""
+        """Measure a trajectory's wait for its reward, which no event reports. Call this before `on_event`."""
         live = self._live.get(event.trajectory_id)
         if live is None:
             return
@@ -262,7 +284,11 @@ class LengthHistory:
         return means
 
     def _fair_sample(self) -> list[tuple[float, _Finished]]:
-        """Of groups that are counted; of all while these are the smaller part, since few say less than short ones."""
+        """Sample about `most` trajectories from groups that started before the oldest unfinished group.
+
+        This avoids a bias towards short trajectories. If those groups are under half of the history, sample
+        all of it, since a small sample is worse than a biased one.
+        """
         until = next((group.position for group in self._groups.values()), self._position)
         counted = [each for each in self._recent if each[0] < until]
         known = counted if 2 * len(counted) >= len(self._recent) else self._recent
@@ -272,7 +298,7 @@ class LengthHistory:
         return [each for number, each in enumerate(known) if number * GOLDEN % 1.0 < share]
 
     def expected(self, view: ClusterView) -> History:
-        """One entry a trajectory, as `SolvePlan` has them; no context is longer than the limit."""
+        """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit."""
         positions, finished = zip(*self._fair_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
         until = self._position + self._ahead_steps
@@ -298,18 +324,25 @@ class LengthHistory:
         return trend.linear_factor(start, end) if self._is_linear else exp(trend.change(end - start))
 
     def sizes(self, view: ClusterView) -> TrajectorySizes:
-        """The same for the model of a step. Raises UserError for lengths that none can have."""
+        """Return the extrapolated sample of recent trajectories as input for the step time model.
+
+        Raises:
+            UserError: If a length is invalid.
+        """
         sizes = TrajectorySizes(*(np.array(column) for column in self.expected(view)))
         return sizes.with_shares(*self.wait_shares)
 
 
 def _own_s(latency_s: float, waited_s: float) -> float:
-    """Return a latency without its wait for a slot, which the planner works out itself for each plan."""
+    """Return a latency minus its queueing time, which the planner models separately for each plan."""
     return max(0.0, latency_s - waited_s) if waited_s else latency_s
 
 
 def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> list[tuple[float, _Finished]]:
-    """Return this share of the groups, siblings side by side. Short groups come last, to shift no others."""
+    """Sample a fraction of the groups, keeping each group's trajectories adjacent.
+
+    Incomplete groups come last, so that the others stay aligned.
+    """
     groups: dict[float, list[tuple[float, _Finished]]] = {}
     for each in known:
         groups.setdefault(each[0], []).append(each)
@@ -318,12 +351,16 @@ def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> lis
 
 
 def _is_open(group_id: GroupId, view: ClusterView) -> bool:
-    """Whether some of its lengths are still to come. Those of a group that awaits the trainer are not."""
+    """Return whether a group still has unfinished trajectories, rather than just awaiting training."""
     return group_id in view.groups and group_id not in view.complete_groups
 
 
 def _context_limit(contexts: tuple[int, ...], view: ClusterView) -> int:
-    """Tokens at which the environment is seen to end episodes, else what every replica takes; 0 where unknown."""
+    """Return the context limit in tokens, or 0 if unknown.
+
+    This is the length at which the environment is observed to end episodes, or else the smallest
+    `max_model_len`.
+    """
     longest = max(contexts)
     if contexts.count(longest) >= _AT_LIMIT:
         return longest

@@ -1,7 +1,8 @@
-"""What changes have really cost in this run, in the place of the cost model's estimates.
+"""Measured times of engine starts, engine stops and trainer resizes, which replace the estimates.
 
-The times come from events, so a replay finds the same ones. The newest of each kind counts, because a first start
-fills caches that later ones use. Loans are kept apart from plans: their engines sleep and their ranks stay warm.
+The times come from events, so a replay finds the same ones. Only the latest of each kind is kept, because a
+first start warms caches for later ones. Loans to the trainer are measured separately from plan transitions,
+because their engines only sleep and their ranks stay warm.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,14 +21,22 @@ _CLOSING: Final = (ev.ReplicaReady, ev.ReplicaStopped, ev.TrainerResized)
 
 @dataclass(frozen=True, slots=True)
 class MeasuredCost(TransitionCost):
-    """starts_s, stops_s: of engines, by TP size. pause_s: of the trainer, for a restart or a join."""
+    """A reconfiguration cost model that prefers this run's measured times to estimates.
+
+    Attributes:
+        starts_s, stops_s: The engine start and stop times, by TP size.
+        pause_s: The trainer's pause for a restart, or for a replica to join.
+    """
 
     starts_s: Mapping[int, float] = field(default_factory=dict[int, float])
     stops_s: Mapping[int, float] = field(default_factory=dict[int, float])
     pause_s: float | None = None
 
     def start_s(self, tp: int, *, warm: bool) -> float:
-        """For a size that has not started yet, the nearest one's time in the ratio of their estimates."""
+        """Return an engine's start time, from the nearest measured TP size if there is one.
+
+        That measurement is scaled by the ratio of the two sizes' estimates.
+        """
         estimate_s = TransitionCost.start_s(self, tp, warm=warm)
         if not self.starts_s:
             return estimate_s
@@ -36,18 +45,18 @@ class MeasuredCost(TransitionCost):
         return self.starts_s[nearest] * (estimate_s / nearest_s if nearest_s else 1.0)
 
     def sleep_s(self, tp: int, level: Literal[1, 2]) -> float:
-        """Transitions price a stop as a sleep of level 2."""
+        """Return an engine's time to sleep, using the measured stop time for level 2, which models a stop."""
         if level == 1 or not self.stops_s:
             return TransitionCost.sleep_s(self, tp, level)
         return self.stops_s[_nearest(self.stops_s, tp)]
 
     def join(self, layout: TrainLayout) -> JoinTime:
-        """See `TransitionCost`."""
+        """Return the time to add a data-parallel replica to the trainer, using the measured pause if known."""
         estimate = TransitionCost.join(self, layout)
         return estimate if self.pause_s is None else JoinTime(estimate.boot_s, self.pause_s)
 
     def resize_by_plan(self, before: TrainLayout, after: TrainLayout) -> JoinTime:
-        """See `TransitionCost`."""
+        """Return the time to resize the trainer for a new plan, using the measured pause if known."""
         if self.pause_s is None:
             return TransitionCost.resize_by_plan(self, before, after)
         return JoinTime(0.0, self.pause_s)
@@ -58,23 +67,28 @@ def _nearest(known: Mapping[int, float], tp: int) -> int:
 
 
 class Measurements:
-    """of_plans, of_loans: the costs as of now."""
+    """Times engine starts, engine stops and trainer resizes during a run.
+
+    Attributes:
+        of_plans: The current cost model for plan transitions.
+        of_loans: The current cost model for lending replicas to the trainer.
+    """
 
     def __init__(self, estimates: TransitionCost) -> None:
         self.of_plans = self.of_loans = MeasuredCost(estimates.sync, estimates.config, estimates.decoupled)
         self._asked_s: dict[tuple[type[Action], ReplicaId], float] = {}
         self._num_lent = 0
-        self._were_lent: set[ReplicaId] = set()  # and have not come back yet
+        self._were_lent: set[ReplicaId] = set()  # Lent replicas that have not restarted yet.
 
     def timed(self, now: float, actions: Iterable[Action]) -> Iterator[Action]:
-        """Pass the planning policy's actions on."""
+        """Yield the actions unchanged, recording when each replica start or stop was requested."""
         for action in actions:
             if isinstance(action, StartReplica | StopReplica):
                 self._asked_s[type(action), action.replica_id] = now
             yield action
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView, *, in_transition: bool) -> None:
-        """To be called with every event that closes an action."""
+        """Record how long a start, stop or resize took. Call this on every event that completes an action."""
         action = view.closed
         if isinstance(action, ResizeTrainer) and isinstance(event, ev.TrainerResized):
             self._resized(action, event.finished_s - event.started_s)

@@ -1,9 +1,9 @@
-"""A plan that is being applied: each step of a `TransitionRun` as an action, and its end as the next steps.
+"""Applies a new GPU plan by issuing the steps of a `TransitionRun` as controller actions.
 
-First the loans that are in the way come back. When they are, and all replicas serve, the steps begin; if a replica
-has died before that, the plan is dropped. When a step fails all that was done is taken back, and the old plan is in
-force again. Replicas that die on the way are not `give_up_or_restart`'s: they are told to stay down, and started when
-the change is over.
+Loans that block the transition are recalled first. The steps start once those have returned and all replicas
+serve. If a replica dies before then, the plan is dropped. If a step fails, all completed steps are rolled
+back to the old plan. Replicas that die during the transition are not left to `give_up_or_restart`: they are
+kept down, and restarted afterwards.
 """
 
 from collections import Counter
@@ -40,44 +40,52 @@ from libra.policies.planning.lending import Drains, Lending
 _DRAIN_KEY: Final = "replan-drain:"
 
 _Asked: TypeAlias = tuple[type[Action], int]
-"""An action's type, and its replica or -1: there is one such action at a time."""
+"""The key of an in-flight action: its type, and its replica id or -1. Only one action per key runs at a time."""
 
 
 class PlanChange:
-    """See the module; one change after another. on_applied: called when another plan has come into force.
+    """Executes transitions between GPU plans one at a time, rolling back on failure.
 
-    failed_starts: by layout, how often a trainer did not come up under it.
+    Args:
+        on_applied: Called when a new plan has taken effect.
+
+    Attributes:
+        failed_starts: How often the trainer has failed to start, by layout.
     """
 
     def __init__(self, lending: Lending, on_applied: Callable[[], None]) -> None:
         self.lending = lending
         self._drains: Drains = {}
         self._on_applied = on_applied
-        self.applied_at = 0  # train step of the last change
+        self.applied_at = 0  # The train step of the last change.
         self.failed_starts: Counter[tuple[int, ...]] = Counter()
-        self._version = 0  # of the newest plan that anybody tried to apply
-        self._waiting: Transition | None = None  # for loans in its way
-        self.refused_replicas: dict[int, str] = {}  # why the world has no replica of a TP size
+        self._version = 0  # The version of the latest attempted plan.
+        self._waiting: Transition | None = None  # Waiting for blocking loans to return.
+        self.refused_replicas: dict[int, str] = {}  # The backend's reason for rejecting a TP size.
         self._run: TransitionRun | None = None
-        self._open: dict[_Asked, Step] = {}  # steps under way
+        self._open: dict[_Asked, Step] = {}  # Steps in flight.
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a plan is being applied, or waits for that."""
+        """Whether a plan transition is running or waiting to start."""
         return self._waiting is not None or self._run is not None
 
     def begin(self, now: float, change: Transition, leaving: Drains, view: ClusterView) -> Iterator[Action]:
-        """Apply this, if loans can go on under it. leaving: for how long replicas wait for their turns."""
+        """Start a plan transition by recalling lent replicas, unless its layout is incompatible with lending.
+
+        Args:
+            leaving: How long each replica may drain its in-flight turns.
+        """
         try:
             called_back = self.lending.make_way(now, change, view)
-        except UserError:  # replicas of that trainer are not of the size that is set for loans
+        except UserError:  # The new trainer's replica size differs from the one configured for loans.
             return
         self._waiting, self._drains = change, leaving
         yield from called_back
         yield from self._start_if_clear(now, change, view)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Go on; to be called with every event while a change is under way."""
+        """Advance the plan transition and return its actions. Call this on every event during a transition."""
         if self._waiting is not None:
             return self._start_if_clear(now, self._waiting, view)
         match event:
@@ -104,7 +112,7 @@ class PlanChange:
             yield from self._ask(now, self._run.start(), view)
 
     def _ask(self, now: float, steps: Iterable[Step], view: ClusterView) -> Iterator[Action]:
-        """Ask for these steps; when nothing is left to do, the change is over."""
+        """Yield the actions for these transition steps, and finalize the transition if it has finished."""
         run = self._run
         assert run is not None
         for step in steps:
@@ -142,7 +150,7 @@ class PlanChange:
                 return ResizeTrainer(after.layout.numbers, tuple(per_node), reason)
 
     def _on_closed(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """One of its actions has ended, well or not."""
+        """Advance or roll back the transition after one of its actions has succeeded or failed."""
         run, action = self._run, view.closed
         assert run is not None
         assert action is not None
@@ -155,7 +163,7 @@ class PlanChange:
         if isinstance(action, StartReplica) and event.kind is FailureKind.REFUSED:
             self.refused_replicas[action.tp] = event.message
         if isinstance(action, StartReplica) and view.replicas[action.replica_id].wanted:
-            yield StopReplica(action.replica_id, "did not come up")  # and nobody else shall try it again
+            yield StopReplica(action.replica_id, "did not come up")  # Keeps other policies from retrying it.
         yield from self._ask(now, run.failed(step), view)
 
     def _on_lost(self, replica_id: ReplicaId, view: ClusterView) -> Iterator[Action]:
@@ -166,7 +174,7 @@ class PlanChange:
                 yield StopReplica(replica_id, "started again when the plan has changed")
 
     def _on_drain_timeout(self, now: float, key: str, view: ClusterView) -> Iterable[Action]:
-        """The stop that follows aborts what is left."""
+        """Treat a timed-out drain as complete, so that the following stop aborts the remaining turns."""
         replica_id, _, version = key.removeprefix(_DRAIN_KEY).partition(":")
         if self._run is None or int(version) != self._version:
             return ()
@@ -175,7 +183,7 @@ class PlanChange:
 
 
 def all_serve(view: ClusterView) -> bool:
-    """Whether every replica that should be up is."""
+    """Return whether every replica that should be running is ready."""
     return all(r.status is ReplicaStatus.READY for r in view.replicas.values() if r.wanted)
 
 

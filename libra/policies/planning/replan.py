@@ -1,29 +1,4 @@
-"""`replan`: decides when to search for a better GPU split and whether to apply it.
-
-After a train step, the first of these triggers that holds starts a search, which runs while routing continues:
-
-- interval: `plan_interval` steps have passed since the last search.
-- given up: a replica was retired and its GPUs are idle.
-- drift: the mean log length of groups moved by more than `runtime_drift_threshold` standard errors.
-- imbalance: rollout or training takes `runtime_rollout_train_imbalance_threshold` times as long as the other.
-- rejected, queue, active: too many groups were dropped, turns wait in engines, or rollouts are in flight.
-
-All but the first two wait for `runtime_replan_cooldown_steps` and fire once until the next interval or change. A plan
-is applied (`plan_change`) if it gains `min_gain_ratio` and
-
-    (step time now - step time then) * steps until the next change  >  cost of the change
-
-A split that lasted n steps is expected to last n more, at least `plan_interval` and at most to the end of the run.
-A gain of `plain_gain_ratio` is too large to be noise, so it counts until the lengths' trend could undo it.
-The cost covers the transition and the recomputed contexts. A real job prices the transition by the times that it has
-measured (`measured`), and every run corrects the predicted steps likewise (`_corrections`). A change whose measured
-steps are clearly slower than those before it is undone (`_trials`). No search starts during a change, a replica's
-restart, or a search whose plan may be applied. A layout under which the trainer failed to start twice is not tried
-again.
-
-Between changes replicas may be lent to the trainer (`borrowing`, `lending`). A plan is compared with the current
-split including loans, and its transition starts from the split without them.
-"""
+"""The `replan` policy, which re-divides the GPUs between training and rollout during a run."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -57,18 +32,18 @@ from libra.policies.planning.measured import Measurements
 from libra.policies.planning.plan_change import PlanChange, all_serve
 
 _LEAST_FOR_DRIFT: Final = 16
-"""Groups since the last look, below which a mean of them says nothing."""
+"""The minimum number of groups in each of the two samples that are compared to detect length drift."""
 _MAX_FAILED_STARTS: Final = 2
 _CROWDED: Final = 1.5
 _FEW: Final = 8
-"""So many trajectories decode nearly as fast as one."""
+"""The number of trajectories that a replica decodes nearly as fast as a single one."""
 _MOSTLY_KNOWN: Final = 0.75
 _OTHER_LENGTHS: Final = 1.5
-"""Factor by which lengths must change before a plainly better plan may stop being so."""
+"""The factor by which trajectory lengths must change before a clearly better plan may lose its advantage."""
 
 
 class _Mean:
-    """Of logarithms: number, mean and sum of squared distances (Welford 1962)."""
+    """The running count, mean and sum of squared deviations of log lengths (Welford 1962)."""
 
     __slots__ = ("mean", "num", "squares")
 
@@ -76,7 +51,7 @@ class _Mean:
         self.num, self.mean, self.squares = 0, 0.0, 0.0
 
     def add(self, value: float) -> None:
-        """Take in one more."""
+        """Add an observation."""
         self.num += 1
         distance = value - self.mean
         self.mean += distance / self.num
@@ -84,12 +59,12 @@ class _Mean:
 
     @property
     def variance_of_mean(self) -> float:
-        """Squared standard error."""
+        """The squared standard error of the mean."""
         return self.squares / (self.num - 1) / self.num if self.num > 1 else 0.0
 
 
 class Triggers:
-    """Decides when a new search is due."""
+    """Decides when to search for a new GPU plan, from the step count, length drift and load."""
 
     def __init__(self, config: PlannerConfig, max_concurrent_rollouts: int, batch_size: int) -> None:
         self._config = config
@@ -102,17 +77,17 @@ class Triggers:
             is_linear,
             keeps_groups=config.counts_all_work,
         )
-        # Log outputs of groups since the last look, and those that it had.
+        # Groups' log output lengths since the last search, and in the period before it.
         self._since, self._before = _Mean(), _Mean()
-        self._looked_at = -1  # train step
-        self._asked: set[str] = set()  # since the last interval
-        self._has_free_gpus = False  # since the last look
+        self._looked_at = -1  # The train step of the last search.
+        self._asked: set[str] = set()  # The triggers that have fired since the last interval.
+        self._has_free_gpus = False  # Whether a replica was retired since the last search.
         self._discarded = 0
         self._batch_trajectories = 0
         self._step_s = self._train_s = self._last_s = 0.0
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Follow lengths and step times; to be called with every event."""
+        """Track trajectory lengths and step times. Call this on every event."""
         counted = self.history.on_event(event, view)
         if isinstance(event, ev.TrainStepFinished):
             self._train_s = event.finished_s - event.started_s
@@ -123,19 +98,19 @@ class Triggers:
                 self._since.add(mean)
 
     def knows_enough(self, step: int, view: ClusterView) -> bool:
-        """Whether the warm-up is over, and enough trajectories are known."""
+        """Return whether the warm-up steps are over and enough trajectories have finished to plan from."""
         config = self._config
         warm = step >= config.warmup_steps + view.first_version
         return warm and len(self.history) >= config.min_history_size
 
     def asks(self, step: int, view: ClusterView) -> str:
-        """Why there should be a look after this train step; empty for no reason."""
+        """Return the reason to search for a new plan after this train step, or "" if there is none."""
         config = self._config
         if not self.knows_enough(step, view):
             return ""
         late = config.warmup_steps + view.first_version + config.plan_interval
         if self._looked_at < 0 and step < late and not self.history.is_settled:
-            return ""  # a change costs, and the long ones are still to come
+            return ""  # A change is costly, and the long trajectories have not finished yet.
         if self._looked_at < 0 or step - self._looked_at >= config.plan_interval:
             self._asked.clear()
             return "interval"
@@ -151,7 +126,7 @@ class Triggers:
         return reason
 
     def _pressing(self, view: ClusterView) -> Iterator[str]:
-        """All that asks now."""
+        """Yield the name of each drift, imbalance or load trigger whose condition currently holds."""
         config = self._config
         if self._has_drifted():
             yield "drift"
@@ -169,13 +144,13 @@ class Triggers:
             yield "active"
 
     def queue_pressure(self, view: ClusterView) -> float:
-        """Turns that wait in the engines, as a share of their places; 0 where nobody has polled them."""
+        """Return the engines' queued requests as a fraction of their `max_num_seqs`, or 0 before any poll."""
         sampled = [r.sampled for r in view.replicas.values() if r.sampled is not None]
         places = sum(r.max_num_seqs for r in view.replicas.values() if r.sampled is not None)
         return sum(s.num_waiting for s in sampled) / places if places else 0.0
 
     def active_pressure(self, view: ClusterView) -> float:
-        """Rollouts that are under way, as a share of those allowed."""
+        """Return the in-flight rollouts as a fraction of `max_concurrent_rollouts`."""
         return view.num_active / self._max_concurrent_rollouts
 
     def _has_drifted(self) -> bool:
@@ -186,7 +161,10 @@ class Triggers:
         return abs(since.mean - before.mean) > self._config.runtime_drift_threshold * error
 
     def take_history(self, step: int, view: ClusterView) -> History:
-        """What the look is given. From now on drift is measured against what has finished since the last one."""
+        """Return the trajectory sizes for a new plan search, and reset the triggers.
+
+        The groups that finished since the previous search become the baseline for drift.
+        """
         self._looked_at = step
         self._has_free_gpus = False
         self._discarded = view.num_groups_discarded
@@ -195,11 +173,11 @@ class Triggers:
         return self.history.expected(view)
 
     def gpus_came_free(self) -> None:
-        """A replica was given up for good."""
+        """Record that a replica was permanently retired, so that its idle GPUs trigger a plan search."""
         self._has_free_gpus = True
 
     def changed(self) -> None:
-        """Another plan is in force: whatever asked before may ask again."""
+        """Re-arm all triggers after a new plan has taken effect."""
         self._asked.clear()
 
 
@@ -217,14 +195,18 @@ class ReplanConfig:
 
 @dataclass(frozen=True, slots=True)
 class _Cluster:
-    """As `libra.planner.placement` wants it."""
+    """The cluster's shape, in the form that `libra.planner.placement` expects."""
 
     num_nodes: int
     gpus_per_node: int
 
 
 def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
-    """Return the lengths that a search is given. Raises UserError."""
+    """Return the trajectory sizes in a plan search request.
+
+    Raises:
+        UserError: If a length is invalid.
+    """
     tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
     columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
     return TrajectorySizes(*(np.array(column) for column in columns)).with_shares(
@@ -233,14 +215,46 @@ def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
 
 
 def _crowded(view: ClusterView) -> list[ReplicaId]:
-    """Return the replicas that took the others' work, because they stayed up or came up first."""
+    """Return the replicas that hold far more trajectories per GPU than average after a plan transition.
+
+    These stayed up or started first, and so took the others' work.
+    """
     ready = view.replicas_in(ReplicaStatus.READY)
     per_gpu = sum(each.num_resident for each in ready) / max(1, sum(each.tp for each in ready))
     return [each.replica_id for each in ready if each.num_resident > max(_FEW, _CROWDED * per_gpu * each.tp)]
 
 
 class Replan:
-    """See the module."""
+    """Periodically searches for a better GPU split and applies it if the gain outweighs the cost.
+
+    After a train step, the first matching trigger starts a search, which runs while routing continues:
+
+    - interval: `plan_interval` steps have passed since the last search.
+    - `given up`: a replica was retired and its GPUs are idle.
+    - drift: the groups' mean log length moved by more than `runtime_drift_threshold` standard errors.
+    - imbalance: rollout or training takes `runtime_rollout_train_imbalance_threshold` times as long as the
+      other.
+    - rejected, queue, active: too many groups were dropped, turns are queued in engines, or rollouts are in
+      flight.
+
+    All but the first two wait for `runtime_replan_cooldown_steps`, and fire at most once until the next
+    interval or plan change. A plan is applied (`plan_change`) if it gains at least `min_gain_ratio` and
+
+        (current step time - new step time) * steps until the next change  >  cost of the change
+
+    A split that has lasted n steps is expected to last n more, at least `plan_interval` and at most to the
+    end of the run. A gain of `plain_gain_ratio` is too large to be noise, so it counts until the length trend
+    could undo it.
+
+    The cost covers the transition and the recomputed contexts. A training job uses its measured transition
+    times (`measured`), and predicted step times are likewise calibrated against measured ones
+    (`_corrections`). A change that makes steps clearly slower is undone (`_trials`). No search starts during
+    a transition, a replica restart, or another search whose plan may be applied. A trainer layout that failed
+    to start twice is not tried again.
+
+    Between changes, replicas may be lent to the trainer (`borrowing`, `lending`). A new plan is compared with
+    the current split including loans, but its transition starts from the split without them.
+    """
 
     ignores: frozenset[type] = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
 
@@ -266,13 +280,13 @@ class Replan:
         self._measured = Measurements(transitions) if train_layout.implementation == "libra" else None
         self._corrections = Corrections(self._planner, problem, train_layout)
         self._searching = False
-        self._chance_gain = 0.0  # of the last search
+        self._chance_gain = 0.0  # The gain that sampling noise could explain, as of the last search.
         self._routed = RoutedShares()
         self._spreading = Spreading("the new replicas serve")
-        self._changes: PlanChange | None = None  # from the first train step with all replicas up
+        self._changes: PlanChange | None = None  # Created at the first train step with all replicas up.
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Look for a better plan after a train step, or for replicas to lend; apply a plan that is found."""
+        """Start a plan search or adjust replica loans after a train step, and apply plans that pay off."""
         if isinstance(event, ev.TurnFailed):
             return self._spreading.after_turn(event.trajectory_id, view)
         if self._planner.counts_all_work:
@@ -313,7 +327,10 @@ class Replan:
     def _answer(
         self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
-        """While nothing changes. A replica that is down comes back first, or is given up and leaves the plan."""
+        """Start a search, adjust loans or evaluate a new plan, while no plan transition is in progress.
+
+        A replica that is down must first restart, or be retired and removed from the plan.
+        """
         if isinstance(event, ev.TrainStepFinished | ev.PlanReady) and changes.lending.let_go(view):
             self._triggers.gpus_came_free()
         match event:
@@ -322,7 +339,7 @@ class Replan:
                     return ()
                 return self._search(step, view) or self._lend(now, step, view, changes.lending)
             case ev.TrainerResized() if changes.lending.is_at_rest and self._borrower.counts_down(view):
-                # Loans join just after a step has ended, so that step's end found them on their way.
+                # Loans join just after a step ends, so they were still joining when that step was handled.
                 return self._lend(now, view.trainer.version, view, changes.lending) if all_serve(view) else ()
             case ev.PlanReady() if all_serve(view):
                 return self._on_plan(now, event, view, changes)
@@ -331,10 +348,14 @@ class Replan:
             case _:
                 return ()
 
-    # Looking
+    # Plan search
 
     def _search(self, step: int, view: ClusterView) -> tuple[Action, ...]:
-        """One at a time where plans are applied: a second would compare with a plan that the first replaces."""
+        """Request a plan search if one is due and no other is pending.
+
+        If plans are applied, searches must not overlap: the second would compare against a plan that the
+        first replaces.
+        """
         if self._searching:
             return ()
         asked = tuple(map(self._with_scales, self._look(step, view)))
@@ -348,7 +369,7 @@ class Replan:
         if corrections.known.slots is not None:
             start_share, reward_share = self._triggers.history.wait_shares
             asked = replace(asked, start_share=start_share, reward_share=reward_share)
-        with suppress(UserError):  # the search meets the same lengths, and reports them
+        with suppress(UserError):  # The search gets the same invalid lengths and reports them.
             sizes = _sizes_in(asked)
             corrections.corrected(sizes)
             self._chance_gain = corrections.chance_gain(sizes)
@@ -359,7 +380,7 @@ class Replan:
         return replace(asked, **scales, kept_share=corrections.kept_share)
 
     def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
-        """Search for a better plan, if something asks for it. Not in the last steps, which are no steady state."""
+        """Return a `SolvePlan` action if a trigger fires, except in the last steps, which are not a steady state."""
         reason = self._triggers.asks(step, view) if self._planner.enabled else ""
         if not reason or self._borrower.last_batches(view):
             return ()
@@ -368,7 +389,7 @@ class Replan:
         asked = SolvePlan(*history, view.trainer.layout, tuple(tp_list), reason)
         earlier = None
         if self._changes is not None and not self._planner.force_runtime_reconfigure:
-            with suppress(UserError):  # the search meets the same lengths, and reports them
+            with suppress(UserError):  # The search gets the same invalid lengths and reports them.
                 plan = self._changes.lending.pool.placement.plan
                 earlier = self._corrections.faster_earlier_plan(plan, _sizes_in(asked))
         if earlier is None:
@@ -377,7 +398,7 @@ class Replan:
         return (replace(asked, reason="undo: an earlier plan's steps were faster", **wanted),)
 
     def _lend(self, now: float, step: int, view: ClusterView, lending: Lending) -> Iterable[Action]:
-        """Lend replicas to the trainer, or call them back, if that pays."""
+        """Lend rollout replicas to the trainer, or recall them, if that is predicted to pay off."""
         triggers = self._triggers
         if not self._planner.elastic_hybrid_planning_enabled or not triggers.knows_enough(step, view):
             return ()
@@ -386,14 +407,14 @@ class Replan:
             sizes, settled = triggers.history.sizes(view), triggers.history.is_settled
             self._borrower.problem = self._corrections.corrected(sizes)
             signal, live = self._borrower.signal(step, lending.pool, sizes, pressure, view, settled=settled)
-        except UserError:  # lengths that no trajectory has, or a replica without a price
+        except UserError:  # The lengths are invalid, or a replica has no cost model.
             return ()
         return lending.follow(now, signal, live, self._drains(view), view)
 
     def _on_plan(
         self, now: float, event: ev.PlanReady, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
-        """Apply it, if it is another one and worth it; else say why not."""
+        """Apply a new plan if it is allowed and worth its cost, or else decline it with a reason."""
         planner, before = self._planner, changes.lending.pool.placement
         plan = Plan(self._layout.with_numbers(event.train_layout), event.rollout_tp)
         self._borrower.planned_train_gpus = plan.train_gpus
@@ -407,7 +428,7 @@ class Replan:
         if refusals and planner.undo_losing_changes:
             return (DeclinePlan(f"one of its replicas was refused before: {refusals[0]}"),)
         gain_s = event.current_step_s - event.step_s
-        if len(set(plan.rollout_tp)) == 1:  # On equal replicas, the router can no longer favour a size.
+        if len(set(plan.rollout_tp)) == 1:  # With one TP size, the router can no longer favour a size.
             with suppress(UserError):
                 problem, sizes = self._corrections.known, self._triggers.history.sizes(view)
                 slowdown = self._routed.slowdown(problem, before.plan, sizes, view)
@@ -418,7 +439,8 @@ class Replan:
             gain_s = measured_gain * event.current_step_s
         elif trials.has_lost(plan):
             return (DeclinePlan("it was slower when it ran (measured), and too little has changed since"),)
-        noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
+        # The noise of simulated step times.
+        noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0
         if measured_gain is None:
             noise = max(noise, self._chance_gain)
         least_s = max(planner.min_gain_ratio, noise) * event.current_step_s
@@ -429,11 +451,11 @@ class Replan:
         turns_s = {replica_id: waits.turns_s for replica_id, waits in leaving.items()}
         try:
             transition = plan_transition(before, plan, self._transitions, planner.transition(), turns_s)
-        except UserError as error:  # no room for it as the replicas lie, or as the strategy wants it
+        except UserError as error:  # The plan does not fit the current placement or the transition strategy.
             return (DeclinePlan(str(error)),)
         if transition.touched and not planner.runtime_manage_rollout_processes:
             return (DeclinePlan("runtime_manage_rollout_processes rules it out"),)
-        # A measured gain is no noise, whatever its size.
+        # A measured gain is not noise, however small it is.
         plainness = gain_s / event.current_step_s if measured_gain is None else 1.0
         steps = self._steps_to_gain(view, changes.applied_at, plainness)
         cost_s = self._cost_s(transition, leaving)
@@ -454,7 +476,7 @@ class Replan:
         return int(min(lasts, self._config.total_steps - view.trainer.version))
 
     def _knows_most_lengths(self, view: ClusterView) -> bool:
-        """Whether most of the batches that began together have finished. Before that, only short ones are known.
+        """Return whether most of the run's first batches have finished, so that long trajectories are known.
 
         The trainer then waits for the stragglers, so this is also when a restart costs least.
         """
@@ -474,4 +496,4 @@ class Replan:
         cluster = _Cluster(len(view.free_gpus), view.gpus_per_node)
         replicas = [(r.replica_id, r.tp, r.node_id) for r in view.replicas.values() if r.wanted]
         placed = adopt(self._layout.with_numbers(view.trainer.layout), cluster, replicas)
-        return replace(placed, next_replica_id=ReplicaId(max(view.replicas) + 1))  # ids are not used twice
+        return replace(placed, next_replica_id=ReplicaId(max(view.replicas) + 1))  # Ids are never reused.

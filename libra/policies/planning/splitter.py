@@ -1,8 +1,8 @@
 """Applies the GPU splits that a user's planning policy chooses.
 
-A chosen split goes to the solver as a constraint. The solver finds the trainer's layout for it, predicts its step
-time, and refuses what this cluster or trainer cannot run. The transition is that of `replan`, with its draining and
-rollback, but without its test of whether the change pays.
+The chosen split is passed to the solver as a constraint. The solver finds a trainer layout for it, predicts
+its step time, and rejects splits that the cluster or trainer cannot run. The transition drains and rolls back
+as in `replan`, but skips the cost-benefit test.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -29,7 +29,12 @@ _PARAMETERS: Final = "split, sizes, view"
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """The trainer's GPUs and the TP size of each replica, in any order. Other GPUs stay idle."""
+    """A division of the cluster's GPUs between training and rollout. Unassigned GPUs stay idle.
+
+    Attributes:
+        train_gpus: The number of trainer GPUs.
+        rollout_tp: The TP size of each rollout replica, in any order.
+    """
 
     train_gpus: int
     rollout_tp: Sequence[int]
@@ -49,11 +54,16 @@ class Split:
 
 
 ChooseSplit: TypeAlias = Callable[[Split, TrajectorySizes, ClusterView], Split | None]
-"""Maps the current split, the sizes of recent trajectories and the view to the next split, or None to keep it."""
+"""A callback from the current GPU split, recent trajectory sizes and cluster view to a new split, or None to
+keep it.
+"""
 
 
 class Splitter:
-    """What a planning policy is given as `splitter`. It forwards every event to `on_event`."""
+    """A helper that applies the GPU splits chosen by a custom planning policy.
+
+    The policy receives it as `splitter` and must forward every event to `on_event`.
+    """
 
     def __init__(
         self,
@@ -67,7 +77,7 @@ class Splitter:
         planner = replace(config.global_resource_planner, force_runtime_reconfigure=True)
         self._replan = _ChosenPlans(
             replace(config, global_resource_planner=planner),
-            np.random.default_rng(0),  # unused
+            np.random.default_rng(0),  # Unused.
             costs=costs,
             transitions=transitions,
             train_layout=train_layout,
@@ -75,13 +85,17 @@ class Splitter:
         )
 
     def on_event(self, now: float, event: Event, view: ClusterView, choose: ChooseSplit) -> Iterable[Action]:
-        """Call `choose` after each train step but the last, unless a transition runs or a replica is down."""
+        """Handle an event, and return the actions that move the cluster to the split that `choose` returns.
+
+        `choose` is called after each train step but the last, unless a transition is running or a replica is
+        down.
+        """
         self._replan.choose = choose
         return self._replan.on_event(now, event, view)
 
 
 class _ChosenPlans(Replan):
-    """`replan` with the user's choice in place of its triggers and its search."""
+    """A variant of `Replan` in which the user's callback replaces the triggers and the search."""
 
     choose: ChooseSplit
 
@@ -103,7 +117,7 @@ class _ChosenPlans(Replan):
 
 
 def _check(choose: ChooseSplit, chosen: object, view: ClusterView) -> None:
-    """Raise for a split that no state of this cluster allows, which is a defect of the policy."""
+    """Raise `WrongAnswer` if `chosen` is not a `Split` that could ever fit this cluster, which is a policy bug."""
     if not isinstance(chosen, Split):
         raise WrongAnswer.of(choose, chosen, "it must return a Split(train_gpus, rollout_tp), or None")
     per_node = view.gpus_per_node

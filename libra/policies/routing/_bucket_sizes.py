@@ -1,4 +1,4 @@
-"""Gives each bucket of lengths some of the TP sizes that a plan has."""
+"""Assigns the available replica TP sizes to the router's length buckets."""
 
 from collections.abc import Collection, Sequence
 
@@ -6,10 +6,11 @@ from libra.policies.routing.buckets import Bucket
 
 
 def derived_sizes(buckets: Sequence[Bucket], tp_degrees: Collection[int]) -> list[tuple[int, ...]]:
-    """Return the TP sizes of each bucket. The buckets' own stand as long as each bucket has a replica.
+    """Return the TP sizes that serve each length bucket, given the sizes of the available replicas.
 
-    Otherwise the buckets of longer trajectories take one of the largest sizes each, and the first takes the rest.
-    With fewer sizes than buckets, the first buckets share the smallest.
+    The configured sizes are kept if every bucket has a replica. Otherwise each bucket after the first gets
+    one of the largest sizes, and the first gets the rest. With fewer sizes than buckets, the first buckets
+    share the smallest.
     """
     sizes = sorted(set(tp_degrees))
     if not sizes or all(set(bucket.tp) & set(sizes) for bucket in buckets):

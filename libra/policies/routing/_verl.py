@@ -1,8 +1,4 @@
-"""`verl`: verl's own routing, which keeps a trajectory on the replica that had the fewest requests at its start.
-
-Unlike `load_balance`, it does not count trajectories that run a tool, and never holds a turn back. verl breaks ties
-at random, and this takes equally loaded replicas in turn. In a job that is only recorded, it follows verl's choices.
-"""
+"""The `verl` router, which reproduces verl's sticky least-requests load balancing."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -19,20 +15,25 @@ from libra.policies.routing.placement import Placement
 
 @dataclass(frozen=True, slots=True)
 class VerlRouterConfig:
-    """Config of `verl`."""
+    """Settings of the `verl` router."""
 
     scheduler_type: Literal["verl"] = "verl"
 
 
 class VerlRouter:
-    """See the module."""
+    """Routes as verl does: a trajectory stays on the replica that had the fewest requests at its start.
+
+    Unlike `load_balance`, it does not count trajectories that are in a tool call, and never delays a turn. It
+    breaks ties round-robin, whereas verl breaks them at random. When only recording a verl job, it follows
+    verl's own choices.
+    """
 
     def __init__(self, config: VerlRouterConfig, rng: np.random.Generator) -> None:
         self._placement = Placement(self._choose)
         self._placed: dict[TrajectoryId, ReplicaId] = {}
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Place turns that have become ready."""
+        """Assign ready turns to replicas."""
         if isinstance(event, TurnPlaced):
             self._placed[event.trajectory_id] = event.replica_id
         return self._placement.on_event(event, view)

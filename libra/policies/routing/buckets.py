@@ -1,7 +1,7 @@
-"""Buckets of lengths, each with the TP degrees that serve it, and the choice of a replica by bucket.
+"""Length buckets, which map trajectory lengths to TP sizes, and helpers that pick a replica.
 
-Long trajectories decode alone in the end, so they go where a token takes least time; short ones go where a GPU gives
-most tokens. A bucket names the longest trajectory that belongs to it and the degrees that serve it.
+Long trajectories end up decoding alone, so they go to the replicas with the lowest per-token latency. Short
+ones go to those with the highest throughput per GPU.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -13,19 +13,19 @@ from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView
 
 LeastOf: TypeAlias = Callable[[int], tuple[ReplicaId, int] | None]
-"""The least loaded ready replica of a TP degree and its load."""
+"""A function that returns the least loaded ready replica of a TP size and its load, or None."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The replicas that serve one range of lengths."""
+    """A range of trajectory lengths, and the TP sizes of the replicas that serve it."""
 
     name: str
-    """Name of the bucket in settings and records."""
+    """The name of the bucket in settings and run records."""
     tp: tuple[int, ...]
-    """TP sizes of the bucket's replicas."""
+    """The TP sizes of the replicas that serve this bucket."""
     max_tokens: int
-    """Maximum output tokens; the last bucket also takes anything longer."""
+    """The bucket's upper limit in output tokens. The last bucket also takes anything longer."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -39,11 +39,11 @@ class Bucket:
 
 
 DEFAULT_BUCKETS = (Bucket("short", (1, 2), 5_000), Bucket("long", (4, 8), 50_000))
-"""Those of the public Libra artifact."""
+"""The default length buckets, taken from the Libra paper's public code."""
 
 
 def check_buckets(buckets: Sequence[Bucket], key: str) -> None:
-    """Raise ValueError naming `key` unless names differ and limits rise."""
+    """Raise a ValueError that cites config `key` unless buckets exist, with unique names and rising limits."""
     if not buckets:
         raise ValueError(f"{key} must name at least one bucket")
     names = [bucket.name for bucket in buckets]
@@ -58,7 +58,7 @@ def check_buckets(buckets: Sequence[Bucket], key: str) -> None:
 
 
 def bucket_of(buckets: Sequence[Bucket], tokens: float) -> int:
-    """Index of the first bucket whose limit is at least `tokens`, else of the last."""
+    """Return the index of the first bucket whose limit is at least `tokens`, or else of the last bucket."""
     for index, bucket in enumerate(buckets):
         if tokens <= bucket.max_tokens:
             return index
@@ -66,7 +66,10 @@ def bucket_of(buckets: Sequence[Bucket], tokens: float) -> int:
 
 
 def least_resident_of(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
-    """Ready replica of these TP degrees with the fewest trajectories, below `cap`; the first of equals."""
+    """Return the ready replica of these TP sizes with the fewest trajectories, or None if none is below `cap`.
+
+    Ties go to the first.
+    """
     best: tuple[ReplicaId, int] | None = None
     for tp in degrees:
         least = view.least_resident(tp)
@@ -76,7 +79,7 @@ def least_resident_of(view: ClusterView, degrees: Iterable[int], cap: int) -> Re
 
 
 def first_with_room(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
-    """Ready replica with the fewest turns in flight, of the first of these TP degrees that has one below `cap`."""
+    """Return the ready replica with the fewest in-flight turns, from the first TP size with one below `cap`."""
     least = filter(None, map(view.least_turns, degrees))
     return next((replica_id for replica_id, turns in least if turns < cap), None)
 
@@ -84,7 +87,12 @@ def first_with_room(view: ClusterView, degrees: Iterable[int], cap: int) -> Repl
 def least_for_weight(
     view: ClusterView, least_of: LeastOf, cap: int, weight_of: Callable[[int], float] = float
 ) -> ReplicaId | None:
-    """Ready replica with the least load for the weight of its TP degree (by default the degree), below `cap`."""
+    """Return the ready replica with the lowest load per unit of weight, or None if none is below `cap`.
+
+    Args:
+        least_of: Returns the least loaded replica of a TP size, and its load.
+        weight_of: Returns the weight of a TP size, by default the size itself.
+    """
     best: tuple[float, ReplicaId] | None = None
     for tp in view.tp_degrees():
         least = least_of(tp)
@@ -99,11 +107,15 @@ def least_for_weight(
 def choose_by_bucket(
     buckets: Sequence[Bucket], wanted: int | None, trajectory: TrajectoryView, view: ClusterView, cap: int
 ) -> tuple[ReplicaId, str] | None:
-    """A replica of the wanted bucket, and why.
+    """Choose a replica in the wanted length bucket and return it with a reason, or None if all are full.
 
-    It stays at a ready home that serves the bucket, or where the bucket has no room: its prefix is there. One without
-    a home takes the next larger buckets with room, then the smaller ones, then any replica. `wanted` is `None` where
-    nothing says which: then it stays, or goes where there is least load for the TP degree.
+    A trajectory stays on its current ready replica, which caches its prefix, if that serves the bucket or the
+    bucket is full. Without such a replica, it falls back to the larger buckets, then the smaller ones, then
+    any replica.
+
+    Args:
+        wanted: The bucket's index. With None, the trajectory stays, or goes to the lowest load per GPU.
+        cap: The maximum number of trajectories per replica.
     """
     home = view.replicas.get(trajectory.replica_id)
     at_home = home is not None and home.status is ReplicaStatus.READY

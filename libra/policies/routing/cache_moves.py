@@ -1,12 +1,13 @@
 """Decides when to copy a trajectory's KV cache to another replica, and learns what copies cost.
 
-When a tool starts, the cache is copied if another replica is better by more than the part of the copy that outlasts
-the tool plus the remaining prefill. When the turn is ready the choice is made again, by copy or prefill, whichever is
-cheaper. A ready trajectory is copied at most once between turns. After a failed copy it is placed without one.
+When a tool call starts, the cache is copied if another replica's advantage exceeds the copy time that
+outlasts the call, plus any remaining prefill. When the next turn is ready, the choice is made again, with the
+cheaper of a copy and a prefill. A ready trajectory is copied at most once between turns. After a failed copy
+it is placed without one.
 
-Prices are corrected by the observed duration of copies and, for each pair of TP sizes, by the share of the context
-that did not arrive. Pairs for which almost nothing arrives are no longer tried. A replica with other weights takes no
-copy.
+The predictions are calibrated by observed copy times and, for each pair of TP sizes, by the fraction of the
+context that did not arrive. Pairs for which almost nothing arrives are no longer tried. Caches are never
+copied between different weight versions.
 """
 
 from collections.abc import Callable
@@ -32,18 +33,21 @@ from libra.policies.routing.finish_time import Chosen, CopyPrices, FinishTimes
 from libra.policies.routing.replica_loads import Floats, Load, ReplicaLoads
 
 Beyond: TypeAlias = Callable[[Floats], Floats]
-"""Of copies that take so many seconds, [replicas]: the expected part that a turn has to wait for."""
+"""A function from KV copy times, [replicas], to the part of each that is expected to delay the next turn."""
 
 _MEMORY: Final = 32.0
-"""Copies over which their time, and what arrives, is averaged."""
+"""The number of KV copies over which the copy time and the delivered fraction are averaged."""
 _MAX_FACTOR: Final = 1000.0
-"""Bound on what one copy may seem to be slower than priced: milliseconds over NVLink, seconds through files."""
+"""The cap on a KV copy's observed slowdown. Copies take milliseconds over NVLink, but seconds through files."""
 _LEAST_SHARE: Final = 0.1
-"""A pair of TP degrees of whose copies less arrives is given up: after eight refusals, where none ever went well."""
+"""The fraction of copied KV cache that must arrive for a pair of TP sizes to be tried again.
+
+Without any success, a pair falls below it after eight rejected copies.
+"""
 
 
 class _Ratio:
-    """Seen over expected, both fading; 1 to begin with, which weighs as much as `prior` of what is expected."""
+    """An exponentially weighted ratio of observed to expected values, starting at 1 with weight `prior`."""
 
     __slots__ = ("_expected", "_seen")
 
@@ -61,7 +65,13 @@ class _Ratio:
 
 
 class _Copy:
-    """A copy of `tokens` of context between TP degrees `pair`, to `target`, of weights `version`."""
+    """The record of one KV cache copy to the replica `target`.
+
+    Attributes:
+        tokens: The context length to copy.
+        pair: The source and target TP sizes.
+        version: The weight version of the cache.
+    """
 
     __slots__ = ("arrived", "asked_s", "failed", "pair", "per_token_s", "target", "tokens", "version")
 
@@ -84,12 +94,16 @@ class _Copy:
 
 
 class CopyCosts:
-    """Learned costs of KV copies. loads: tells which replicas there are, and in which order."""
+    """Predicts the cost of KV cache copies between replicas, calibrated by past copies.
+
+    Args:
+        loads: Supplies the replicas and their order in arrays.
+    """
 
     def __init__(self, cost: MigrationCost, loads: ReplicaLoads) -> None:
         self._cost = cost
         self._loads = loads
-        self._slowness: _Ratio | None = None  # before the first copy: as priced
+        self._slowness: _Ratio | None = None  # None until the first copy, which means no correction.
         self._arriving: dict[tuple[int, int], _Ratio] = {}
         self._copies: dict[TrajectoryId, _Copy] = {}
         self._degrees: list[int] = []
@@ -98,11 +112,11 @@ class CopyCosts:
         self._per_token_s: dict[tuple[int, NodeId], Floats] = {}
 
     def __len__(self) -> int:
-        """Copies under way, or waiting for the end of the turn after them."""
+        """Return the number of tracked copies: those in flight, and those whose next turn has not finished."""
         return len(self._copies)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> None:
-        """Learn from what became of the copies; follow the weights of replicas."""
+        """Learn from the outcomes of KV copies, and track each replica's weight version."""
         match event:
             case ev.TurnFinished():
                 self._served(event)
@@ -127,12 +141,16 @@ class CopyCosts:
                 pass
 
     def has_failed(self, trajectory_id: TrajectoryId) -> bool:
-        """Whether its last copy has, and it has had no turn since."""
+        """Return whether the trajectory's last KV copy failed, with no turn since."""
         copy = self._copies.get(trajectory_id)
         return copy is not None and copy.failed
 
     def prices(self, home: ReplicaId, context_tokens: int, beyond: Beyond, view: ClusterView) -> CopyPrices:
-        """Of `context_tokens` in the cache of `home`, one of the replicas that there are."""
+        """Predict the cost of copying `context_tokens` of KV cache from the replica `home` to each replica.
+
+        Args:
+            beyond: Maps copy times to the part that delays the next turn.
+        """
         self._see(view)
         source = view.replicas[home]
         latency_s = self._cost.config.latency_s
@@ -143,7 +161,7 @@ class CopyCosts:
         return CopyPrices(np.where(possible, visible_s, np.inf), missing)
 
     def begun(self, now: float, action: MigrateTrajectory, context_tokens: int, view: ClusterView) -> None:
-        """A copy has just been asked for."""
+        """Start tracking a KV copy that has just been requested."""
         source, target = view.replicas[action.source], view.replicas[action.target]
         per_token_s = float(self._per_token(action.source, view)[self._loads.index[action.target]])
         self._copies[action.trajectory_id] = _Copy(
@@ -178,7 +196,7 @@ class CopyCosts:
         copy = self._copies.pop(event.trajectory_id, None)
         if copy is None or not copy.arrived or event.replica_id != copy.target:
             return
-        if event.version_first == copy.version:  # other weights may have emptied the cache
+        if event.version_first == copy.version:  # A weight load may have cleared the cache.
             self._learn_share(copy, min(event.cached_tokens, copy.tokens))
 
     def _learn_share(self, copy: _Copy, tokens: int) -> None:
@@ -188,14 +206,17 @@ class CopyCosts:
     def _sweep(
         self, event: ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled, view: ClusterView
     ) -> None:
-        """The turn failed that would have shown it; and trajectories that were dropped, of which no event tells."""
+        """Stop tracking the copies of dropped trajectories, and a copy whose next turn has failed."""
         if isinstance(event, ev.TurnFailed):
             self._copies.pop(event.trajectory_id, None)
         for gone in [known for known in self._copies if known not in view.trajectories]:
             del self._copies[gone]
 
     def _see(self, view: ClusterView) -> None:
-        """Replicas are added, never taken off the list; each keeps its degree and node."""
+        """Rebuild the per-replica arrays if replicas were added.
+
+        Replicas are never removed, and each keeps its TP size and node.
+        """
         loads = self._loads
         if len(loads.ids) != len(view.replicas):
             loads.see(view)
@@ -208,7 +229,7 @@ class CopyCosts:
         self._per_token_s.clear()
 
     def _per_token(self, source: ReplicaId, view: ClusterView) -> Floats:
-        """Seconds that a token adds to a copy to each replica."""
+        """Return the KV copy time per token from `source` to each replica, in seconds."""
         here = view.replicas[source]
         key = here.tp, here.node_id
         known = self._per_token_s.get(key)
@@ -224,16 +245,17 @@ class CopyCosts:
 
 
 Outlasting: TypeAlias = Callable[[ev.TurnFinished, Floats], Floats]
-"""Seconds, [k], by which work of so many seconds, [k], is expected to outlast the tool call after this turn."""
+"""A function that predicts by how many seconds each of k durations will outlast the tool call after a turn."""
 
 _HOLDING = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
-"""Replicas whose cache can be copied."""
+"""The statuses in which a replica's KV cache can be copied."""
 
 
 class CacheMoves:
-    """Decides on KV copies and tracks them.
+    """Decides when to migrate a trajectory by copying its KV cache, and tracks the copies.
 
-    rest_of: tokens that a trajectory whose tool has just begun is expected to generate after it.
+    Args:
+        rest_of: Predicts the remaining output tokens of a trajectory whose tool call has just started.
     """
 
     def __init__(
@@ -248,14 +270,15 @@ class CacheMoves:
         self._rest_of = rest_of
         self._outlasting = outlasting
         self._now = 0.0
-        self._ready: TrajectoryId | None = None  # became so by this event, and not by the end of a copy
+        # The trajectory that this event made ready, unless the event was the end of a copy.
+        self._ready: TrajectoryId | None = None
 
     def __len__(self) -> int:
-        """Copies under way, or waiting for the end of the turn after them."""
+        """Return the number of tracked copies: those in flight, and those whose next turn has not finished."""
         return len(self._costs)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> None:
-        """Follow the copies; to be called with every event, after `FinishTimes.on_event`."""
+        """Update the tracked KV copies. Call this on every event, after `FinishTimes.on_event`."""
         self._now = now
         self._costs.on_event(now, event, view)
         self._ready = event.trajectory_id if isinstance(event, (ev.ToolReturned, ev.TurnFailed)) else None
@@ -263,7 +286,10 @@ class CacheMoves:
             self._stays(view.closed.trajectory_id, view)
 
     def as_tool_begins(self, event: ev.TurnFinished, view: ClusterView) -> tuple[MigrateTrajectory, ...]:
-        """The copy, if there shall be one. Books the trajectory where it will be."""
+        """Return a KV cache migration to overlap with the tool call that just started, if one pays off.
+
+        The trajectory's load is assigned to the replica on which it will continue.
+        """
         trajectory = view.trajectories.get(event.trajectory_id)
         if event.next_step is NextStep.END or trajectory is None or trajectory.place is not Place.IN_TOOL:
             return ()
@@ -290,7 +316,10 @@ class CacheMoves:
     def choose(
         self, trajectory: TrajectoryView, rest_tokens: float, why: str, view: ClusterView
     ) -> Chosen | MigrateTrajectory | None:
-        """`FinishTimes.choose` for a trajectory that is ready, or the copy that shall go before."""
+        """Return the best replica for a ready trajectory, or a KV cache migration to run first.
+
+        Returns None if no replica is ready, as `FinishTimes.choose` does.
+        """
         home = self._holder(trajectory, view)
         prices: CopyPrices | None = None
         trajectory_id = trajectory.trajectory_id
@@ -313,17 +342,20 @@ class CacheMoves:
 
     @staticmethod
     def _holder(trajectory: TrajectoryView, view: ClusterView) -> ReplicaId | None:
-        """Where its cache is, if it can be copied from there."""
+        """Return the replica that holds the trajectory's KV cache, or None if it cannot be copied from there."""
         home = view.replicas.get(trajectory.replica_id)
         return home.replica_id if home is not None and home.status in _HOLDING else None
 
     @staticmethod
     def _may_go(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
-        """A copy that a load of weights crosses is refused at its end."""
+        """Return whether neither replica is loading weights, which would get the KV copy rejected at its end."""
         return not (view.replicas[home].loading or view.replicas[target].loading)
 
     def _stays(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
-        """Its copy has failed. One that is ready is placed anew by whoever hears of it next."""
+        """Move a trajectory's load back to its current replica after a KV copy failed during its tool call.
+
+        A trajectory that is already ready is skipped, since the router places it again.
+        """
         loads = self._finish.loads
         trajectory, booked = view.trajectories.get(trajectory_id), loads.by_trajectory.get(trajectory_id)
         if trajectory is None or booked is None or trajectory.place is not Place.IN_TOOL:

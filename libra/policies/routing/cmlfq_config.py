@@ -1,4 +1,4 @@
-"""Settings of `cmlfq`, with the names of the cluster manual, and what of them can be refused before a run."""
+"""Settings of the `cmlfq` router, named as in the cluster manual, and their validation."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -13,38 +13,40 @@ from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, check_bucket
 
 _SMALL_TOKENS: Final = 500
 _LARGE_TOKENS: Final = 5000
-"""Payload limits of the public Libra artifact's defaults."""
+"""The default size above which a tool output is large. Both size limits come from the Libra paper's public code."""
 
 
 @dataclass(frozen=True, slots=True)
 class CmlfqConfig:
-    """Config of `cmlfq`. The defaults are the rules of its authors' code."""
+    """Settings of the `cmlfq` (C-MLFQ) router. The defaults follow its authors' code."""
 
     scheduler_type: Literal["cmlfq"] = "cmlfq"
     cmlfq_buckets: tuple[Bucket, ...] = DEFAULT_BUCKETS
-    """Buckets by remaining length, with increasing limits; a TP size may be in several."""
+    """The buckets of remaining trajectory length, in increasing order. A TP size may serve several buckets."""
     cmlfq_default_bucket: str = ""
-    """Starting bucket of a trajectory without a prediction; empty means the first."""
+    """The bucket in which a trajectory without a length prediction starts. Empty means the first bucket."""
     cmlfq_rebuild_interval: int = 1
-    """Completed trajectories between updates of the prefix tree."""
+    """The number of completed trajectories between updates of the prefix tree that predicts lengths."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
     cmlfq_min_support: int = 1
-    """Visits that a tree node needs before it is used."""
+    """The number of trajectories that a prefix tree node must have seen before it is used for predictions."""
     cmlfq_payload_small_tokens: int | None = None
-    """Maximum tokens of a small tool output; 500 if unset."""
+    """The maximum number of tokens in a tool output that counts as small. It is 500 if unset."""
     cmlfq_payload_large_tokens: int | None = None
-    """Tokens above which a tool output is large; 5,000 if unset."""
+    """The number of tokens above which a tool output counts as large. It is 5,000 if unset."""
     cmlfq_payload_small_chars: int | None = None
-    """Maximum characters of a small tool output, at four per token; replaces the token limit."""
+    """The maximum characters in a small tool output, at four per token. It replaces the token limit."""
     cmlfq_payload_large_chars: int | None = None
-    """Characters above which a tool output is large, at four per token; replaces the token limit."""
+    """The characters above which a tool output is large, at four per token. It replaces the token limit."""
     cmlfq_use_prompt_id: bool = True
     """Use the prompt id to predict the remaining length."""
     cmlfq_use_turn: bool = True
-    """Predict from the whole sequence of tool results; false uses only the last one."""
+    """Predict the remaining length from the whole sequence of tool results. If false, use only the last one."""
     cmlfq_use_outcome: bool = True
     """Use the tool's success, failure or timeout to predict the remaining length."""
     cmlfq_use_payload: bool = True
@@ -52,29 +54,35 @@ class CmlfqConfig:
     cmlfq_use_tool: bool = True
     """Use the tool's name to predict the remaining length."""
     cmlfq_shared_load_dir: str = ""
-    """Folder through which executors share their load; a relative path lies under the run's `logs/`."""
+    """The folder through which executors share their replica loads. A relative path is under the run's `logs/`."""
     cmlfq_shared_load_ttl_s: float = 60.0
-    """Time until a silent router's load expires; at least two heartbeats."""
+    """The time after which another router's load report expires. It must be at least two heartbeats."""
     cmlfq_shared_load_heartbeat_s: float = 10.0
-    """Interval between reads of the other routers' load; at least 1."""
+    """The interval between reads of the other routers' load reports. It must be at least 1 second."""
     cmlfq_level_tokens: tuple[int, ...] = ()
-    """Tokens generated in a bucket at which each next queue level begins; empty means one level."""
+    """The counts of tokens generated in a bucket at which a trajectory drops one priority level. Empty means
+    one level.
+    """
     cmlfq_ageing_s: float = 60.0
-    """Waiting time that promotes a trajectory by one level; the default is about one long turn."""
+    """The waiting time after which a trajectory is promoted by one priority level. The default is about one
+    long turn.
+    """
     max_queue_length: int = 100
-    """Maximum turns in flight per replica."""
+    """The maximum number of turns in flight per replica."""
     enable_fallback: bool = True
     """Let trajectories spill to other buckets when their own is full or crowded."""
     cmlfq_spill_ratio: float | None = None
-    """A bucket is crowded at this many times another's trajectories per GPU, such as 1.25; null is the paper's rule,
-    which spills only from a full bucket."""
+    """The load ratio, such as 1.25, at which trajectories spill to another bucket, comparing trajectories per
+    GPU. Null is the paper's rule, which spills only from a full bucket.
+    """
     cmlfq_count_tool_tokens: bool = True
-    """Count the tools' outputs in the remaining length, beside the generated tokens."""
+    """Count tool output tokens in the remaining length, in addition to generated tokens."""
     cmlfq_predict_start: bool = False
-    """Start a trajectory in the bucket of the total length that the trees predict, if they agree on one."""
+    """Start a trajectory in the bucket of its predicted total length, if the prefix trees agree on a bucket."""
     cmlfq_buckets_follow_plan: bool | None = None
-    """Take the buckets' TP sizes from the replicas whenever a bucket would have none; null does so for the default
-    buckets only."""
+    """Reassign the existing replicas' TP sizes to the buckets whenever a bucket would have no replica. Null
+    does so only for the default buckets.
+    """
 
     def __post_init__(self) -> None:
         check_buckets(self.cmlfq_buckets, "cmlfq_buckets")
@@ -103,7 +111,11 @@ class CmlfqConfig:
         self.signals()
 
     def check_replicas(self, tp_degrees: Collection[int]) -> None:
-        """Raise ValueError where the replicas that a run begins with leave a bucket, or a replica, without work."""
+        """Check that the length buckets match the TP sizes of the run's initial replicas.
+
+        Raises:
+            ValueError: If a bucket has no replica, or a replica would never get work.
+        """
         sizes = self.bucket_sizes(tp_degrees)
         named = {tp for tps in sizes for tp in tps}
         for bucket, tps in zip(self.cmlfq_buckets, sizes, strict=True):
@@ -121,7 +133,7 @@ class CmlfqConfig:
             )
 
     def bucket_sizes(self, tp_degrees: Collection[int]) -> list[tuple[int, ...]]:
-        """Return the TP sizes of each bucket, in a pool with replicas of these sizes."""
+        """Return the TP sizes that serve each length bucket, given the sizes of the available replicas."""
         follows = self.cmlfq_buckets_follow_plan
         if follows is None:
             follows = tuple(self.cmlfq_buckets) == DEFAULT_BUCKETS
@@ -130,12 +142,16 @@ class CmlfqConfig:
         return [bucket.tp for bucket in self.cmlfq_buckets]
 
     def start_bucket(self) -> int:
-        """Index of the bucket in which a trajectory starts that nothing is known of."""
+        """Return the index of the bucket in which a trajectory without a length prediction starts."""
         names = [bucket.name for bucket in self.cmlfq_buckets]
         return names.index(self.cmlfq_default_bucket) if self.cmlfq_default_bucket else 0
 
     def signals(self) -> SignalConfig:
-        """What causal states are made of. Raises ValueError."""
+        """Return the settings that select which features of a tool result are used to predict lengths.
+
+        Raises:
+            ValueError: If the tool output size limits are inconsistent.
+        """
         small, large = self.cmlfq_payload_small_tokens, self.cmlfq_payload_large_tokens
         in_chars = self.cmlfq_payload_small_chars, self.cmlfq_payload_large_chars
         limits: tuple[float, float] = (
@@ -161,7 +177,7 @@ class CmlfqConfig:
         )
 
     def trees(self) -> TreeConfig:
-        """Of the prefix trees."""
+        """Return the settings of the prefix trees that predict remaining lengths."""
         return TreeConfig(
             self.cmlfq_min_support,
             by_prompt=self.cmlfq_use_prompt_id,
@@ -171,7 +187,12 @@ class CmlfqConfig:
 
 
 def check_shared_load(ttl_s: float, heartbeat_s: float) -> None:
-    """Raise ValueError where a load would be forgotten between two heartbeats, or written more than once a second."""
+    """Validate the timing of the load reports that routers share.
+
+    Raises:
+        ValueError: If the heartbeat is under a second, or the TTL is under two heartbeats, so that a report
+            could expire between them.
+    """
     if not 1 <= heartbeat_s < inf:
         raise ValueError(f"cmlfq_shared_load_heartbeat_s must be at least 1, not {heartbeat_s:g}")
     if not 2 * heartbeat_s <= ttl_s < inf:

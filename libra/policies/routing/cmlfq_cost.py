@@ -1,17 +1,4 @@
-"""`cmlfq_cost`: C-MLFQ's causal evidence, used by what it is worth in seconds.
-
-The evidence is that of `cmlfq` (arXiv 2606.03077): tool returns by prompt. Three things differ.
-
-- How long a trajectory will go on is not read off one node of a tree by an agreement of mean and P90, but estimated
-  from all of the evidence, few samples leaning on many (`libra.policies.causal.predictor`); its own progress and
-  that of its group count.
-- Where it goes is not a table from lengths to TP degrees, but the choice by which all trajectories together finish
-  soonest (`libra.policies.routing.soonest_finish`): queueing, decoding at that replica's load, and what moving costs.
-- It never moves for a gain below that price. Where engines can copy a cache, a move that is foreseen while a tool
-  runs is hidden behind it (`libra.policies.routing.cache_moves`).
-
-Nothing has to be set for a cluster: the speeds are the experiment's own costs, corrected by what turns took.
-"""
+"""The `cmlfq_cost` router, a variant of C-MLFQ that decides by predicted finish times."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -37,7 +24,7 @@ from libra.policies.routing.soonest_finish import SoonestFinish, TurnMoves
 
 @dataclass(frozen=True, slots=True)
 class CmlfqCostConfig:
-    """Config of `cmlfq_cost`."""
+    """Settings of the `cmlfq_cost` router."""
 
     scheduler_type: Literal["cmlfq_cost"] = "cmlfq_cost"
     cmlfq_use_prompt_id: bool = True
@@ -53,25 +40,27 @@ class CmlfqCostConfig:
     cmlfq_cost_use_unfinished: bool = True
     """Also learn from unfinished trajectories, as censored observations."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
     cmlfq_shared_load_dir: str = ""
-    """Folder through which executors share their load; a relative path lies under the run's `logs/`."""
+    """The folder through which executors share their replica loads. A relative path is under the run's `logs/`."""
     cmlfq_shared_load_ttl_s: float = 60.0
-    """Time until a silent router's load expires; at least two heartbeats."""
+    """The time after which another router's load report expires. It must be at least two heartbeats."""
     cmlfq_shared_load_heartbeat_s: float = 10.0
-    """Interval between reads of the other routers' load; at least 1."""
+    """The interval between reads of the other routers' load reports. It must be at least 1 second."""
     cmlfq_cost_quantile: float | None = None
-    """Quantile of the remaining length to plan with; null uses the mean."""
+    """The quantile of the predicted remaining length to route by. Null uses the mean."""
     cmlfq_cost_care: float = 1.0
-    """Weight of the delay caused to other trajectories; 0 ignores it."""
+    """The weight of the delay that a placement causes to the replica's other trajectories. 0 ignores it."""
     cmlfq_cost_min_gain: float = 0.05
-    """Minimum gain of a migration between turns, relative to the cost of staying."""
+    """The minimum gain for a migration between turns, as a fraction of the cost of staying."""
     cmlfq_cost_turn_moves: int = 4
-    """Maximum mid-turn migrations per poll, except to a new replica; 0 disables all of them."""
+    """The maximum mid-turn migrations per metrics poll. Moves to a new replica are exempt, but 0 disables all."""
     cmlfq_cost_turn_min_gain: float = 0.2
-    """Minimum gain of a mid-turn migration, relative to the cost of staying."""
+    """The minimum gain for a mid-turn migration, as a fraction of the cost of staying."""
     cmlfq_cost_constant_tokens: float | None = None
     """Assume this remaining length for every trajectory instead of predicting it; a control for experiments."""
 
@@ -97,7 +86,22 @@ class CmlfqCostConfig:
 
 
 class CmlfqCost:
-    """See the module."""
+    """Predicts remaining lengths from tool results, and routes to minimize the total finish time.
+
+    It learns from the same history as `cmlfq` (arXiv 2606.03077), the tool results for each prompt, with
+    three differences:
+
+    - The remaining length is estimated from the whole history, with small samples shrunk towards larger ones
+      (`libra.policies.causal.predictor`), and from the progress of the trajectory and its group. `cmlfq`
+      reads one tree node, whose mean and P90 must agree.
+    - The replica is chosen by modelling queueing, decoding under its load and migration cost
+      (`libra.policies.routing.soonest_finish`), not from a table of lengths and TP sizes.
+    - A trajectory never migrates for a gain below that cost. If engines can copy KV caches, a migration can
+      overlap a tool call (`libra.policies.routing.cache_moves`).
+
+    It needs no tuning per cluster: speeds come from the experiment's cost model, calibrated by measured
+    turns.
+    """
 
     def __init__(
         self,
@@ -138,11 +142,11 @@ class CmlfqCost:
         )
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Learn from the event, place turns that have become ready; on a poll, move some in mid-turn."""
+        """Update the length predictor, place ready turns, and migrate some running turns on a metrics poll."""
         completed = self._histories.on_event(event, view)
         if completed is not None:
             self._predictor.learn(completed)
-        if isinstance(event, ev.ToolReturned):  # half of all events: not to be compared with all the rest
+        if isinstance(event, ev.ToolReturned):  # These are half of all events, so skip the other type checks.
             if self._router.moves is not None:
                 self._tool_waits.learn(event.tool_name, event.latency_s)
         else:
@@ -150,17 +154,21 @@ class CmlfqCost:
         return self._router.on_event(now, event, view)
 
     def _rest_tokens(self, trajectory: TrajectoryView, done_tokens: float) -> float:
-        """Expected further tokens of a trajectory that has generated `done_tokens` in the turn under way."""
+        """Predict the remaining output tokens of a trajectory that is `done_tokens` into its current turn."""
         return self._rest_beyond(trajectory, trajectory.output_tokens, done_tokens)
 
     def _rest_after_tool(self, trajectory: TrajectoryView) -> float:
-        """The same as its tool begins: nothing is known of the return, but how long the turn before was."""
+        """Predict a trajectory's remaining output tokens as its tool call starts, before the result is known."""
         live = self._histories.of(trajectory.trajectory_id)
         before = live.returns[-1].output_tokens if live is not None and live.returns else 0
         return self._rest_beyond(trajectory, before, float(trajectory.output_tokens - before))
 
     def _rest_beyond(self, trajectory: TrajectoryView, output_tokens: int, done_tokens: float) -> float:
-        """What is expected after `output_tokens`, at least the last return's, and `done_tokens` on top of them."""
+        """Predict the output tokens that remain after `output_tokens` plus `done_tokens`.
+
+        Args:
+            output_tokens: The output so far, at least up to the last tool result.
+        """
         if self._config.cmlfq_cost_constant_tokens is not None:
             return self._config.cmlfq_cost_constant_tokens
         live = self._histories.of(trajectory.trajectory_id)

@@ -1,34 +1,36 @@
-"""Where a trajectory should go so that all of them finish soonest.
+"""Chooses the replica for a trajectory that minimizes the total finish time of all trajectories.
 
-Replica r decodes a token for each of its trajectories in s(r) seconds (`libra.policies.routing.replica_loads`), so
-one that still generates R tokens there needs R s(r), and those on r together s(r) * sum R. The choice is the replica
-where
+Replica r takes s(r) seconds per decode step (`libra.policies.routing.replica_loads`). A trajectory with R
+tokens left needs R s(r) there, and all those on r together need s(r) * sum R. The chosen replica least
+increases
 
-    F = sum over all trajectories of (expected time to their finish) ** power
+    F = sum over all trajectories of (expected time to finish) ** power
 
-grows least. For power 1, with s' the step time once it is there, P(r) the seconds of its prefill, n those there:
+For power 1, let s' be the step time with the new trajectory, P(r) its prefill time, and n the trajectories on
+r:
 
     growth at r  =  R s'(r)                  its own decoding
-                  + (s'(r) - s(r)) * sum R   the delay of those there, times `care`
-                  + P(r) * (1 + n)           everybody there waits for its prefill
+                  + (s'(r) - s(r)) * sum R   the delay to the others, times `care`
+                  + P(r) * (1 + n)           all wait for its prefill
 
-P is that of the whole prompt where the prefix is not cached, and nothing at its home (the new part of the prompt is
-as long anywhere): the price of moving. Who has a home that is ready leaves it only for a gain above `min_gain`
-of what staying would cost, so that estimates that wobble do not move it to and fro. Where engines can copy a cache
-(`libra.policies.routing.cache_moves`) the price is that of the copy if this is less: with V(r) the seconds for which
-the turn waits for it, and m the share of the context that has to be computed there all the same,
+P is the migration cost. It covers the whole prompt, and is zero on the current replica, which caches the
+prefix (the prompt's new part is equally long everywhere). A trajectory leaves a ready replica only for a gain
+above `min_gain` of the cost of staying, so that noisy estimates do not cause oscillation. If engines can copy
+KV caches (`libra.policies.routing.cache_moves`), the cheaper method counts. Let V(r) be the turn's wait for
+the copy, and m the fraction of the context that must still be recomputed:
 
     growth at r  =  ... + min(P(r) * (1 + n),  m P(r) * (1 + n) + V(r))
 
-For one that has a home the second term counts each other with no more than the R tokens that it is there to delay:
-its place is as if taken by the next where it came new. Without this bound half of all cached prefixes were given up.
+For a trajectory that already has a replica, the second term is capped at R tokens per other trajectory, since
+it delays them only while it runs. A new trajectory has no cap, as if a successor then took its place. Without
+the cap, half of all cached prefixes were abandoned.
 
-The second term keeps short trajectories off replicas where long ones live, which then decode faster, and sends long
-ones where few are slowed. A larger power weighs the longest more: good for exact lengths, and bad for estimated ones,
-whose mean is all that the sum at power 1 takes (docs/reference/routers.md).
+The second term keeps short trajectories off replicas with long ones, which then decode faster, and sends long
+ones where they slow few others. A larger power favours the longest trajectories. That helps with exact
+lengths but hurts with estimated ones, since power 1 needs only their mean (docs/reference/routers.md).
 
-`moves` looks for trajectories in the middle of a turn for which another replica has become better: lengths that were
-not foreseen, or replicas that have emptied. The turn is aborted, keeps its tokens and is placed anew.
+`moves` finds running turns for which another replica has become better, because lengths were mispredicted or
+replicas have emptied. Such a turn is aborted, keeps its tokens and is placed again.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -46,19 +48,20 @@ from libra.policies.routing.replica_loads import Floats, Ints, Load, ReplicaLoad
 
 Bools: TypeAlias = npt.NDArray[np.bool_]
 RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
-"""Expected tokens that a trajectory still generates, given how many it has generated in the turn under way."""
+"""A function that predicts a trajectory's remaining output tokens, given those generated in its current turn."""
 
 _LEAST_TOKENS: Final = 1.0
-"""A trajectory that is not over has this much left at least."""
+"""The lower bound on an unfinished trajectory's predicted remaining tokens."""
 _SHORTLIST: Final = 1024
-"""Trajectories that are still looked at after the first of several moves: those that had most to gain."""
+"""The number of migration candidates, by largest gain, that are kept after the first move of a pass."""
 
 
 class CopyPrices(NamedTuple):
-    """Of bringing a trajectory's cache to each replica, [replicas].
+    """The predicted cost of copying a trajectory's KV cache to each replica, as arrays of shape [replicas].
 
-    visible_s: seconds that its next turn has to wait for the copy; infinite where it cannot be made. missing: share
-    of the context that has to be computed there all the same.
+    Attributes:
+        visible_s: The next turn's wait for the copy, or infinity if a copy is impossible.
+        missing: The fraction of the context that must still be recomputed.
     """
 
     visible_s: Floats
@@ -66,8 +69,12 @@ class CopyPrices(NamedTuple):
 
 
 class Chosen(NamedTuple):
-    """gain: by what share this is cheaper than staying, 0 where it stays. by_copy: what it moves for holds if its
-    cache is copied there first, which is cheaper than a prefill."""
+    """The replica chosen for a trajectory's next turn.
+
+    Attributes:
+        gain: The fraction of the cost of staying that the move saves, or 0 without a move.
+        by_copy: Whether the gain assumes copying the KV cache first, which is cheaper than a prefill.
+    """
 
     replica_id: ReplicaId
     gain: float
@@ -75,9 +82,14 @@ class Chosen(NamedTuple):
 
 
 class FinishTimes:
-    """See the module. Memory: one small record a live trajectory, arrays over replicas.
+    """Places each trajectory on the replica that least increases the sum of predicted finish times.
 
-    power: >= 1. care: weight of the others' delay, >= 0. min_gain: least gain of a move as a share, >= 0.
+    It stores one small record per unfinished trajectory, and arrays over the replicas.
+
+    Args:
+        power: The exponent on each finish time, at least 1.
+        care: The weight of the delay to other trajectories, at least 0.
+        min_gain: The minimum relative gain for a migration, at least 0.
     """
 
     def __init__(
@@ -88,12 +100,12 @@ class FinishTimes:
         self._loads = ReplicaLoads(costs, power)
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Follow the cluster; to be called with every event, before `choose`."""
+        """Update the replicas' loads and speeds. Call this on every event, before `choose`."""
         self._loads.on_event(event, view)
 
     @property
     def loads(self) -> ReplicaLoads:
-        """What is booked on each replica."""
+        """The predicted load assigned to each replica."""
         return self._loads
 
     def choose(
@@ -104,11 +116,13 @@ class FinishTimes:
         view: ClusterView,
         copies: CopyPrices | None = None,
     ) -> Chosen | None:
-        """The replica for the next turn.
+        """Choose the replica for a trajectory's next turn, or return None if no replica is ready.
 
-        rest_tokens: what it is expected to generate from here to its end. copies: what bringing its cache along
-        would cost, for each of `loads.ids`; None where that cannot be done. Its load is booked there until the next
-        choice for the same trajectory. `None` while no replica is ready; then nothing is booked.
+        The trajectory's load counts against the chosen replica, if any, until its next choice.
+
+        Args:
+            rest_tokens: The predicted output tokens until the trajectory ends.
+            copies: The cost of copying its KV cache to each of `loads.ids`, or None if that is impossible.
         """
         loads = self._loads
         if len(loads.ids) != len(view.replicas):
@@ -137,7 +151,7 @@ class FinishTimes:
                 best = home
             if growth.item(best) < inf and view.replicas[loads.ids[best]].status is ReplicaStatus.READY:
                 return best
-            loads.see(view)  # another policy's action has closed it
+            loads.see(view)  # Another policy's action has made the replica unavailable.
             growth += loads.closed
         return None
 
@@ -149,9 +163,11 @@ class FinishTimes:
         home: int | None,
         copies: CopyPrices | None,
     ) -> tuple[Floats, Bools | None]:
-        """What F grows by on each replica, in (token seconds) ** power; infinite on those that are closed.
+        """Return how much placing a trajectory on each replica would increase the finish time objective.
 
-        And where a copy of the cache is the cheaper way to get there.
+        Returns:
+            The increase in (token seconds) ** power, infinite for unavailable replicas, and a mask of the
+                replicas for which a KV copy is cheaper than a prefill.
         """
         loads = self._loads
         num, now_s = loads.num, loads.now_s()
@@ -174,9 +190,11 @@ class FinishTimes:
         return growth, by_copy
 
     def _decoding(self, then_s: Floats, without_s: Floats, own: Floats | float, others: Floats) -> Floats:
-        """F of one's own decoding, and the delay of others: steps take `then_s` with one, and `without_s` else.
+        """Return the finish time cost of a trajectory's own decoding, plus the slowdown of the others.
 
-        own, others: rest tokens to the power of F.
+        Args:
+            then_s, without_s: The decode step time with and without the trajectory.
+            own, others: The remaining tokens, raised to the objective's power.
         """
         power, care = self._loads.power, self._care
         if care != 1.0:
@@ -189,24 +207,24 @@ class FinishTimes:
         return then_s**power * (own + others) - without_s**power * others
 
     def _waits(self, then_s: Floats, prefill_s: Floats, rest: Floats | float) -> Floats:
-        """F of a prefill that everybody there waits for."""
+        """Return the finish time cost of a prefill, which delays every trajectory on the replica."""
         loads, power = self._loads, self._loads.power
         if power == 1.0:
             return prefill_s * (loads.num + 1.0)
         return power * then_s ** (power - 1.0) * prefill_s * (rest ** (power - 1.0) + loads.weight_less)
 
     def _own_wait(self, then_s: Floats, wait_s: Floats, rest: float) -> Floats:
-        """F of a wait that delays nobody else."""
+        """Return the finish time cost of a wait that delays only this trajectory."""
         power = self._loads.power
         return wait_s if power == 1.0 else power * then_s ** (power - 1.0) * rest ** (power - 1.0) * wait_s
 
     def moves(
         self, now: float, view: ClusterView, rest_of: RestOf, min_gain: float, limit: int
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
-        """Trajectories in mid-turn to place anew, where, and the share gained: at most `limit`, best first.
+        """Yield up to `limit` mid-turn migrations as (trajectory, target replica, relative gain), best first.
 
-        Brings what is booked for those in mid-turn up to date first. Linear in trajectories times replicas;
-        each further move in `_SHORTLIST` times replicas.
+        The load estimates of running turns are refreshed first. The first move costs O(trajectories x
+        replicas), and each further one O(`_SHORTLIST` x replicas).
         """
         loads = self._loads
         turning = self._turning(view) if limit else []
@@ -214,7 +232,7 @@ class FinishTimes:
             return
         at = np.array([loads.by_trajectory[t.trajectory_id].index for t in turning])
         done = np.array([now - loads.by_trajectory[t.trajectory_id].since_s for t in turning])
-        # At most what its context has room for, whatever a clock that jumped or an engine that is stuck makes of it.
+        # Cap the estimated progress at the context limit, in case the clock jumped or an engine is stuck.
         room = np.array([view.replicas[t.replica_id].max_model_len - t.prompt_tokens for t in turning])
         done = np.minimum(np.maximum(done, 0.0) / loads.now_s()[at], room)
         for trajectory, tokens in zip(turning, done.tolist(), strict=True):
@@ -225,13 +243,13 @@ class FinishTimes:
     def _best_moves(
         self, now: float, turning: list[TrajectoryView], prompt_tokens: Floats, min_gain: float, limit: int
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
-        """One after another, since each changes the loads."""
+        """Greedily yield the best mid-turn migrations, one at a time, since each changes the loads."""
         loads = self._loads
         known = [loads.by_trajectory[t.trajectory_id] for t in turning]
         at = np.array([load.index for load in known])
         rest = np.array([load.rest_tokens for load in known])
         context = np.array([load.context_tokens for load in known])
-        rows = np.arange(len(turning))  # those that may still move
+        rows = np.arange(len(turning))  # The candidates that may still move.
         for _ in range(min(limit, len(turning), _SHORTLIST)):
             stay, go = self._growths(at[rows], rest[rows], context[rows], prompt_tokens[rows])
             gain = np.where(go < stay[:, None] * (1.0 - min_gain), stay[:, None] - go, 0.0)
@@ -242,14 +260,14 @@ class FinishTimes:
             trajectory, old = turning[row], known[row]
             loads.forget(trajectory.trajectory_id)
             loads.book(trajectory.trajectory_id, Load(to, old.rest_tokens, old.context_tokens, now))
-            if loads.ids[old.index] == trajectory.replica_id:  # else its abort is under way already
+            if loads.ids[old.index] == trajectory.replica_id:  # Otherwise its abort is already in flight.
                 yield trajectory, loads.ids[to], float(gain[which, to] / stay[which])
             if len(rows) > _SHORTLIST:
                 rows = np.sort(rows[np.argsort(-gain.max(axis=1), kind="stable")[:_SHORTLIST]])
             rows = rows[rows != row]
 
     def _turning(self, view: ClusterView) -> list[TrajectoryView]:
-        """Booked trajectories in mid-turn on a replica that is open."""
+        """Return the tracked trajectories that are generating on an available replica."""
         loads = self._loads
         loads.sweep(view)
         found = [view.trajectories[known] for known in loads.by_trajectory]
@@ -260,7 +278,10 @@ class FinishTimes:
         ]
 
     def _rebook(self, trajectory: TrajectoryView, done_tokens: float, rest_tokens: float) -> None:
-        """What it has left and holds by now. The start of the turn stays, for the next estimate of its progress."""
+        """Update a running trajectory's remaining tokens and context size in its replica's load.
+
+        The turn's start time is kept, for the next estimate of its progress.
+        """
         loads = self._loads
         old = loads.by_trajectory[trajectory.trajectory_id]
         loads.forget(trajectory.trajectory_id)
@@ -273,7 +294,10 @@ class FinishTimes:
     def _growths(
         self, at: Ints, rest: Floats, context: Floats, prompt_tokens: Floats
     ) -> tuple[Floats, Floats]:
-        """What F owes to each being where it is, [trajectories], and would elsewhere, [trajectories, replicas]."""
+        """Return each trajectory's finish time cost on its current replica, and on every other replica.
+
+        The shapes are [trajectories] and [trajectories, replicas].
+        """
         loads = self._loads
         own, num, now_s = rest**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)

@@ -1,16 +1,4 @@
-"""`id_turn`: routing by prompt and turn number alone, the plain rival of any causal signal.
-
-What a trajectory of prompt p will still generate from its turn k on is judged by the trajectories that have finished:
-those of p at turn k, and those of all prompts at turn k with the weight of one of them. Each votes for the bucket in
-which its rest lay; the bucket with most votes is the trajectory's. (A vote always decides, and picks the likeliest
-bucket. Agreement of mean and P90 abstains in a quarter of the cases, where a long tail pulls the two apart, so the
-trajectory stays wherever it happens to be: 77 % x 73 % hits instead of 68 % of all, data card D7.)
-
-One under way leaves a bucket's replicas only where more than half of the votes say so: the move costs its prefix.
-While nothing has finished it goes where there is least load for the TP degree.
-
-Memory: `MAX_PROMPTS` prompts x `_MAX_TURNS` turns x `_RECENT` small numbers at most; turns beyond count as the last.
-"""
+"""The `id_turn` router, a baseline that predicts lengths without looking at tool results."""
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
@@ -29,28 +17,30 @@ from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, bucket_of, c
 from libra.policies.routing.placement import Placement
 
 _RECENT: Final = 16
-"""Trajectories of a prompt whose votes count: a group of the usual size."""
+"""The number of a prompt's latest trajectories that vote on its length bucket: one typical group."""
 _MAX_TURNS: Final = 64
-"""Turns told apart: more than the agents of the data cards take, but for a few in a hundred."""
+"""The number of turn indices tracked separately. It covers all but a few percent of the data cards' trajectories."""
 _FULL: Final = 1024.0
-"""Votes of all prompts after which the older ones are halved."""
+"""The vote total, over all prompts, at which the counts are halved so that old votes decay."""
 _PRIOR: Final = 1.0
-"""Votes that all prompts together have beside the prompt's own."""
+"""The weight, in votes, of the distribution over all prompts when it is added to one prompt's own votes."""
 
 
 @dataclass(frozen=True, slots=True)
 class IdTurnConfig:
-    """Config of `id_turn`."""
+    """Settings of the `id_turn` router."""
 
     scheduler_type: Literal["id_turn"] = "id_turn"
     id_turn_buckets: tuple[Bucket, ...] = DEFAULT_BUCKETS
-    """Buckets by remaining length, with increasing limits."""
+    """The buckets of remaining trajectory length, in increasing order."""
     max_queue_length: int = 100
-    """Maximum trajectories per replica."""
+    """The maximum number of trajectories per replica."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
 
     def __post_init__(self) -> None:
         check_buckets(self.id_turn_buckets, "id_turn_buckets")
@@ -59,7 +49,7 @@ class IdTurnConfig:
 
 
 class TurnVotes:
-    """Buckets in which the rest lay, by prompt and turn."""
+    """Counts which length bucket finished trajectories' remaining tokens fell in, by prompt and turn."""
 
     def __init__(self, buckets: Sequence[Bucket], max_prompts: int = MAX_PROMPTS) -> None:
         self._buckets = buckets
@@ -71,7 +61,7 @@ class TurnVotes:
         return len(self._prompts)
 
     def learn(self, done: CompletedTrajectory) -> None:
-        """A vote for each turn: before the first, and after each tool return."""
+        """Record a finished trajectory's remaining-length bucket at its start and after each tool result."""
         turns = self._prompts.get(done.prompt_id)
         if turns is None:
             turns = self._prompts[done.prompt_id] = {}
@@ -96,7 +86,7 @@ class TurnVotes:
         votes[bucket] += 1.0
 
     def shares(self, prompt_id: PromptId, turn: int) -> list[float] | None:
-        """Share of the votes that each bucket has; `None` where nobody has been at that turn."""
+        """Return each length bucket's estimated probability, or None if no trajectory has reached this turn."""
         turn = min(turn, _MAX_TURNS - 1)
         everybody = self._all.get(turn)
         if everybody is None:
@@ -111,7 +101,20 @@ class TurnVotes:
 
 
 class IdTurn:
-    """See the module."""
+    """Routes to length buckets, predicting the remaining length from prompt id and turn number alone.
+
+    Each finished trajectory of the prompt votes for the bucket of its remaining length at this turn. All
+    prompts together add one more vote, and the bucket with most votes wins. A running trajectory changes
+    buckets only for an absolute majority, because moving loses its prefix cache. Until some trajectory has
+    finished, the lowest load per GPU decides.
+
+    A vote always decides. Requiring the mean and P90 to agree instead abstains in a quarter of the cases,
+    when a long tail separates them, and leaves the trajectory where it is. That rule is right in 77 % x 73 %
+    of all cases, and the vote in 68 % (data card D7).
+
+    Memory is at most `MAX_PROMPTS` x `_MAX_TURNS` x `_RECENT` small numbers. Later turns count as the last
+    one.
+    """
 
     def __init__(
         self, config: IdTurnConfig, rng: np.random.Generator, *, evidence: Sequence[CompletedTrajectory] = ()
@@ -124,7 +127,7 @@ class IdTurn:
         self._placement = Placement(self._choose)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Learn from what has finished; place turns that have become ready."""
+        """Learn from finished trajectories, and assign ready turns to replicas."""
         done = self._histories.on_event(event, view)
         if done is not None:
             self._votes.learn(done)
@@ -136,7 +139,8 @@ class IdTurn:
         wanted: int | None = None
         if shares is not None:
             most = max(shares)
-            wanted = max(index for index, share in enumerate(shares) if share == most)  # the longer of equals
+            # Ties go to the longer bucket.
+            wanted = max(index for index, share in enumerate(shares) if share == most)
             if trajectory.turn and most <= 0.5:
                 wanted = None
         return choose_by_bucket(buckets, wanted, trajectory, view, self._config.max_queue_length)

@@ -1,23 +1,4 @@
-"""`la_mlfq`: a length-aware multi-level feedback queue over buckets of TP sizes.
-
-A trajectory starts in the bucket of its prompt's mean length, which is remembered for `la_mlfq_history_ttl` train
-steps. Without history, the first sample of a group runs ahead in the shortest bucket as a scout. The others wait
-until it ends, outgrows the bucket, is dropped or times out. Without a scout's result the predicted length decides
-(`libra.policies.causal.length`).
-
-A trajectory that exceeds its bucket's limit is demoted and never promoted. No event reports the progress of a running
-turn, so it is estimated from recent turns on the same TP size:
-
-    generated(t) = (t - submission - usual TTFT) * usual tokens per second
-
-A turn estimated to be past both the limit and `la_mlfq_migration_threshold` is aborted and continues with its tokens
-in the next bucket, if that has room. After a wrong estimate it returns and is not interrupted there again. One timer
-serves all watched turns, and none is set without them, so a stalled run is still detected.
-
-The authors' public code has these rules too, but its engine never starts a scout or asks for a demotion. What runs
-there is `la_mlfq_rule: first_prompt`: a trajectory keeps the bucket of its first prompt's length, and each turn goes
-to the replica with the fewest turns in flight.
-"""
+"""The `la_mlfq` router, a length-aware multi-level feedback queue over buckets of TP sizes."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
@@ -49,7 +30,7 @@ _KEY: Final = "la_mlfq:scout:"
 
 
 class Scouts:
-    """Holds back the samples of a group until its scout has shown their length."""
+    """Holds back a group's samples until its first sample, the scout, has revealed their likely length."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
@@ -58,23 +39,23 @@ class Scouts:
 
     @property
     def num_held(self) -> int:
-        """Siblings that wait."""
+        """The number of samples that are waiting for their group's first sample, the scout."""
         return sum(map(len, self._held.values()))
 
     def __len__(self) -> int:
-        """Groups with a scout that has not told yet."""
+        """Return the number of groups that are still waiting for their first sample's length."""
         return len(self._scout)
 
     def send(self, trajectory: TrajectoryView) -> None:
-        """The trajectory is its group's scout from now on."""
+        """Make this trajectory its group's scout, the sample that runs first to reveal the length."""
         self._scout[trajectory.group_id] = trajectory.trajectory_id
 
     def of(self, group_id: GroupId) -> TrajectoryId | None:
-        """The group's scout, if it has one that has not told yet."""
+        """Return the sample that runs ahead of this group, or None if the group is not waiting for one."""
         return self._scout.get(group_id)
 
     def hold(self, now: float, trajectory: TrajectoryView) -> Iterator[SetTimer]:
-        """Let a sibling wait."""
+        """Hold a sample until its group is released, and yield a timeout timer for the first one held."""
         group_id = trajectory.group_id
         held = self._held.setdefault(group_id, [])
         held.append(trajectory.trajectory_id)
@@ -84,31 +65,31 @@ class Scouts:
             )
 
     def group_of(self, key: str) -> GroupId | None:
-        """Whose timer that is; `None` for somebody else's."""
+        """Return the group whose wait timeout has this timer key, or None for any other timer."""
         return GroupId(int(key.removeprefix(_KEY))) if key.startswith(_KEY) else None
 
     def tell(self, group_id: GroupId) -> list[TrajectoryId]:
-        """The scout is waited for no more: the siblings that waited, in order."""
+        """Release a group from waiting for its first sample, and return the held samples in order."""
         self._scout.pop(group_id, None)
         return self._held.pop(group_id, [])
 
     def of_dead(self, view: ClusterView) -> list[GroupId]:
-        """Groups whose scout is gone. Linear in the scouts."""
+        """Return the groups whose leading sample (scout) no longer exists, in time linear in the scouts."""
         return [group_id for group_id, scout in self._scout.items() if scout not in view.trajectories]
 
 
 _MEMORY: Final = 16.0
-"""Turns over which speed and wait are averaged."""
+"""The number of turns over which the decode speed and the time to first token are averaged."""
 _FIRST_TOKENS_PER_S: Final = 50.0
-"""Speed before any turn has ended: of the order of decoding on the GPUs of the catalogue, whatever the model."""
+"""The decode speed assumed until a turn is measured. Its magnitude suits any model on the catalogue's GPUs."""
 _MIN_TOKENS: Final = 16
-"""Tokens that a turn must have for its speed to count: shorter ones are mostly waiting and rounding."""
+"""The minimum tokens for a turn's decode speed to count. Shorter turns mostly measure waiting and rounding."""
 _RECHECK_S: Final = 1.0
-"""Least time to the next look at a turn that turned out slower than was thought."""
+"""The minimum delay before rechecking a running turn whose estimated progress was too optimistic."""
 
 
 class _Speed:
-    """What turns on replicas of one TP degree have lately shown."""
+    """Moving averages of the decode speed and the time to first token for one TP size."""
 
     __slots__ = ("tokens_per_s", "wait_s")
 
@@ -128,7 +109,11 @@ class _Speed:
 
 
 class TurnWatch:
-    """Reports running turns that have probably passed their limit. key: of its timers."""
+    """Uses a timer to detect running turns that have probably exceeded a token limit.
+
+    Args:
+        key: The key of the timer.
+    """
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -140,7 +125,7 @@ class TurnWatch:
         return len(self._due)
 
     def learn(self, event: ev.TurnFinished, view: ClusterView) -> None:
-        """Take in how fast a turn was."""
+        """Update the speed estimate for the replica's TP size from a finished turn."""
         tp = view.replicas[event.replica_id].tp
         wait_s = event.first_token_s - event.submitted_s
         self._speed(tp).learn(wait_s, event.output_tokens - 1, event.finished_s - event.first_token_s)
@@ -148,7 +133,7 @@ class TurnWatch:
     def watch(
         self, now: float, trajectory_id: TrajectoryId, tokens: int, view: ClusterView
     ) -> Iterator[SetTimer]:
-        """Tell of the trajectory's turn, just submitted, when it has generated `tokens`."""
+        """Schedule a check for when a newly submitted turn is estimated to have generated `tokens`."""
         trajectory = view.trajectories[trajectory_id]
         tp = view.replicas[trajectory.replica_id].tp
         heappush(
@@ -157,7 +142,10 @@ class TurnWatch:
         yield from self._arm(now)
 
     def fired(self, now: float, view: ClusterView, over: list[TrajectoryId]) -> Iterator[SetTimer]:
-        """The timer has come due, or could not be set. Turns at their limits are appended to `over`."""
+        """Append the turns estimated to be at their token limit to `over`, and re-arm the timer.
+
+        Call this when the timer fires or could not be set.
+        """
         if self._timer_s <= now:
             self._timer_s = inf
         while self._due and self._due[0][0] <= now:
@@ -178,7 +166,7 @@ class TurnWatch:
         yield from self._arm(now)
 
     def is_own(self, key: str) -> bool:
-        """Whether a timer is one of this watch."""
+        """Return whether a timer key belongs to this object."""
         return key == self._key
 
     def _arm(self, now: float) -> Iterator[SetTimer]:
@@ -208,25 +196,29 @@ _FEEDBACK_KEYS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class LaMlfqConfig:
-    """Config of `la_mlfq`."""
+    """Settings of the `la_mlfq` router."""
 
     scheduler_type: Literal["la_mlfq"] = "la_mlfq"
     la_mlfq_buckets: tuple[Bucket, ...] = DEFAULT_BUCKETS
-    """Buckets by generated tokens, with increasing limits."""
+    """The buckets of trajectory length in generated tokens, in increasing order."""
     la_mlfq_scout_timeout_s: float = 30.0
-    """Maximum time that a group waits for its first sample, the scout."""
+    """The maximum time that a group waits for its first sample, the scout, to reveal its length."""
     la_mlfq_history_ttl: int = 5
-    """Train steps for which a prompt's bucket is remembered."""
+    """The number of train steps for which a prompt's mean length is remembered."""
     la_mlfq_migration_threshold: int = 3_000
-    """Tokens that a turn must generate before it can migrate in flight."""
+    """The number of tokens that a turn must generate before it can be migrated mid-turn."""
     max_queue_length: int = 100
-    """Maximum trajectories per replica."""
+    """The maximum number of trajectories per replica."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
     la_mlfq_rule: Literal["feedback", "first_prompt"] = "feedback"
-    """Use scouts, history and demotion, or none of them and only the length of the first prompt."""
+    """How buckets are chosen. `feedback` uses each group's first sample, past lengths and demotion.
+    `first_prompt` uses only the first prompt's length.
+    """
 
     def __post_init__(self) -> None:
         check_buckets(self.la_mlfq_buckets, "la_mlfq_buckets")
@@ -243,8 +235,14 @@ class LaMlfqConfig:
 
 
 class _Level:
-    """bucket: index. waits_for: tokens that a turn must prove to have made when it comes back from an abort, 0
-    where none was asked for. spent: the estimate was wrong here once."""
+    """A trajectory's state in the multi-level feedback queue.
+
+    Attributes:
+        bucket: The index of its length bucket.
+        waits_for: The tokens that its aborted turn must have generated to justify the abort, or 0 without
+            one.
+        spent: Whether a turn was already aborted in this bucket on a wrong estimate.
+    """
 
     __slots__ = ("bucket", "spent", "waits_for")
 
@@ -255,7 +253,27 @@ class _Level:
 
 
 class LaMlfq:
-    """See the module."""
+    """Routes trajectories to length buckets, and demotes those that outgrow their bucket.
+
+    A trajectory starts in the bucket of its prompt's mean length, which is remembered for
+    `la_mlfq_history_ttl` train steps. Without history, a group's first sample runs ahead in the shortest
+    bucket as a scout. The others wait until it ends, outgrows the bucket, is dropped or times out. Without a
+    scout's result, the predicted length decides (`libra.policies.causal.length`).
+
+    Trajectories are never promoted. No event reports the progress of a running turn, so it is estimated from
+    recent turns on the same TP size:
+
+        generated(t) = (t - submission - mean TTFT) * mean tokens per second
+
+    A turn estimated to be past both the bucket's limit and `la_mlfq_migration_threshold` is aborted, and
+    continues with its tokens in the next bucket, if that has capacity. After a wrong estimate it returns, and
+    is not interrupted there again. One timer serves all watched turns, and none is set without them, so a
+    stalled run is still detected.
+
+    The authors' public code has these rules too, but its engine never starts a scout or requests a demotion.
+    Its actual behaviour is `la_mlfq_rule: first_prompt`: a trajectory keeps the bucket of its first prompt's
+    length, and each turn goes to the replica with the fewest turns in flight.
+    """
 
     def __init__(
         self, config: LaMlfqConfig, rng: np.random.Generator, *, evidence: Sequence[CompletedTrajectory] = ()
@@ -270,7 +288,7 @@ class LaMlfq:
         self._placement = Placement(self._choose if self._has_feedback else self._choose_by_first_prompt)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Learn, demote, let siblings go, and place turns that have become ready."""
+        """Update length estimates, demote long trajectories, release held samples and place ready turns."""
         if not self._has_feedback:
             if isinstance(event, ev.TrajectoryFinished | ev.TrajectoriesDropped):
                 self._forget(event, view)
@@ -301,17 +319,20 @@ class LaMlfq:
         yield from self._watched(now, self._placement.on_event(event, view), view)
 
     def _without_the_dropped(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """No event tells of those that other policies drop; these come now and then, or with a drop."""
+        """Forget trajectories that other policies dropped, and release the groups that were waiting for them.
+
+        This runs on events that are periodic or accompany a drop.
+        """
         if not isinstance(event, ev.MetricsSampled):
             for gone in [known for known in self._levels if known not in view.trajectories]:
                 del self._levels[gone]
         for group_id in self._scouts.of_dead(view):
             yield from self._let_go(now, group_id, view)
 
-    # -- levels -------------------------------------------------------------------------------------------
+    # Bucket assignment
 
     def _is_held_back(self, event: ev.TrajectoryStarted, view: ClusterView) -> bool:
-        """Give a trajectory that begins its level, unless it has to wait for its scout."""
+        """Return True if a new trajectory must wait for its group's first sample, or else assign it a bucket."""
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is None or not wants_replica(trajectory):
             return False
@@ -332,7 +353,10 @@ class LaMlfq:
         return False
 
     def _ahead(self, group_id: GroupId, view: ClusterView) -> int | None:
-        """The longest bucket that siblings have reached: a scout has told, or was waited for long enough."""
+        """Return the highest length bucket assigned to any sample of the group, or None if none has one.
+
+        A bucket means that the group's first sample has already reported or timed out.
+        """
         members = (member.trajectory_id for member in view.groups[group_id].members())
         return max(
             (self._levels[member].bucket for member in members if member in self._levels), default=None
@@ -347,7 +371,7 @@ class LaMlfq:
         return 0 if tokens is None else bucket_of(self._config.la_mlfq_buckets, tokens)
 
     def _level_of(self, trajectory: TrajectoryView) -> _Level:
-        """Its level, with all demotions that its tokens have earned."""
+        """Return a trajectory's queue state, demoting it first if its output has outgrown its bucket."""
         level = self._levels.get(trajectory.trajectory_id)
         if level is None:
             level = self._levels[trajectory.trajectory_id] = _Level(self._bucket_of_length(trajectory))
@@ -369,10 +393,13 @@ class LaMlfq:
         if level.bucket and self._scouts.of(trajectory.group_id) == trajectory.trajectory_id:
             yield from self._let_go(now, trajectory.group_id, view)
 
-    # -- scouts and demotion ------------------------------------------------------------------------------
+    # Scouts and demotion
 
     def _let_go(self, now: float, group_id: GroupId, view: ClusterView) -> Iterator[Action]:
-        """Siblings go where the prompt's history or their predicted length says, and not below their scout."""
+        """Release and place the samples that waited for their group's first sample, the scout.
+
+        Each gets the bucket of the prompt's past or predicted length, but no shorter bucket than the scout's.
+        """
         scout = self._scouts.of(group_id)
         ahead = self._levels[scout].bucket if scout is not None and scout in self._levels else 0
         for trajectory_id in self._scouts.tell(group_id):
@@ -405,7 +432,7 @@ class LaMlfq:
                     yield AbortTurn(trajectory_id, trajectory.submit_id, "past its bucket's limit")
 
     def _can_move(self, trajectory: TrajectoryView, level: _Level, view: ClusterView) -> bool:
-        """Whether the next bucket has room, and is served elsewhere."""
+        """Return whether the next length bucket has capacity and excludes the trajectory's current replica."""
         degrees = self._config.la_mlfq_buckets[level.bucket + 1].tp
         home = view.replicas[trajectory.replica_id]
         return home.tp not in degrees and (
@@ -413,7 +440,7 @@ class LaMlfq:
         )
 
     def _watched(self, now: float, actions: Iterable[Action], view: ClusterView) -> Iterator[Action]:
-        """The actions; turns among them that can be demoted are watched."""
+        """Yield the actions, and schedule a token limit check for each submitted turn that could be demoted."""
         last = len(self._config.la_mlfq_buckets) - 1
         for action in actions:
             yield action
@@ -425,7 +452,7 @@ class LaMlfq:
                     yield from self._watch.watch(now, action.trajectory_id, tokens, view)
 
     def _allowed(self, trajectory: TrajectoryView, level: _Level) -> int:
-        """Tokens from which on the turn in flight is moved."""
+        """Return how many tokens the running turn may generate before it is moved to the next bucket."""
         left = self._config.la_mlfq_buckets[level.bucket].max_tokens + 1 - trajectory.output_tokens
         return max(left, self._config.la_mlfq_migration_threshold)
 
@@ -453,18 +480,19 @@ class LaMlfq:
 
 
 class BucketHistory:
-    """Mean output tokens of a prompt's finished trajectories, believed for `ttl` train steps after the last one."""
+    """The mean output length for each prompt, which expires `ttl` train steps after its last update."""
 
     def __init__(self, ttl: int, max_prompts: int = MAX_PROMPTS) -> None:
         self._ttl = ttl
         self._max_prompts = max_prompts
-        self._known: OrderedDict[PromptId, tuple[int, int, int]] = OrderedDict()  # tokens, number, step
+        # Each value is (total tokens, trajectories, last train step).
+        self._known: OrderedDict[PromptId, tuple[int, int, int]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._known)
 
     def learn(self, done: CompletedTrajectory, step: int) -> None:
-        """A trajectory has finished at a train step."""
+        """Add a trajectory that finished at train step `step` to its prompt's mean length."""
         tokens, number, last = self._known.pop(done.prompt_id, (0, 0, step))
         if step - last >= self._ttl:
             tokens = number = 0
@@ -473,7 +501,7 @@ class BucketHistory:
             self._known.popitem(last=False)
 
     def mean_tokens(self, prompt_id: PromptId, step: int) -> float | None:
-        """`None` where the prompt is unknown, or was last heard of too long ago."""
+        """Return the prompt's mean output length, or None if it is unknown or has expired."""
         known = self._known.get(prompt_id)
         if known is None or step - known[2] >= self._ttl:
             return None

@@ -1,21 +1,4 @@
-"""`length_aware`: longer trajectories go to larger tensor-parallel groups.
-
-A trajectory's category follows by three thresholds from its length, of which `rule` says what it is:
-
-    predicted_length   output tokens that the whole trajectory is expected to have in the end, by an online predictor
-                       (`libra.policies.causal.length`). The total and not the rest: it rises as a trajectory
-                       outlives its siblings, but does not fall towards the end, so nobody pays a prefill for its
-                       last few tokens. While nothing has finished it goes where there is least load for the TP
-                       degree;
-    input_tokens       the length of its next prompt, as in the public Libra artifact.
-
-Each category has TP degrees that it prefers, others to fall back on, and takes any replica in the end; among the
-replicas of a set the least loaded wins. Thresholds and sets are those of the artifact's `length_aware` scheduler.
-
-`reroute` says when a trajectory that has been served before may move: `on_category_change` (its prefix cache is
-given up once per change), `never`, or `every_turn`, which is the artifact's rule: each turn goes to the replica with
-the fewest turns in flight, of the first TP degree that has room.
-"""
+"""The `length_aware` router, which maps length categories to TP sizes."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -35,24 +18,24 @@ from libra.policies.routing.placement import Placement
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """The TP sizes that serve a category."""
+    """The TP sizes that serve one category of trajectory length."""
 
     preferred_tp: tuple[int, ...]
-    """TP sizes to try first."""
+    """The TP sizes to try first."""
     fallback_tp: tuple[int, ...] = ()
-    """TP sizes to use when the preferred ones are full."""
+    """The TP sizes to use when the preferred ones are full."""
 
 
 @dataclass(frozen=True, slots=True)
 class LengthThresholds:
-    """Increasing length limits of the categories."""
+    """The increasing token limits that divide trajectories into short, medium, long and extra long."""
 
     short: int = 5000
-    """Maximum tokens in the short category."""
+    """The maximum tokens of a short trajectory."""
     medium: int = 10000
-    """Maximum tokens in the medium category."""
+    """The maximum tokens of a medium trajectory."""
     long: int = 15000
-    """Maximum tokens in the long category; anything longer is extra long."""
+    """The maximum tokens of a long trajectory. Anything longer is extra long."""
 
     def __post_init__(self) -> None:
         if not 0 < self.short < self.medium < self.long:
@@ -64,7 +47,7 @@ class LengthThresholds:
 
 @dataclass(frozen=True, slots=True)
 class RoutingRules:
-    """A rule per category."""
+    """The preferred and fallback TP sizes for each category of trajectory length."""
 
     short: RoutingRule = RoutingRule((1, 2), (4, 8))
     medium: RoutingRule = RoutingRule((2, 4), (1, 8))
@@ -74,23 +57,25 @@ class RoutingRules:
 
 @dataclass(frozen=True, slots=True)
 class LengthAwareConfig:
-    """Config of `length_aware`."""
+    """Settings of the `length_aware` router."""
 
     scheduler_type: Literal["length_aware"] = "length_aware"
     rule: Literal["predicted_length", "input_tokens"] = "predicted_length"
-    """Categorise by the predicted total output length or by the next prompt's length."""
+    """Categorise trajectories by their predicted total output length, or by their next prompt's length."""
     length_thresholds: LengthThresholds = field(default_factory=LengthThresholds)
     routing_rules: RoutingRules = field(default_factory=RoutingRules)
     reroute: Literal["on_category_change", "never", "every_turn"] = "on_category_change"
-    """When a trajectory may migrate; with `every_turn` its prefix cache does not count."""
+    """When a trajectory may migrate to another replica. `every_turn` ignores where its prefix is cached."""
     enable_fallback: bool = True
     """Use other TP sizes when the preferred ones are full."""
     max_queue_length: int = 100
-    """Maximum trajectories per replica."""
+    """The maximum number of trajectories per replica."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
 
     def __post_init__(self) -> None:
         if self.max_queue_length < 1:
@@ -98,7 +83,23 @@ class LengthAwareConfig:
 
 
 class LengthAware:
-    """See the module."""
+    """Routes longer trajectories to replicas with larger TP sizes.
+
+    Three thresholds divide lengths into categories. `rule` selects the length:
+
+    - `predicted_length` is the total output, from an online predictor (`libra.policies.causal.length`). The
+      total rises as a trajectory outlasts its siblings. Unlike the remaining length, it does not fall towards
+      the end, so no trajectory pays a prefill for its last few tokens. Until some trajectory has finished,
+      the lowest load per GPU decides.
+    - `input_tokens` is the next prompt's length, as in the Libra paper's public code.
+
+    Each category tries its preferred TP sizes, then its fallback sizes, then any replica, and takes the least
+    loaded replica in a set. The thresholds and sets come from that code's `length_aware` scheduler.
+
+    `reroute` sets when a running trajectory may move: `on_category_change` (losing its prefix cache once per
+    change), `never`, or `every_turn`. The last is the public code's rule: each turn goes to the replica with
+    the fewest turns in flight, of the first TP size with capacity.
+    """
 
     def __init__(
         self,
@@ -112,7 +113,7 @@ class LengthAware:
         self._placement = Placement(self._choose)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Place turns that have become ready."""
+        """Update the length predictor, and assign ready turns to replicas."""
         if self._lengths is not None:
             self._lengths.on_event(event, view)
         return self._placement.on_event(event, view)

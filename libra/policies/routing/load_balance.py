@@ -1,9 +1,4 @@
-"""`load_balance`: routing by load alone.
-
-`least_connections` takes the replica with the fewest trajectories (or turns, when not sticky); `round_robin`
-takes the next in turn; `weighted` takes the one with the least load for its weight, by default its TP degree.
-With `sticky` a trajectory stays with the replica that served it, where its prefix is cached.
-"""
+"""The `load_balance` router, which ignores trajectory lengths."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -22,19 +17,19 @@ from libra.policies.routing.placement import Placement
 
 @dataclass(frozen=True, slots=True)
 class LoadBalanceConfig:
-    """Config of `load_balance`."""
+    """Settings of the `load_balance` router."""
 
     scheduler_type: Literal["load_balance"] = "load_balance"
     load_balance_strategy: Literal["least_connections", "round_robin", "weighted"] = "least_connections"
-    """Choose the least loaded replica, the next in turn, or the least loaded relative to its weight."""
+    """Choose the least loaded replica, the next in round-robin order, or the least loaded relative to its weight."""
     sticky: bool = True
     """Keep all turns of a trajectory on one replica."""
     max_queue_length: int = 100
-    """Maximum trajectories per replica, or turns if `sticky` is false."""
+    """The maximum number of trajectories per replica, or of in-flight turns if `sticky` is false."""
     weights: dict[int, float] = field(default_factory=dict[int, float])
-    """Relative capacity by TP size for `weighted`; the default is the TP size itself."""
+    """The relative capacity of each TP size, for the `weighted` strategy. The default is the TP size itself."""
     rotate_ties: bool = False
-    """Let `least_connections` take equally loaded replicas in turn, and not the first of them."""
+    """Make `least_connections` break ties round-robin, instead of taking the first replica."""
 
     def __post_init__(self) -> None:
         if self.max_queue_length < 1:
@@ -46,13 +41,18 @@ class LoadBalanceConfig:
 
 
 class LoadBalance:
-    """See the module."""
+    """Routes by replica load alone, using least connections, round-robin or weighted load.
+
+    `least_connections` picks the replica with the fewest trajectories, or the fewest turns if not `sticky`.
+    `weighted` divides the load by a weight, by default the TP size. With `sticky`, a trajectory stays on the
+    replica that caches its prefix.
+    """
 
     def __init__(self, config: LoadBalanceConfig, rng: np.random.Generator) -> None:
         self._config = config
         self._placement = Placement(self._choose)
         self._last = ReplicaId(-1)
-        self._ids: list[ReplicaId] = []  # of all replicas, rising
+        self._ids: list[ReplicaId] = []  # All replica ids, sorted.
         self._pick = {
             "least_connections": self._least,
             "round_robin": self._next_in_turn,
@@ -60,7 +60,7 @@ class LoadBalance:
         }[config.load_balance_strategy]
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Place turns that have become ready."""
+        """Assign ready turns to replicas."""
         return self._placement.on_event(event, view)
 
     def _choose(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[ReplicaId, str] | None:
@@ -96,7 +96,7 @@ class LoadBalance:
         return self._next_below(view, self._config.max_queue_length)
 
     def _next_below(self, view: ClusterView, limit: int) -> tuple[ReplicaId, str] | None:
-        if len(self._ids) != len(view.replicas):  # replicas are added, never taken off the list
+        if len(self._ids) != len(view.replicas):  # Replicas are added but never removed.
             self._ids = sorted(view.replicas)
         ids = self._ids
         first = bisect_right(ids, self._last)

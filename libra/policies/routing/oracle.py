@@ -1,11 +1,4 @@
-"""`oracle`: the routing of `cmlfq_cost` by one who knows how long each trajectory will be. In the simulator only.
-
-It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it. The lengths
-come through a port that the executor does not have. Once nobody waits to be started, the longest decide when all is
-over, and lengths that are known bear a power that weighs them more; before, what counts is how soon places get free.
-Arrivals, tools and replicas to come it does not look at, so it is a strong policy and no bound: for those see
-docs/comparing.md.
-"""
+"""The `oracle` router, a simulator-only baseline that knows every trajectory's true length."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -27,21 +20,21 @@ from libra.policies.routing.soonest_finish import SoonestFinish, TurnMoves
 
 @dataclass(frozen=True, slots=True)
 class OracleConfig:
-    """Config of `oracle`."""
+    """Settings of the `oracle` router."""
 
     scheduler_type: Literal["oracle"] = "oracle"
     backlog_power: float = 1.0
-    """Exponent on finish times in the objective while trajectories wait to start."""
+    """The exponent on finish times in the routing objective while trajectories are waiting to start."""
     power: float = 1.5
-    """Exponent on finish times once the backlog is empty; higher values favour long trajectories."""
+    """The exponent on finish times once no trajectory is waiting to start. Higher values favour long trajectories."""
     care: float = 1.0
-    """Weight of the delay caused to other trajectories; 0 ignores it."""
+    """The weight of the delay that a placement causes to the replica's other trajectories. 0 ignores it."""
     min_gain: float = 0.05
-    """Minimum gain of a migration between turns, relative to the cost of staying."""
+    """The minimum gain for a migration between turns, as a fraction of the cost of staying."""
     turn_moves: int = 4
-    """Maximum mid-turn migrations per poll, except to a new replica; 0 disables all of them."""
+    """The maximum mid-turn migrations per metrics poll. Moves to a new replica are exempt, but 0 disables all."""
     turn_min_gain: float = 0.2
-    """Minimum gain of a mid-turn migration, relative to the cost of staying."""
+    """The minimum gain for a mid-turn migration, as a fraction of the cost of staying."""
 
     def __post_init__(self) -> None:
         if min(self.power, self.backlog_power) < 1 or self.care < 0 or self.turn_moves < 0:
@@ -58,7 +51,15 @@ class OracleConfig:
 
 
 class Oracle:
-    """See the module."""
+    """Routes like `cmlfq_cost`, but with true trajectory lengths, which only the simulator knows.
+
+    It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it.
+    While trajectories wait to start, the goal is to free slots early. After that, the longest trajectories
+    determine the end time, and exact lengths allow an exponent that favours them.
+
+    It does not foresee arrivals, tool calls or new replicas, so it is a strong policy but not a bound. For
+    bounds, see docs/comparing.md.
+    """
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class Oracle:
         self._router = SoonestFinish(finish, self._rest, turn_moves, moves=moves)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Place turns that have become ready; on a poll, move some in mid-turn."""
+        """Assign ready turns to replicas, and migrate some running turns on a metrics poll."""
         config = self._config
         self._finish.loads.weigh_by(config.backlog_power if view.backlog else config.power)
         return self._router.on_event(now, event, view)

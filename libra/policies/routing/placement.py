@@ -1,7 +1,7 @@
-"""The loop that routers share: finds the trajectories that need a replica and queues those that get none.
+"""The dispatch loop that routers share, which submits ready turns and queues those without a replica.
 
-A router supplies `choose(trajectory, view) -> replica or None`, which is called when a turn is ready. Queued
-trajectories are retried by `rank`, then by arrival, when capacity may have appeared. The first failure ends the pass,
+A router supplies `choose(trajectory, view)`, which is called when a turn is ready. Queued trajectories are
+retried by `rank`, then by arrival, whenever capacity may have been freed. The first failure ends the pass,
 which bounds its cost and keeps later arrivals from overtaking.
 """
 
@@ -20,43 +20,49 @@ T = TypeVar("T")
 
 
 class WaitingLine(Generic[T]):
-    """A queue ordered by rank, then by arrival. Adding and taking out cost time logarithmic in its length."""
+    """A priority queue ordered by rank, then by arrival, with O(log n) insertion and removal."""
 
     __slots__ = ("_number", "heap")
 
     def __init__(self) -> None:
-        self.heap: list[tuple[int, int, T]] = []  # to be read only: whether it is empty, without a call
-        self._number = 0  # breaks ties, so what waits is never compared
+        # Read-only. Public so that emptiness can be tested without a call.
+        self.heap: list[tuple[int, int, T]] = []
+        self._number = 0  # Breaks ties, so that entries are never compared.
 
     def __len__(self) -> int:
         return len(self.heap)
 
     @property
     def first(self) -> T:
-        """Who is next. Raises IndexError when nobody waits."""
+        """The entry at the head of the queue. Raises IndexError if the queue is empty."""
         return self.heap[0][2]
 
     @property
     def first_rank(self) -> int:
-        """The rank of who is next. Raises IndexError when nobody waits."""
+        """The rank of the entry at the head of the queue. Raises IndexError if the queue is empty."""
         return self.heap[0][0]
 
     def add(self, who: T, rank: int = 0) -> None:
-        """Get in line."""
+        """Enqueue an entry. Lower ranks come first."""
         heappush(self.heap, (rank, self._number, who))
         self._number += 1
 
     def pop(self) -> T:
-        """Take out who is next."""
+        """Remove and return the entry at the head of the queue."""
         return heappop(self.heap)[2]
 
 
 Choose: TypeAlias = Callable[[TrajectoryView, ClusterView], tuple[ReplicaId, str] | MigrateTrajectory | None]
-"""A ready replica for the trajectory's next turn and the reason, or `None` when it has to wait. Or a copy of its
-cache that goes before: once this has ended the trajectory is offered again."""
+"""A router's callback, which returns a ready replica for a trajectory's next turn and a reason, or None to
+wait.
+
+It may instead return a KV cache migration, and is called again when that has ended.
+"""
 
 Rank: TypeAlias = Callable[[TrajectoryView], int]
-"""Lower is served first: among those that wait, and in engines that order by priority. Asked when it is ready."""
+"""A callback that gives a ready turn's priority, in the router's queue and in priority-scheduled engines.
+Lower is first.
+"""
 
 _READY: Final = Place.READY
 _SERVING: Final = ReplicaStatus.READY
@@ -66,9 +72,13 @@ _CHOICE: Final = (
 
 
 class Placement:
-    """Turns events into `SubmitTurn` actions by a router's `choose`; first come first served without a `rank`.
+    """A helper for routers that submits each ready turn to a replica, or queues it until one has capacity.
 
-    max_tokens: of each `SubmitTurn`. `choose` is asked again for the rest of a longer turn.
+    Args:
+        choose: Returns a replica id and a reason for a trajectory's next turn, or None to wait.
+        rank: Returns a turn's priority, lowest first. The default is first come, first served.
+        max_tokens: The token limit of each `SubmitTurn`, or 0 for none. `choose` is called again for the rest
+            of a longer turn.
     """
 
     __slots__ = ("_choose", "_max_tokens", "_rank", "_waiting")
@@ -91,11 +101,11 @@ class Placement:
         self._waiting: WaitingLine[TrajectoryId] = WaitingLine()
 
     def __len__(self) -> int:
-        """Trajectories that wait for room; those that were dropped meanwhile count until they are passed over."""
+        """Return the number of queued trajectories, including dropped ones that have not been purged yet."""
         return len(self._waiting)
 
     def on_event(self, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Submit the turn that has become ready, then those that waited if room may have appeared."""
+        """Submit the turn that this event made ready, or else retry queued turns if capacity may be free."""
         ready = became_ready(event, view)
         if ready is not None:
             return self.offer(ready, view)
@@ -109,12 +119,12 @@ class Placement:
                 | ev.TrajectoryFinished()
                 | ev.ReplicaReady()
                 | ev.WeightsLoaded()
-                | ev.TrainStepFinished()  # stale ones may have been dropped
-                | ev.ActionFailed()  # a replica that was to drain or stop serves on
-                | ev.MetricsSampled()  # now and then, whoever made room
+                | ev.TrainStepFinished()  # Stale trajectories may have been dropped.
+                | ev.ActionFailed()  # A replica that failed to drain or stop keeps serving.
+                | ev.MetricsSampled()  # A periodic retry, whatever freed the capacity.
                 | ev.PeerLoadsSampled()
-                | ev.TimerFired()  # the same: policies act on timers
-                | ev.ToolReturned()  # of one that a policy before this one dropped or migrated
+                | ev.TimerFired()  # Likewise, since policies act on timers.
+                | ev.ToolReturned()  # An earlier policy dropped or migrated this trajectory.
                 | ev.TrajectoryStarted()
                 | ev.TurnFailed()
                 | ev.TrajectoryMigrated()
@@ -125,13 +135,13 @@ class Placement:
                 return ()
 
     def offer(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[Action, ...]:
-        """Submit a turn that is ready, or let it wait."""
+        """Return the action that submits a trajectory's ready turn, or queue the turn and return nothing."""
         rank = 0
         if self._rank is not None:
             rank = self._rank(trajectory)
             if type(rank) is not int and not isinstance(rank, Integral):
                 raise WrongAnswer.of(self._rank, rank, "a rank must be a whole number")
-        # One that is under way goes before those that have not begun: its prefix is in memory.
+        # A running trajectory goes ahead of those that have not started, because its prefix is cached.
         if not self._waiting.heap or rank < self._waiting.first_rank or _is_home_ready(trajectory, view):
             chosen = self._choose(trajectory, view)
             if chosen is not None:
@@ -145,7 +155,7 @@ class Placement:
             rank = waiting.first_rank
             trajectory = view.trajectories.get(waiting.first)
             if trajectory is None or not wants_replica(trajectory):
-                waiting.pop()  # one that migrates is offered again when that has ended
+                waiting.pop()  # A migrating trajectory is offered again after its migration.
                 continue
             chosen = self._choose(trajectory, view)
             if chosen is None:
@@ -174,20 +184,26 @@ class Placement:
 
 
 def others_are_waking(view: ClusterView) -> bool:
-    """Whether colocated replicas are still waking. The first one up would otherwise take every waiting turn."""
+    """Return whether any colocated replica is still waking up.
+
+    Routers wait for all of them, or the first one up would take every queued turn.
+    """
     starting = ReplicaStatus.STARTING
     return view.trainer.colocated and any(each.status is starting for each in view.replicas.values())
 
 
 def wants_replica(trajectory: TrajectoryView) -> bool:
-    """Whether its next turn may be submitted now."""
+    """Return whether the trajectory's next turn can be submitted now: it is ready and not migrating."""
     return trajectory.place is _READY and not trajectory.migrating
 
 
 def became_ready(event: ev.Event, view: ClusterView) -> TrajectoryView | None:
-    """The trajectory whose turn may be submitted since this event; `None` where a policy before has dropped it."""
+    """Return the trajectory whose next turn this event made ready, or None.
+
+    The result is also None if an earlier policy has dropped the trajectory.
+    """
     match event:
-        case ev.TurnFinished():  # the most frequent one: no need to look through the others
+        case ev.TurnFinished():  # The most frequent event, so skip the other cases.
             return None
         case ev.ToolReturned() | ev.TrajectoryStarted() | ev.TurnFailed() | ev.TrajectoryMigrated():
             trajectory_id = event.trajectory_id

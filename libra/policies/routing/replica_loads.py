@@ -1,18 +1,19 @@
-"""How loaded each replica is, in the terms that decide how fast it decodes, and how fast that is.
+"""A model of each rollout replica's load and the resulting decode step time.
 
-A replica with n trajectories that hold C tokens of context decodes a token for each of them in
+A replica with n trajectories and C tokens of context takes, per decode step,
 
     s = (a0 + a1 n + c C) * f * max(1, C / capacity, n / max_num_seqs)        seconds
 
-a0, a1, c: the decode coefficients of its cost (`libra.cost.serving.step_time.ReplicaCost`). f: how much slower it has
-been than that, learned from its own turns. The last factor: more than fits takes turns. Trajectories in a tool count
-in full, since they come back: counting them half or not at all made longer runs (docs/reference/routers.md).
+The decode coefficients a0, a1 and c come from `libra.cost.serving.step_time.ReplicaCost`, and f is a slowdown
+learned from the replica's turns. The last factor models time-sharing under overload. Trajectories in a tool
+call count in full, since they return. Counting them half or not at all made runs longer
+(docs/reference/routers.md).
 
-Trajectories of other routers on the same replicas (`ReplicaView.peer_resident`) count in n, and in C with the mean
-context of those booked here; nobody knows how long they go on, so their delay is weighed by nobody.
+Other routers' trajectories (`ReplicaView.peer_resident`) count in n, and in C with the mean context of this
+router's. Their remaining lengths are unknown, so delays to them are ignored.
 
-Arrays have an entry for each replica ever seen, in the order of their ids as they came up. Guarantees: the sums are
-those of the booked trajectories, and no clock that jumps moves `f` by more than a factor of `_MAX_FACTOR`.
+Arrays have one entry for each replica ever seen, in order of appearance. The sums always match the tracked
+trajectories, and a clock jump cannot move `f` by more than a factor of `_MAX_FACTOR`.
 """
 
 from collections.abc import Mapping
@@ -31,15 +32,15 @@ Floats = npt.NDArray[np.float64]
 Ints = npt.NDArray[np.int64]
 
 _MEMORY: Final = 64.0
-"""Turns over which a replica's speed is averaged."""
+"""The number of turns over which a replica's decode speed is averaged."""
 _MIN_TOKENS: Final = 16
-"""Tokens that a turn must have for its speed to count: shorter ones are mostly waiting and rounding."""
+"""The minimum tokens for a turn's decode speed to count. Shorter turns mostly measure waiting and rounding."""
 _MAX_FACTOR: Final = 50.0
-"""Bound on the learned slowness either way."""
+"""The bound, in either direction, on a replica's ratio of measured to modelled decode time."""
 
 
 class Load:
-    """What a trajectory adds to the replica at `index`, since `since_s`."""
+    """One trajectory's predicted remaining tokens and context on the replica at `index`, since `since_s`."""
 
     __slots__ = ("context_tokens", "index", "rest_tokens", "since_s", "weight")
 
@@ -48,15 +49,18 @@ class Load:
         self.rest_tokens = rest_tokens
         self.context_tokens = context_tokens
         self.since_s = since_s
-        self.weight = 0.0  # while it is booked: rest_tokens ** power
+        self.weight = 0.0  # Set to rest_tokens ** power by `ReplicaLoads.book`.
 
 
 class ReplicaLoads:
-    """See the module.
+    """Tracks the trajectories assigned to each replica, and predicts each replica's decode step time.
 
-    num, context_tokens: trajectories booked and their context. weight: sum over them of rest_tokens ** power, of whom
-    a slower step delays. weight_less: likewise of rest_tokens ** (power - 1), of whom a pause delays. closed: 0 for a
-    replica that accepts turns, infinite for others; all_open: it is 0 for all.
+    Attributes:
+        num, context_tokens: Each replica's number of trajectories, and their total context.
+        weight: The sum of rest_tokens ** power, which scales the cost of a slower step.
+        weight_less: The sum of rest_tokens ** (power - 1), which scales the cost of a pause.
+        closed: 0 for a replica that accepts turns, and infinity otherwise.
+        all_open: Whether every replica accepts turns.
     """
 
     def __init__(self, costs: Mapping[int, ReplicaCost], power: float) -> None:
@@ -67,23 +71,23 @@ class ReplicaLoads:
         self._costs = costs
         self._state: Floats = np.zeros((14, 0))
         self.all_open = True
-        self._stale: set[int] = set()  # indices whose step time has changed
+        self._stale: set[int] = set()  # The indices whose step time must be recomputed.
         self._grow([], [])
 
     def book(self, trajectory_id: TrajectoryId, load: Load) -> None:
-        """The trajectory, booked nowhere else, loads its replica from now on."""
+        """Add a trajectory's load to its replica. The trajectory must not already be tracked."""
         self.by_trajectory[trajectory_id] = load
         load.weight = load.rest_tokens**self.power
         self._add(load, 1.0)
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
-        """It loads none any more; no effect where it did not."""
+        """Remove a trajectory's load from its replica, if it is tracked."""
         load = self.by_trajectory.pop(trajectory_id, None)
         if load is not None:
             self._add(load, -1.0)
 
     def weigh_by(self, power: float) -> None:
-        """Take `power` from now on, for what is booked already as well. Linear in that where it is another."""
+        """Set the exponent on remaining tokens and, if it changed, reweight all trajectories in linear time."""
         if power == self.power:
             return
         self.power = power
@@ -95,7 +99,7 @@ class ReplicaLoads:
 
     def _add(self, load: Load, sign: float) -> None:
         index, weight = load.index, sign * load.weight
-        # `array[index] += x` makes two numpy scalars on its way.
+        # `array[index] += x` would allocate two numpy scalars.
         num, context_tokens, weights, weight_less = (
             self.num,
             self.context_tokens,
@@ -109,13 +113,13 @@ class ReplicaLoads:
         self._stale.add(index)
 
     def now_s(self) -> Floats:
-        """s of every replica as it is loaded."""
+        """Return each replica's predicted decode step time under its current load."""
         if self._stale:
             self._refresh()
         return self._now_s
 
     def _refresh(self) -> None:
-        """What step times are made of is kept: a decision changes two entries at most."""
+        """Recompute the cached step times of replicas whose load changed, at most two per routing decision."""
         for index in self._stale:
             cost, num = self._coefficients[index], self.num.item(index) + self._peers.item(index)
             self._held_tokens[index] = held = self.context_tokens.item(index) + self._peer_tokens.item(index)
@@ -129,7 +133,11 @@ class ReplicaLoads:
         self._stale.clear()
 
     def with_one_more_s(self, context_tokens: Floats | float) -> Floats:
-        """s of every replica with one more trajectory of so much context, a number or [k, 1] for k of them apart."""
+        """Return each replica's predicted decode step time if one more trajectory were added.
+
+        Args:
+            context_tokens: That trajectory's context length, or a [k, 1] array of k alternatives.
+        """
         if self._stale:
             self._refresh()
         step_s = self._held_tokens + context_tokens
@@ -142,7 +150,7 @@ class ReplicaLoads:
         return step_s
 
     def step_s_at(self, at: Ints, num: Floats, context_tokens: Floats) -> Floats:
-        """s of the replicas at the indices `at`, [k]; likewise the loads."""
+        """Return the decode step times of the replicas at indices `at` under the given loads, all of shape [k]."""
         num, context_tokens = num + self._peers[at], context_tokens + self._peer_tokens[at]
         crowded = np.maximum(
             np.maximum(context_tokens * self._per_capacity[at], num * self._per_seq_limit[at]), 1.0
@@ -151,9 +159,9 @@ class ReplicaLoads:
         return step * crowded * self._factor[at]
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Learn a replica's speed from a turn; follow replicas and trajectories that come and go."""
+        """Learn replica speeds from finished turns, and track changes to the replicas and trajectories."""
         match event:
-            case ev.ToolReturned():  # half of all events: not to be compared with all the rest
+            case ev.ToolReturned():  # These are half of all events, so skip the other cases.
                 pass
             case ev.TurnFinished():
                 self._learn_speed(event)
@@ -176,14 +184,14 @@ class ReplicaLoads:
                 pass
 
     def sweep(self, view: ClusterView) -> None:
-        """Trajectories that were dropped load nothing; no event says so."""
+        """Remove the loads of dropped trajectories, which are no longer in the view."""
         live = view.trajectories
         for gone in [known for known in self.by_trajectory if known not in live]:
             self.forget(gone)
 
     def see(self, view: ClusterView) -> None:
-        """Which replicas there are, and which accept turns."""
-        if len(self.ids) != len(view.replicas):  # replicas are added, never taken off the list
+        """Refresh the list of replicas, their capacities, and which of them accept turns."""
+        if len(self.ids) != len(view.replicas):  # Replicas are added but never removed.
             ids = self.ids + [replica for replica in view.replicas if replica not in self.index]
             self._grow(ids, [view.replicas[replica].tp for replica in ids])
             self._see_peers(view)
@@ -198,7 +206,7 @@ class ReplicaLoads:
         self._stale = set(range(len(self.ids)))
 
     def _see_peers(self, view: ClusterView) -> None:
-        """Theirs are taken to hold the context that a trajectory booked here holds on average."""
+        """Update other routers' load, assuming that their trajectories have this router's mean context length."""
         num = float(self.num.sum())
         mean_tokens = float(self.context_tokens.sum()) / num if num else 0.0
         for index, replica_id in enumerate(self.ids):
@@ -211,13 +219,13 @@ class ReplicaLoads:
             return
         seen_s = (event.finished_s - event.first_token_s) / (event.output_tokens - 1)
         if seen_s > 0.0:
-            expected_s = self.now_s().item(index) / self._factor.item(index)  # by its cost alone
+            expected_s = self.now_s().item(index) / self._factor.item(index)  # Without the learned factor.
             ratio = min(_MAX_FACTOR, max(1 / _MAX_FACTOR, seen_s / expected_s))
             self._factor[index] += (ratio - self._factor[index]) / _MEMORY
             self._stale.add(index)
 
     def _grow(self, ids: list[ReplicaId], degrees: list[int]) -> None:
-        """Take in replicas after those that are known, loaded with nothing and closed until they are seen."""
+        """Extend the arrays for new replicas, which start empty and unavailable until `see` checks them."""
         known = len(self.ids)
         self.ids = ids
         self.index = {replica_id: index for index, replica_id in enumerate(ids)}
@@ -235,9 +243,9 @@ class ReplicaLoads:
         self.num, self.context_tokens, self.weight, self.weight_less = state[:4]
         self._factor, self.closed, self._per_capacity, self._per_seq_limit = state[4:8]
         self._now_s, self._fixed_s, self._least_crowded, self._held_tokens = state[8:12]
-        self._peers, self._peer_tokens = state[12:]  # of other routers
+        self._peers, self._peer_tokens = state[12:]  # Other routers' load.
         self._stale = set(range(len(ids)))
 
     def _cost_of(self, tp: int) -> ReplicaCost:
-        """Of a degree that the experiment did not name: the nearest that it did. The speed is learned anyway."""
+        """Return the cost model of the nearest configured TP size. The learned speed corrects any mismatch."""
         return self._costs[min(self._costs, key=lambda known: (abs(log(known / tp)), known))]

@@ -1,8 +1,7 @@
-"""A router that sends each turn where all trajectories together finish soonest, by whatever lengths it is told.
+"""The routing core that `cmlfq_cost` and `oracle` share, which minimizes the total finish time.
 
-`cmlfq_cost` and `oracle` are this with estimated and with true lengths, so what lies between them is foresight alone.
-On a poll a few trajectories in mid-turn are moved as well; where engines copy caches, moves go ahead as tools begin.
-A replica that comes up may take its whole share at once: while it was away the others took all turns, and queue them.
+One uses estimated lengths and the other true ones, so the gap between them measures only the value of
+foresight.
 """
 
 from collections.abc import Iterable, Iterator
@@ -19,16 +18,27 @@ from libra.policies.routing.placement import Placement
 
 @dataclass(frozen=True, slots=True)
 class TurnMoves:
-    """Of trajectories in mid-turn. limit: that one poll may move; min_gain: as a share of what staying costs."""
+    """The limits on migrating trajectories in the middle of a turn.
+
+    Attributes:
+        limit: The maximum migrations per metrics poll.
+        min_gain: The minimum gain, as a fraction of the cost of staying.
+    """
 
     limit: int
     min_gain: float
 
 
 class SoonestFinish:
-    """See the module.
+    """Routes each turn to the replica that minimizes the total predicted finish time of all trajectories.
 
-    moves: None where no cache is copied. about: said before the number of tokens in a reason.
+    Each metrics poll may also migrate a few running turns. A replica that has just started may take its whole
+    share at once, because the others queued up all turns while it was down.
+
+    Args:
+        rest_of: Predicts a trajectory's remaining output tokens.
+        moves: Starts KV cache migrations as tool calls begin, or None if engines cannot copy caches.
+        about: A prefix for the token count in each action's reason.
     """
 
     def __init__(
@@ -49,7 +59,7 @@ class SoonestFinish:
         self._now = 0.0
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Place turns that have become ready. To be called with every event, once the lengths know of it."""
+        """Place ready turns and start migrations. Call this on every event, after updating the length predictor."""
         self._now = now
         self.finish.on_event(event, view)
         if self.moves is not None:
@@ -67,7 +77,10 @@ class SoonestFinish:
         yield from self._placement.on_event(event, view)
 
     def _move_turns(self, event: MetricsSampled | ReplicaReady, view: ClusterView) -> Iterator[Action]:
-        """A turn that moves ends, keeps its tokens, and is placed anew."""
+        """Place queued turns, then abort running turns that would be better off on another replica.
+
+        An aborted turn keeps its tokens and is placed again.
+        """
         yield from self._placement.on_event(event, view)
         limit, min_gain = self._turn_moves.limit, self._turn_moves.min_gain
         if limit and isinstance(event, ReplicaReady):

@@ -1,13 +1,4 @@
-"""`srpt`: shortest or longest predicted remaining processing time first.
-
-The remaining length is predicted for every turn (`libra.policies.causal.length`). It orders the router's queue and,
-under `scheduling_policy: priority`, the engines' queues. `shortest` minimises the mean finish time. `longest` starts
-the tail early, so a batch ends sooner (Heddle, arXiv 2603.28101).
-
-A new trajectory goes to the replica with the least predicted work per weight, by default its TP size. It stays with
-its prefix cache unless that replica has `rebalance_ratio` times the work of the best one and enough remains to pay
-for a prefill. Until a trajectory has finished, all count as equally long.
-"""
+"""The `srpt` router, which schedules by predicted remaining processing time."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -29,7 +20,11 @@ Floats = npt.NDArray[np.float64]
 
 
 class WorkLedger:
-    """Predicted tokens left on each replica. weight_of: capacity of a TP degree; work is counted per capacity."""
+    """Tracks the predicted remaining tokens on each replica, relative to its capacity.
+
+    Args:
+        weight_of: Returns the relative capacity of a TP size.
+    """
 
     def __init__(self, weight_of: Callable[[int], float]) -> None:
         self._weight_of = weight_of
@@ -43,7 +38,7 @@ class WorkLedger:
         return len(self._booked)
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Forget trajectories that are finished or were dropped."""
+        """Remove the work of finished and dropped trajectories."""
         match event:
             case ev.TrajectoryFinished():
                 self.forget(event.trajectory_id)
@@ -55,29 +50,30 @@ class WorkLedger:
                 pass
 
     def book(self, trajectory_id: TrajectoryId, replica_id: ReplicaId, tokens: float) -> None:
-        """The trajectory is to generate so much there; what was booked for it before is forgotten."""
+        """Assign a trajectory's predicted remaining tokens to a replica, replacing any earlier assignment."""
         self.forget(trajectory_id)
         index = self._index[replica_id]
         self._booked[trajectory_id] = (index, tokens)
         self._work[index] += tokens
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
-        """The trajectory loads nobody any more."""
+        """Remove a trajectory's predicted tokens from its replica's load."""
         booked = self._booked.pop(trajectory_id, None)
         if booked is not None:
             index, tokens = booked
             self._work[index] -= tokens
 
     def load(self, replica_id: ReplicaId, view: ClusterView) -> float:
-        """Tokens outstanding for the capacity of a replica that the view shows."""
+        """Return a replica's predicted remaining tokens divided by its capacity. It must be in `view`."""
         self._see(view)
         index = self._index[replica_id]
         return float(self._work[index] * self._per_weight[index])
 
     def least(self, tokens: float, view: ClusterView, cap: int) -> tuple[ReplicaId, float] | None:
-        """The ready replica that would have least work per capacity with so many tokens more, and that load.
+        """Return the ready replica with the least work per capacity after adding `tokens`, and that load.
 
-        Those with `cap` trajectories or more are passed over; `None` where none is left. The lowest id of equals.
+        Replicas with `cap` or more trajectories are skipped, and the result is None if none remains. Ties go
+        to the replica that was added first.
         """
         self._see(view)
         loads = (self._work + tokens) * self._per_weight
@@ -92,7 +88,7 @@ class WorkLedger:
         return None
 
     def _see(self, view: ClusterView) -> None:
-        if len(self._ids) == len(view.replicas):  # replicas are added, never taken off the list
+        if len(self._ids) == len(view.replicas):  # Replicas are added but never removed.
             return
         self._ids += [replica_id for replica_id in view.replicas if replica_id not in self._index]
         self._index = {replica_id: index for index, replica_id in enumerate(self._ids)}
@@ -101,31 +97,37 @@ class WorkLedger:
 
 
 _UNKNOWN_TOKENS: Final = 1_000.0
-"""Rest of each trajectory while nothing has finished. Only that it is the same for all matters."""
+"""The remaining length assumed until some trajectory has finished. It only needs to be the same for all."""
 _PREFILL_PER_DECODE: Final = 16
-"""Prompt tokens whose prefill is as dear as generating one token, everybody's waiting included: a replica prefills
-some 500 times faster than it decodes one sequence (docs/reference/costs.md), and some 30 wait meanwhile."""
+"""The number of prompt tokens whose prefill costs as much as decoding one token, counting the delay to
+others.
+
+Prefill is about 500 times faster than decoding one sequence (docs/reference/costs.md), but about 30 sequences
+wait for it.
+"""
 _MAX_PRIORITY: Final = 2**31 - 1
-"""Fits the integer of any engine."""
+"""The largest request priority, chosen to fit any engine's integer type."""
 
 
 @dataclass(frozen=True, slots=True)
 class SrptConfig:
-    """Config of `srpt`."""
+    """Settings of the `srpt` router."""
 
     scheduler_type: Literal["srpt"] = "srpt"
     order: Literal["shortest", "longest"] = "shortest"
     """Serve the shortest or the longest predicted remaining work first."""
     weights: dict[int, float] = field(default_factory=dict[int, float])
-    """Relative capacity by TP size; the default is the TP size itself."""
+    """The relative capacity of each TP size. The default is the TP size itself."""
     rebalance_ratio: float = 2.0
-    """Migrate from a replica with this many times the best replica's work per weight; 0 never migrates."""
+    """Migrate a trajectory if its replica has this many times the best replica's work per weight. 0 disables this."""
     max_queue_length: int = 100
-    """Maximum trajectories per replica."""
+    """The maximum number of trajectories per replica."""
     cmlfq_tree_path: str = ""
-    """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
+    """The file stem for saving the trajectory history. A relative path is under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
-    """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    """A saved trajectory history to start from: `<stem>.json`, its stem or one log, relative to the
+    experiment file.
+    """
 
     def __post_init__(self) -> None:
         if any(weight <= 0 for weight in self.weights.values()):
@@ -139,7 +141,16 @@ class SrptConfig:
 
 
 class Srpt:
-    """See the module."""
+    """Serves the trajectories with the shortest, or longest, predicted remaining length first.
+
+    The remaining length is predicted for every turn (`libra.policies.causal.length`). It orders the router's
+    queue and, under `scheduling_policy: priority`, the engines' queues. `shortest` minimises the mean finish
+    time. `longest` starts the tail early, so a batch ends sooner (Heddle, arXiv 2603.28101).
+
+    A new trajectory goes to the replica with the least predicted work per weight, by default its TP size. It
+    stays with its prefix cache unless that replica has `rebalance_ratio` times the work of the best one, and
+    enough tokens remain to pay for a prefill. Until some trajectory has finished, all count as equally long.
+    """
 
     sets_priorities = True
 
@@ -152,7 +163,7 @@ class Srpt:
         self._placement = Placement(self._choose, self._rank)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
-        """Learn from what has finished; place turns that have become ready."""
+        """Learn lengths from finished trajectories, and assign ready turns to replicas."""
         self._lengths.on_event(event, view)
         self._work.on_event(event, view)
         return self._placement.on_event(event, view)
