@@ -11,8 +11,8 @@ Durations are stored as fractions of the cycle, l = L / C. Each limit is solved 
 cycle that it allows, in steps. Arrays over t have a row for each of `_TRAIN_SHARES`.
 
 The first limit is on the batches ahead. Each weight sync admits one more batch, and a step needs a batch of
-complete groups. It has one once at most A batches are unfinished. By then the started batches have the ages S
-- T, 2 S - T, 3 S - T, ..., so S is the least time with
+complete groups. It has one once at most A batches are unfinished. By then the started batches have the ages
+S - T, 2 S - T, 3 S - T, ..., so S is the least time with
 
     sum over j = 1, 2, ... of P(a batch slot takes longer than j S - T to fill)  <=  A.            (1)
 

@@ -91,8 +91,7 @@ class SteadyState:
             pace = Pace(problem, durations_s, sizes, num_draws)
             lives_in_steps, num_started = pace.lives_in_steps, problem.batch_size * pace.started
             # Other batches do not delay the longest trajectory while it waits for a tool:
-            #     concurrent trajectories = its own batch + the fraction of its time spent generating * the
-            # others
+            #     concurrent trajectories = its own batch + its fraction of time generating * the others
             chance = chance_of_longest(durations_s, num_draws)
             generating = 1 - float(chance @ sizes.waits_s) / float(chance @ durations_s)
             own = problem.cycle.num_beginning
