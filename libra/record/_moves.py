@@ -1,5 +1,5 @@
 # pyright: standard
-"""Finds where trajectories changed their replica, with the reason that a policy gave."""
+"""Finds the turns at which trajectories switched replicas, and the policy's reason for each."""
 
 from typing import Final
 
@@ -10,9 +10,9 @@ _COLUMNS: Final = ["t_s", "trajectory_id", "source", "target", "policy", "reason
 
 
 def moves(actions: Frame) -> Frame:
-    """Return a row for each turn that was submitted to another replica than its trajectory's turn before.
+    """Return a row for each turn submitted to a different replica than its trajectory's previous turn.
 
-    The reason is that of the abort, eviction or migration just before it, and otherwise that of the submission.
+    The reason comes from the immediately preceding abort, eviction or migration, or else from the submission.
     """
     steering = actions.loc[actions["type"].isin(["SubmitTurn", *_CAUSES]), ["type", "replica_id", *_COLUMNS]]
     steering = steering.astype({"type": object, "policy": object, "reason": object})

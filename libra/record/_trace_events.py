@@ -1,7 +1,7 @@
 # pyright: standard
-"""Builds the entries of Google's Trace Event Format from frames, a whole column at a time.
+"""Builds events in Google's Trace Event Format from DataFrames, a whole column at a time.
 
-A run of 100,000 turns has half a million entries, so none becomes a Python object.
+A run of 100,000 turns has half a million events, so no Python object is created per event.
 """
 
 import json
@@ -16,15 +16,18 @@ import pyarrow.compute
 
 from libra.record.frames import Frame
 
-_compute: Any = pyarrow.compute  # Its functions are generated, and have no types.
+_compute: Any = pyarrow.compute  # Its functions are generated, so they have no type hints.
 _TEXT: Final = pa.large_string()
 _ORDER: Final = {"M": 0, "e": 1, "C": 3, "s": 3, "f": 4}
-"""At the same time an interval ends before the next begins. Counters and flows follow what they belong to."""
+"""The sort rank of each trace event phase, which breaks ties between equal timestamps.
+
+An interval ends before the next begins, and counters and flows follow the events they belong to.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Entries:
-    """Entries as JSON texts, with the time and the rank by which each is sorted."""
+    """A batch of JSON-encoded trace events, with timestamps and tie-breaking ranks for sorting."""
 
     texts: pa.Array
     times_us: npt.NDArray[np.float64]
@@ -32,7 +35,7 @@ class Entries:
 
 
 def entries(phase: str, at_s: Any, args: Frame | None = None, *, rank: Any = None, **fields: Any) -> Entries:
-    """Return an entry for each time. A field is one value for all of them, or a column."""
+    """Build one trace event per time in `at_s`. Each field is either a shared value or a column."""
     times_us = microseconds(at_s)
     if not len(times_us):
         return Entries(pa.array([], _TEXT), times_us, np.zeros(0, np.int64))
@@ -45,16 +48,16 @@ def entries(phase: str, at_s: Any, args: Frame | None = None, *, rank: Any = Non
 
 
 def slices(spans: Frame, args: Frame | None = None, **fields: Any) -> Entries:
-    """Return complete events, for what a track does alone. spans: two columns, the start and the end."""
+    """Build complete ("X") trace events for non-overlapping (start, end) `spans` on a track."""
     start_s, end_s = spans.to_numpy(np.float64).T
     lengths_us = np.maximum(0.0, microseconds(end_s) - microseconds(start_s))
     return entries("X", start_s, args, dur=lengths_us, **fields)
 
 
 def overlapping(spans: Frame, args: Frame, **fields: Any) -> list[Entries]:
-    """Return pairs of async events, for intervals that overlap. spans: as for `slices`."""
+    """Build async begin and end trace events for (start, end) `spans` that may overlap."""
     start_s, end_s = spans.to_numpy(np.float64).T
-    # Viewers take a plain `id` as global, and would show the interval outside its process.
+    # Viewers treat a plain `id` as global, and would show the interval outside its process.
     ids = {"local": pa.array(np.arange(len(spans))).cast(_TEXT)}
     is_instant = microseconds(end_s) <= microseconds(start_s)
     return [
@@ -66,12 +69,12 @@ def overlapping(spans: Frame, args: Frame, **fields: Any) -> list[Entries]:
 
 
 def microseconds(seconds: Any) -> npt.NDArray[np.float64]:
-    """Return times as the format has them."""
+    """Convert seconds to microseconds, the trace format's unit."""
     return np.round(np.asarray(seconds, np.float64) * 1e6, 3)
 
 
 def as_json(parts: Iterable[Entries]) -> str:
-    """Return the trace's JSON object. Its entries are sorted by time, so equal runs give equal texts."""
+    """Serialize trace events to JSON, sorted by time so that identical runs give identical output."""
     parts = list(parts)
     texts = pa.concat_arrays([each.texts for each in parts])
     keys = [np.concatenate([each.ranks for each in parts]), np.concatenate([each.times_us for each in parts])]
@@ -81,7 +84,7 @@ def as_json(parts: Iterable[Entries]) -> str:
 
 
 def _members(fields: Mapping[str, Any]) -> list[Any]:
-    """Return the pieces between the braces of JSON objects: texts that all share, and columns of texts."""
+    """Return the JSON fragments of an object's members, as constant strings and string columns."""
     pieces: list[Any] = []
     for name, value in fields.items():
         pieces.append(f"{',' if pieces else ''}{json.dumps(name)}:")
@@ -93,7 +96,7 @@ def _members(fields: Mapping[str, Any]) -> list[Any]:
 
 
 def _as_json(column: Any) -> pa.Array:
-    """Return each value of a column as JSON."""
+    """Encode each value of a column as JSON."""
     values: Any = pa.array(column, from_pandas=True)
     if isinstance(values, pa.ChunkedArray):
         values = values.combine_chunks()

@@ -1,9 +1,9 @@
-"""A digest of each row of the wide tables, so that a changed value is found with its place.
+"""Per-row checksums for the `events` and `actions` tables, which locate a modified row.
 
-It guards a record against slips (a column edited by hand, rows lost or swapped by a tool), not against malice.
-Every cell is a 64-bit word; the digest is the sum over the cells, modulo 2^64, of word times an odd weight that
-belongs to the column. A change of one cell changes it always (an odd weight has an inverse), of several all
-but certainly; and it is one pass over the numbers of a batch.
+They detect accidents (a hand-edited column, rows lost or swapped by a tool), not tampering. Each cell becomes
+a 64-bit word, and the digest is the sum, modulo 2^64, of each word times its column's odd weight. Changing
+one cell always changes the digest, because odd weights are invertible, and changing several almost certainly
+does. Computing it takes one pass over a batch.
 """
 
 import hashlib
@@ -17,27 +17,28 @@ Words = npt.NDArray[np.uint64]
 
 
 def text_word(text: str) -> int:
-    """First eight bytes of SHA-256."""
+    """Hash a string to a 64-bit integer, using the first eight bytes of its SHA-256."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little")
 
 
 def weight(column: str) -> np.uint64:
-    """The weight of a column."""
+    """Return a column's odd 64-bit multiplier in the row checksum."""
     return np.uint64(text_word(f"weight of {column}") | 1)
 
 
 def number_words(values: npt.NDArray[Any]) -> Words:
-    """Bit patterns of int64, float64 or bool values."""
+    """Reinterpret int64, float64 or bool values as uint64 bit patterns."""
     if values.dtype == np.bool_:
         return values.astype(np.uint64)
     return np.ascontiguousarray(values).view(np.uint64)
 
 
 def table_sums(numbers: npt.NDArray[Any]) -> Words:
-    """Weighted sum over the fields of each element of a structured array."""
+    """Return each row's checksum, the weighted sum of its fields, for a structured array."""
     names = numbers.dtype.names or ()
     weights = np.array([weight(name) for name in names], dtype=np.uint64)
-    if names and numbers.dtype.itemsize == 8 * len(names):  # all of them 64-bit: one matrix product
+    # If all fields are 64-bit, one matrix product suffices.
+    if names and numbers.dtype.itemsize == 8 * len(names):
         return numbers.view(np.uint64).reshape(len(numbers), len(names)) @ weights
     total = np.zeros(len(numbers), dtype=np.uint64)
     for name, factor in zip(names, weights, strict=True):
@@ -46,10 +47,10 @@ def table_sums(numbers: npt.NDArray[Any]) -> Words:
 
 
 def text_words(codes: npt.NDArray[np.int32], texts: Sequence[str]) -> Words:
-    """Words of texts given by their codes."""
+    """Return the 64-bit hash of each value in a dictionary-encoded string column."""
     return np.array([text_word(text) for text in texts], dtype=np.uint64)[codes]
 
 
 def list_words(values: Sequence[tuple[float, ...]]) -> Words:
-    """Words of tuples of numbers."""
+    """Return the 64-bit hash of each tuple of numbers."""
     return np.array([text_word(repr(value)) for value in values], dtype=np.uint64)

@@ -1,7 +1,7 @@
-"""The directory format that records of single runs and of fleets share.
+"""The on-disk layout of a run record, shared by single-pipeline and multi-pipeline runs.
 
-A record holds Parquet tables, `summary.json`, `host.json`, and `manifest.json` with the hash of every table. It is
-written under a temporary name and renamed when it is complete.
+A record contains Parquet tables, `summary.json`, `host.json`, and `manifest.json` with the hash of every
+table. It is written under a temporary name and renamed when complete.
 """
 
 import json
@@ -20,7 +20,11 @@ EDITED = "was changed after the run"
 
 
 class RecordDraft:
-    """A record that is being written into `folder`. Raises UserError if it exists or cannot be created."""
+    """A run record that is staged in the temporary directory `folder` until it is committed.
+
+    Raises:
+        UserError: If `directory` exists and `overwrite` is false, or it cannot be created.
+    """
 
     def __init__(self, directory: Path, *, overwrite: bool = False) -> None:
         if directory.exists() and not overwrite:
@@ -51,7 +55,10 @@ class RecordDraft:
             atomic.commit_folder(self._directory, overwrite=False)
 
     def _replace(self) -> None:
-        """Swap the earlier record's files for the new ones; other files stay. Without a manifest it is no run."""
+        """Replace the existing record's files with the new ones, keeping unrelated files.
+
+        The manifest is moved last, because a directory without one is not treated as a run.
+        """
         directory = self._directory
         if (directory / "manifest.json").is_file():
             remove(reversed(record_files(directory)), directory)
@@ -63,12 +70,12 @@ class RecordDraft:
         self.discard()
 
     def discard(self) -> None:
-        """Remove what was written and not committed."""
+        """Delete the uncommitted files."""
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Read one of a record's JSON files. Raises UserError."""
+    """Read a JSON object from a record file, raising `UserError` if it is missing or corrupt."""
     try:
         content = json.loads(path.read_bytes())
     except FileNotFoundError as error:

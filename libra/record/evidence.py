@@ -1,14 +1,15 @@
-"""Stores the trajectory history that learning routers carry from run to run.
+"""Persists the completed trajectories that history-based routers learn from across runs.
 
-    <stem>.rank_<R>.jsonl    an append-only log that one writer, rank R, keeps: a line per completed trajectory
-    <stem>.json              a snapshot: the last `MAX_TRAJECTORIES` of all logs, made by rank 0 when it closes
+    <stem>.rank_<R>.jsonl    rank R's append-only log, with one line per completed trajectory
+    <stem>.json              a snapshot of the last `MAX_TRAJECTORIES` of all logs, written by rank 0 on close
 
-A log's header gives its version and the number of its first line. The snapshot records how far it covers each log, so
-nothing counts twice. Files hold trajectories and no prefix trees, which each reader builds under its own settings.
-Ranks may write concurrently; the caller ensures one writer for each rank.
+A log's header gives its version and the sequence number of its first entry. The snapshot records how much of
+each log it covers, so nothing is counted twice. The files store trajectories rather than prefix trees, which
+each reader builds with its own settings. Ranks may write concurrently, but the caller must ensure one writer
+per rank.
 
-A killed process loses no line, and a crashed machine at most `SYNC_EVERY`. A damaged file or one of an unknown
-version is renamed and reported, and the run starts without it.
+A killed process loses no lines, and a machine crash loses at most `SYNC_EVERY`. A file that is corrupt or has
+an unknown version is renamed and reported, and the run starts without it.
 """
 
 import json
@@ -28,17 +29,25 @@ from libra.policies.causal.history import CompletedTrajectory, Histories, ToolRe
 from libra.system import atomic
 
 VERSION: Final = 1
-"""Every earlier version is read too. A resumed run appends to its log, so a new key needs a default."""
+"""The version of the history file format. All earlier versions remain readable.
+
+A resumed run appends to its existing log, so any new key needs a default.
+"""
 LOG_FORMAT: Final = "libra evidence log"
 SNAPSHOT_FORMAT: Final = "libra evidence snapshot"
 
 
 class DamagedError(ValueError):
-    """A file that is no evidence, of another version, or not as it was written; the text says which."""
+    """Raised if a trajectory history file is corrupt or has the wrong format or version."""
 
 
 class Log(NamedTuple):
-    """first: number of its first line. num_bytes: up to the end of the last whole line."""
+    """A parsed trajectory history log.
+
+    Attributes:
+        first: The sequence number of the first entry.
+        num_bytes: The file size up to the end of the last complete line.
+    """
 
     first: int
     trajectories: list[CompletedTrajectory]
@@ -46,34 +55,39 @@ class Log(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """folded: by rank, the number of the first line of its log that is not in here."""
+    """The trajectories merged from the history logs of all ranks.
+
+    Attributes:
+        folded: For each rank, the sequence number of the first log entry not yet merged.
+    """
 
     folded: dict[int, int]
     trajectories: list[CompletedTrajectory]
 
 
 def log_header(first: int = 0) -> bytes:
-    """The first line of a log."""
+    """Return the header line of a history log whose entries are numbered from `first`."""
     return _line({"format": LOG_FORMAT, "version": VERSION, "first": first})
 
 
 def to_line(trajectory: CompletedTrajectory) -> bytes:
-    """A trajectory's line, its end included."""
+    """Serialize a trajectory as a newline-terminated JSON line."""
     return _line(_plain(trajectory))
 
 
 def to_log(trajectories: Iterable[CompletedTrajectory]) -> bytes:
-    """A whole log."""
+    """Serialize trajectories as a complete JSONL log, including the header."""
     return b"".join([log_header(), *map(to_line, trajectories)])
 
 
 def parse_log(content: bytes) -> Log:
-    """Read a log. What follows its last whole line was being written when the writer died, and is left out.
+    """Parse a trajectory history log, ignoring a partial last line left by a crashed writer.
 
-    So is a last line that is none: pages reach a disk in any order. Raises DamagedError for anything else.
+    A complete but invalid last line is also ignored, because pages can reach the disk in any order. Any other
+    corruption raises `DamagedError`.
     """
     lines = content.split(b"\n")
-    lines.pop()  # empty, or a line without its end
+    lines.pop()  # The last piece is empty or an unterminated line.
     if not lines:
         return Log(0, [], 0)
     header = _object(lines[0], "its first line")
@@ -93,7 +107,7 @@ def parse_log(content: bytes) -> Log:
 
 
 def to_snapshot(snapshot: Snapshot) -> bytes:
-    """The content of a snapshot."""
+    """Serialize a history snapshot as JSON."""
     return _line(
         {
             "format": SNAPSHOT_FORMAT,
@@ -105,7 +119,7 @@ def to_snapshot(snapshot: Snapshot) -> bytes:
 
 
 def parse_snapshot(content: bytes) -> Snapshot:
-    """Read a snapshot. Raises DamagedError."""
+    """Parse a history snapshot, raising `DamagedError` if it is invalid."""
     found = _object(content, "its content")
     _check(found, SNAPSHOT_FORMAT)
     folded: Any = found.get("folded")
@@ -177,26 +191,32 @@ def _tool_return(item: Any, where: str) -> ToolReturn:
 
 
 MAX_TRAJECTORIES: Final = 20_000
-"""Kept of the past: about 10 MB of text and a second of reading; a policy's trees forget sooner."""
+"""The maximum number of past trajectories to keep.
+
+This many take about 10 MB and a second to read. A policy's prefix trees forget old trajectories sooner.
+"""
 
 SYNC_EVERY: Final = 256
-"""A forced write takes some ms on a disk: a few per thousand of what so many trajectories take to generate."""
+"""The number of trajectories appended between fsyncs.
+
+An fsync takes a few ms, which is a few thousandths of the time needed to generate this many.
+"""
 
 Say = Callable[[str], None]
 
 
 def snapshot_file(stem: Path) -> Path:
-    """`<stem>.json`."""
+    """Return the snapshot path, `<stem>.json`."""
     return stem.with_name(f"{stem.name}.json")
 
 
 def log_file(stem: Path, rank: int) -> Path:
-    """`<stem>.rank_<R>.jsonl`."""
+    """Return a rank's log path, `<stem>.rank_<R>.jsonl`."""
     return stem.with_name(f"{stem.name}.rank_{rank}.jsonl")
 
 
 def evidence_files(path: Path) -> list[Path]:
-    """What `read_evidence` reads, in order: one log, or the snapshot and all logs of a stem."""
+    """List the history files for `path`: a single log, or the snapshot followed by all ranks' logs."""
     if path.suffix == ".jsonl":
         return [path]
     stem = path.with_suffix("") if path.suffix == ".json" else path
@@ -206,9 +226,13 @@ def evidence_files(path: Path) -> list[Path]:
 
 
 def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
-    """Evidence that was asked for by name, oldest first; nothing is written. Raises UserError where there is none.
+    """Load the trajectory history, oldest first, without modifying any file.
 
-    path: of a log, of a snapshot, or the stem of both.
+    Args:
+        path: A log, a snapshot, or their common stem.
+
+    Raises:
+        UserError: If the history is missing, unreadable or corrupt.
     """
     files = evidence_files(path)
     try:
@@ -233,10 +257,14 @@ def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
 
 
 class EvidenceStore:
-    """One writer of the files. `past`: what they held when it was opened, oldest first."""
+    """A writer that appends completed trajectories to one rank's on-disk history log.
+
+    Attributes:
+        past: The trajectories already stored when it was opened, oldest first.
+    """
 
     def __init__(self, stem: Path, *, rank: int = 0, say: Say, sync_every: int = SYNC_EVERY) -> None:
-        """Read what is there and make the log ready. Raises UserError where it cannot be written."""
+        """Load the existing history and open the log, raising `UserError` if it is not writable."""
         self._stem, self._rank, self._say = stem, rank, say
         self._sync_every = sync_every
         self._num_unsynced = 0
@@ -249,7 +277,10 @@ class EvidenceStore:
             raise UserError(f"{stem}: cannot be written ({error.strerror}); give another path") from error
 
     def append(self, trajectory: CompletedTrajectory) -> None:
-        """Add one to the log. A disk that takes no more ends the writing, which is said once; the run goes on."""
+        """Append a trajectory to the log.
+
+        A write error, such as a full disk, is reported once and disables writing, but the run continues.
+        """
         if self._log is None:
             return
         try:
@@ -264,7 +295,7 @@ class EvidenceStore:
             self._give_up(error)
 
     def close(self) -> None:
-        """Force the log to the disk; as rank 0, make the snapshot. Harmless a second time."""
+        """Fsync and close the log, and on rank 0 merge all logs into the snapshot. Idempotent."""
         if self._log is None:
             return
         try:
@@ -303,14 +334,14 @@ class EvidenceStore:
                 else:
                     logs[_rank_of(file)] = parse_log(content)
             except FileNotFoundError:
-                continue  # no snapshot yet
+                continue  # There is no snapshot yet.
             except DamagedError as error:
                 kept = _set_aside(file)
                 self._say(f"{file}: not used, {error}; kept as {kept.name}, and the run starts without it")
         return snapshot, logs
 
     def _open_log(self) -> int:
-        """The own log, ready for the next line: without what the snapshot has, and without half a line."""
+        """Open this rank's log for appending, dropping already snapshotted entries and any partial line."""
         path = log_file(self._stem, self._rank)
         own, num_folded = self._own, self._num_folded
         if own.first < num_folded or not own.num_bytes:
@@ -328,7 +359,7 @@ def _bounded(trajectories: Iterable[CompletedTrajectory]) -> deque[CompletedTraj
 
 
 def _joined(snapshot: Snapshot, logs: dict[int, Log]) -> deque[CompletedTrajectory]:
-    """The snapshot's, then of each log, by rank, what the snapshot has not."""
+    """Return the snapshot's trajectories, followed by each log's newer entries in rank order."""
     joined = _bounded(snapshot.trajectories)
     for rank, log in sorted(logs.items()):
         joined.extend(log.trajectories[max(0, snapshot.folded.get(rank, 0) - log.first) :])
@@ -361,22 +392,29 @@ def _write_whole(path: Path, content: bytes) -> None:
 
 
 GIVEN_FILE: Final = "evidence_given.jsonl"
-"""In a run directory: the evidence that the run started with, as a log. A replay gives it again."""
+"""The file in a run directory that stores the run's initial trajectory history, for replays."""
 
 
 class RunEvidence:
-    """The history that one run starts from and adds to.
+    """The history of completed trajectories that a run starts with and appends to.
 
-    given: oldest first, an earlier run's before that of the files that this one goes on with. notes: what a person
-    should know of the files, a line each.
+    Attributes:
+        given: The initial history, oldest first: the `warm` trajectories, then those already in the files.
+        notes: One-line messages for the user about problems with the files.
     """
 
     def __init__(
         self, warm: Sequence[CompletedTrajectory], stem: Path | None, *, say: Say, sync_every: int
     ) -> None:
-        """warm: to begin with. stem: of the files to go on with, None to write none; see `EvidenceStore`.
+        """Load the initial trajectory history and open its log for appending.
 
-        say: hears each note at once. Raises UserError.
+        Args:
+            warm: Warm-start trajectories from an earlier run.
+            stem: The path prefix of the history files (see `EvidenceStore`), or None to write nothing.
+            say: Called immediately with each message for the user.
+
+        Raises:
+            UserError: If the files cannot be written.
         """
         self.notes: list[str] = []
 
@@ -389,11 +427,11 @@ class RunEvidence:
         self.given: tuple[CompletedTrajectory, ...] = (*warm, *past)
 
     def content(self) -> bytes:
-        """What `GIVEN_FILE` holds."""
+        """Serialize the run's initial trajectory history, for storing as `GIVEN_FILE`."""
         return to_log(self.given)
 
     def observer(self, view: ClusterView) -> Callable[[Step], None] | None:
-        """What to call with each step that the controller has just made; None where nothing is written."""
+        """Return a per-controller-step callback that logs finished trajectories, or None if logging is off."""
         store = self._store
         if store is None:
             return None
@@ -407,12 +445,16 @@ class RunEvidence:
         return on_step
 
     def close(self) -> None:
-        """Nothing more comes. Harmless a second time."""
+        """Close the history log, if there is one. Idempotent."""
         if self._store is not None:
             self._store.close()
 
 
 def read_given(directory: Path) -> tuple[CompletedTrajectory, ...]:
-    """The evidence that a recorded run started with; nothing where it had none. Raises UserError."""
+    """Load the trajectory history that a recorded run started with, or () if it had none.
+
+    Raises:
+        UserError: If the file is unreadable or corrupt.
+    """
     path = directory / GIVEN_FILE
     return read_evidence(path) if path.exists() else ()

@@ -1,10 +1,10 @@
-# pandas ships no types: what comes out of it is unknown to the type checker in this file.
+# pandas has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Frames of a run, for reports and notebooks: figures by TP degree, by step, by time.
+"""Aggregates a run's tables into DataFrames of metrics by TP size, train step and time.
 
-Pure functions from the derived tables (as `libra.record.reader.Run` gives them) to frames; none of them is
-used while a run goes on.
+These pure functions take the derived tables of a `libra.record.reader.Run`. They serve reports and notebooks,
+and are not used during a run.
 """
 
 from typing import Any, Protocol, TypeAlias
@@ -19,11 +19,11 @@ from libra.record.derived.columns import Columns
 from libra.record.schema import DERIVED
 
 Frame: TypeAlias = Any
-"""A pandas DataFrame. Types inferred from pandas' own source are unions of everything, so none are used."""
+"""A pandas DataFrame, typed as `Any` because types inferred from pandas' source are useless unions."""
 
 
 class Tables(Protocol):
-    """The derived tables of a run, and when it ended (s)."""
+    """The tables derived from a run's events, and the run's end time in seconds."""
 
     @property
     def end_s(self) -> float: ...
@@ -44,7 +44,7 @@ class Tables(Protocol):
 
 
 def frame_columns(name: str, frame: Frame) -> Columns:
-    """Columns of a derived table in the form that `SummaryBuilder` takes."""
+    """Convert a table's DataFrame to the dict of numpy arrays that `SummaryBuilder` takes."""
     out: Columns = {}
     for column in DERIVED[name]:
         values: Any = frame[column.name]
@@ -58,9 +58,10 @@ def frame_columns(name: str, frame: Frame) -> Columns:
 
 
 def summary(tables: Tables) -> dict[str, float]:
-    """Every figure of `METRICS`, from the tables alone; equals the summary made while recording.
+    """Recompute a run's summary metrics (`METRICS`) from its tables.
 
-    Only a simulator's own summary has the bounds, and a realised gain from twin runs.
+    The result equals the recorded summary, except for values that the tables cannot supply: evaluation times,
+    and a simulation's makespan bounds and gain over counterfactual runs.
     """
     builder = SummaryBuilder()
     builder.add_turns(frame_columns("turns", tables.turns))
@@ -72,8 +73,10 @@ def summary(tables: Tables) -> dict[str, float]:
 
 
 def usage_by_tp(tables: Tables) -> pd.DataFrame:
-    """GPU time by TP degree: index tp; num_replicas over the run, gpu_s while up, shares busy, paused, idle of it,
-    down_gpu_s.
+    """Return the GPU time and utilization of rollout replicas, indexed by TP size.
+
+    The columns are `num_replicas` over the whole run, `gpu_s` while up, its busy, paused and idle fractions,
+    and `down_gpu_s`.
     """
     frame = tables.replicas
     tp = frame["tp"]
@@ -93,10 +96,11 @@ def usage_by_tp(tables: Tables) -> pd.DataFrame:
 
 
 def turns_by_tp(tables: Tables) -> pd.DataFrame:
-    """Finished turns by TP degree: count, output tokens, latency p50/p95/p99, queueing and TTFT means (s).
+    """Return turn counts, output tokens and latency statistics, indexed by TP size.
 
-    The times count from `ready_s`, like the figures of the same names. A turn belongs to the TP degree that finished
-    it, and the tokens of each chunk to the one that generated them.
+    Latency (p50, p95, p99), mean queueing time and mean TTFT are in seconds from `ready_s`, as in the
+    summary. A turn counts toward the TP size that finished it, but each chunk's tokens count toward the TP
+    size that generated them.
     """
     is_done = tables.turns["status"] == "finished"
     done = tables.turns[is_done]
@@ -115,10 +119,11 @@ def turns_by_tp(tables: Tables) -> pd.DataFrame:
 
 
 def step_times(tables: Tables) -> pd.DataFrame:
-    """Per optimizer step, index version: step_s split into rollout_wait_s (for trajectories alone), publish_s (of
-    the step before), resize_s (only where the trainer changed its layout) and train_s; sync_s beside them.
+    """Return a breakdown of each train step's duration, indexed by weight version.
 
-    tail_share is that of the trajectories which the step consumed (nan where it had none).
+    `step_s` is the sum of `rollout_wait_s` (waiting for trajectories only), `publish_s` (of the previous
+    step's weights), `resize_s` (present only if the trainer changed layout) and `train_s`. `sync_s` is
+    separate. `tail_share` covers the step's own trajectories, and is nan if it had none.
     """
     steps = tables.train_steps.set_index("version")
     publish_s = publication_s(frame_columns("train_steps", tables.train_steps))
@@ -146,10 +151,11 @@ def step_times(tables: Tables) -> pd.DataFrame:
 
 
 def plans_in_force(tables: Tables) -> pd.DataFrame:
-    """Per plan that was in force, index plan_id: applied_s, when it came into force; its reason; predicted_step_s; of
-    the train steps that began under it num_steps and their mean time, step_s (nan for none).
+    """Return the predicted and measured step time of each applied GPU allocation plan, by `plan_id`.
 
-    Empty where the record does not tell of a plan.
+    The columns are `applied_s` (when the plan took effect), `reason`, `predicted_step_s`, and the count
+    (`num_steps`) and mean duration (`step_s`, nan if none) of the train steps that began under it. The frame
+    is empty if no plan was recorded.
     """
     plans = tables.plans[tables.plans["status"] == "applied"].set_index("plan_id")
     steps = tables.train_steps if len(plans) else tables.train_steps[:0]
@@ -168,9 +174,10 @@ def plans_in_force(tables: Tables) -> pd.DataFrame:
 
 
 def changes_of_plan(tables: Tables) -> pd.DataFrame:
-    """Per change of the plan, index plan_id: what it was to bring and what it brought.
+    """Return the predicted and realized gain of each GPU allocation plan change, by `plan_id`.
 
-    Columns of `libra.record._summary.changes.plan_changes`. Empty without a change.
+    See `libra.record._summary.changes.plan_changes` for the columns. The frame is empty if the plan never
+    changed.
     """
     names = ("plans", "train_steps", "pools")
     columns = plan_changes(*(frame_columns(name, getattr(tables, name)) for name in names))
@@ -178,7 +185,7 @@ def changes_of_plan(tables: Tables) -> pd.DataFrame:
 
 
 def finished_over_time(tables: Tables) -> pd.DataFrame:
-    """Cumulative share of trajectories that have finished: columns t_s (increasing), finished_share."""
+    """Return the cumulative fraction of finished trajectories (`finished_share`) by increasing `t_s`."""
     times = np.sort(tables.trajectories["finished_s"].dropna().to_numpy(dtype=np.float64))
     share = np.arange(1, len(times) + 1) / max(1, len(tables.trajectories))
     return pd.DataFrame({"t_s": times, "finished_share": share})

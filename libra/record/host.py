@@ -1,6 +1,7 @@
-"""What only the outermost layer of a program may ask: wall clock, cores, the state of the source tree.
+"""Reads host state for run records: the wall clock, CPU count, git commit and source hash.
 
-Nothing inside libra imports it; the command lines of both worlds do.
+Only a program's outermost layer may use it: the simulator's and executor's CLIs import it, but nothing inside
+`libra` does.
 """
 
 import hashlib
@@ -18,26 +19,26 @@ from pathlib import Path
 from libra.record.manifest import HostInfo
 
 WORLD_PACKAGES = {"sim": ("libra", "sim"), "executor": ("libra", "executor")}
-"""The packages whose sources a result depends on, by the `world` of its manifest."""
+"""The packages whose source code affects results, by backend (the manifest's `world`)."""
 
 _ROOT = Path(__file__).resolve().parents[2]
 _BUILD = _ROOT / "libra" / "_build"
-"""What setup.py adds to a wheel."""
+"""The directory of build-time files that setup.py adds to a wheel."""
 
 
 class HostClock:
-    """Wall time of a run."""
+    """A stopwatch for a run's wall-clock time."""
 
     def __init__(self) -> None:
         self._started = datetime.now(UTC)
         self._start_s = time.monotonic()
 
     def elapsed_s(self) -> float:
-        """Seconds since construction."""
+        """Return the seconds since construction."""
         return time.monotonic() - self._start_s
 
     def info(self) -> HostInfo:
-        """For the run's `host.json`."""
+        """Return the run's wall-clock times and a description of the machine, for `host.json`."""
         return HostInfo(
             started_at=self._started.isoformat(timespec="seconds"),
             ended_at=datetime.now(UTC).isoformat(timespec="seconds"),
@@ -47,16 +48,16 @@ class HostClock:
 
 
 def cpu_count() -> int:
-    """Cores that this process may use."""
+    """Return the number of CPU cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def git_state(packages: Sequence[str]) -> tuple[str, bool]:
-    """Commit of the source tree and whether these packages have changes; ("", False) where that is unknown."""
+    """Return the git commit and whether `packages` have uncommitted changes, or ("", False) if unknown."""
     if (stamp := _BUILD / "commit.json").is_file():
         state = json.loads(stamp.read_bytes())
         return state["commit"], state["dirty"]
-    # Without its own .git, the package may lie in an environment inside another project's repository.
+    # Without its own .git, the package may be installed in a virtualenv inside another project's repository.
     commit = _git("rev-parse", "HEAD") if (_ROOT / ".git").exists() else None
     if commit is None:
         return "", False
@@ -64,9 +65,9 @@ def git_state(packages: Sequence[str]) -> tuple[str, bool]:
 
 
 def code_hash(packages: Sequence[str]) -> str:
-    """SHA-256 over the source files of the packages that a result depends on.
+    """Return a SHA-256 over the source files of `packages`.
 
-    The files are read again only if a name, a size or a time of change differs from the last call's.
+    The result is cached until a file's name, size or modification time changes.
     """
     names = ["/".join(parts) for package in packages for parts in sorted(_source_files(package))]
     return _hash_of(str(_ROOT), tuple((name, _stamp(name)) for name in names))
@@ -88,7 +89,10 @@ def _hash_of(root: str, files: tuple[tuple[str, tuple[int, ...]], ...]) -> str:
 
 
 def _source_files(package: str) -> Iterator[tuple[str, ...]]:
-    """Yield the parts of each path below the root. Every run asks, and `Path.rglob` takes several times as long."""
+    """Yield the path components of each source file in a package, relative to the source root.
+
+    This avoids `Path.rglob`, which is several times slower, because every run calls it.
+    """
     folders: list[tuple[str, ...]] = [(package,)]
     build = ("libra", _BUILD.name)
     for parts in folders:

@@ -1,8 +1,8 @@
-"""The manifest of a run: what was run, from which code, under which configuration.
+"""The run manifest, which records what was run, with which code and config.
 
-Guarantees that two runs of the same code, configuration and seed write the same bytes into `manifest.json`;
-what differs between them (wall times, the host) goes into `host.json`. All of it is passed in: this module
-reads neither clock nor environment.
+Two runs with the same code, config and seed write an identical `manifest.json`. Whatever varies between them
+(wall times, the host) goes into `host.json`. This module never reads the clock or the environment; callers
+pass those values in.
 """
 
 import hashlib
@@ -26,16 +26,23 @@ RECORDED_PACKAGES: Final = ("libra-rl", "numpy", "pandas", "pyarrow", "pydantic"
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
-    """What the driver tells about a run.
+    """The metadata about a run that is stored in its manifest.
 
-    config: the resolved configuration, plain values. commit, dirty: of the working tree. policies: role to
-    SHA-256 of the policy's source. calibration_id: of the cost coefficients used. packages: see `package_versions`.
-    code_hash: of the sources that ran, or that compiled modules were made of. compiled: whether there were any
-    (`libra.system.compiled`; results are the same). notes: what ran otherwise than configured, one line each. cell:
-    point and seed in a sweep, None outside of one. cost_methods: TP degree to `ReplicaCost.method`. warnings: why
-    the result may not hold on real hardware, one line each. cost_error: the expected error of a simulation's costs.
-    job: which of the job's main values Libra chose, and why the job is simulated only. twins: what its
-    changes of plan and loans gained against simulated runs without them; None if no twin ran.
+    Attributes:
+        config: The resolved config, as plain values.
+        commit, dirty: The git state of the working tree.
+        calibration_id: The id of the cost model coefficients used.
+        policies: The SHA-256 of each policy's source, by role.
+        packages: The result of `package_versions`.
+        code_hash: The hash of the sources that ran, directly or compiled.
+        compiled: Whether compiled modules ran (`libra.system.compiled`), which does not affect results.
+        notes: One line per deviation from the config.
+        cell: The grid point and seed in a sweep, otherwise None.
+        cost_methods: The `ReplicaCost.method` of each TP size.
+        warnings: One line per reason why the result may not hold on real hardware.
+        cost_error: The expected error of a simulation's cost model.
+        job: Which of the job's main settings Libra chose, and why the job can only be simulated.
+        twins: The gain from plan changes and GPU loans over simulated runs without them, or None if none ran.
     """
 
     world: World
@@ -60,10 +67,14 @@ class RunInfo:
 
 @dataclass(frozen=True, slots=True)
 class HostInfo:
-    """Where and when it ran. Times are ISO 8601 texts; `shape` is free (cores, memory, GPUs).
+    """The machine and wall-clock times of a run, as stored in `host.json`.
 
-    workload_folder: what a relative path of the workload started from; empty where the workload is no file.
-    Of a sweep's cell: files, the SHA-256 by path of what it read besides the sweep's inputs, and warnings.
+    Attributes:
+        started_at, ended_at: ISO 8601 timestamps.
+        shape: A free-form hardware description (cores, memory, GPUs).
+        workload_folder: The base of the workload's relative paths, or empty if the workload is not a file.
+        files: In a sweep, the SHA-256 by path of each file that this run read besides the sweep's inputs.
+        warnings: In a sweep, this run's warnings.
     """
 
     started_at: str = ""
@@ -76,17 +87,17 @@ class HostInfo:
 
 
 def canonical_json(value: Any) -> str:
-    """Sorted keys, no spaces: equal values give equal texts. ValueError for nan or infinity."""
+    """Serialize to deterministic JSON (sorted keys, no spaces). Raises `ValueError` for nan or infinity."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False, ensure_ascii=False)
 
 
 def config_sha256(config: Mapping[str, Any]) -> str:
-    """Hash of the resolved configuration."""
+    """Return the SHA-256 of the resolved config."""
     return hashlib.sha256(canonical_json(config).encode()).hexdigest()
 
 
 def package_versions(names: Iterable[str] = RECORDED_PACKAGES) -> dict[str, str]:
-    """Installed versions, `python` first; packages that are not installed are left out."""
+    """Return the versions of Python and the named packages, omitting any that are not installed."""
     found = {"python": ".".join(str(part) for part in sys.version_info[:3])}
     for name in names:
         installed = _installed_version(name)
@@ -97,7 +108,7 @@ def package_versions(names: Iterable[str] = RECORDED_PACKAGES) -> dict[str, str]
 
 @cache
 def _installed_version(name: str) -> str | None:
-    """Read from disk once a process: a sweep writes a manifest per cell."""
+    """Return a package's version, or None. Cached, because a sweep writes a manifest per simulation."""
     try:
         return version(name)
     except PackageNotFoundError:
@@ -105,7 +116,7 @@ def _installed_version(name: str) -> str | None:
 
 
 def file_sha256(path: Path) -> str:
-    """Hash of a file's bytes."""
+    """Return the SHA-256 of a file's contents."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -113,9 +124,11 @@ def file_sha256(path: Path) -> str:
 def manifest(
     info: RunInfo, *, level: str, horizon_s: float, counts: Mapping[str, int], files: Mapping[str, str]
 ) -> dict[str, Any]:
-    """The content of `manifest.json`.
+    """Build the contents of `manifest.json`.
 
-    horizon_s: time of the last event, on the run's own clock. files: name to SHA-256 of each table's file.
+    Args:
+        horizon_s: The time of the last event, on the run's clock.
+        files: The SHA-256 of each table file, by name.
     """
     return {
         "schema_version": SCHEMA_VERSION,
@@ -146,7 +159,7 @@ def manifest(
 
 
 def host(info: HostInfo) -> dict[str, Any]:
-    """The content of `host.json`."""
+    """Build the contents of `host.json`."""
     return {
         "started_at": info.started_at,
         "ended_at": info.ended_at,
@@ -159,6 +172,6 @@ def host(info: HostInfo) -> dict[str, Any]:
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
-    """Indented JSON with a final newline; nan is written as null."""
+    """Write indented JSON with a final newline, converting top-level nan values to null."""
     plain = {k: None if isinstance(v, float) and isnan(v) else v for k, v in content.items()}
     path.write_text(json.dumps(plain, indent=2, allow_nan=False, ensure_ascii=False) + "\n", encoding="utf-8")

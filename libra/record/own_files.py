@@ -1,4 +1,4 @@
-"""Which files of a folder Libra wrote. Replacing a run deletes these and no others."""
+"""Identifies the files that Libra wrote in a directory, so that overwriting a run deletes no others."""
 
 import json
 from collections.abc import Iterable
@@ -7,20 +7,20 @@ from pathlib import Path
 from typing import Any, Final
 
 POLICIES_FILE: Final = "policies.pickle"
-"""The policy classes of a run that came from a notebook or a script."""
+"""The file that stores a run's policy classes if they were defined in a notebook or script."""
 
 REPORT_INDEX: Final = ".libra-report.json"
-"""Lists the files of a folder's report."""
+"""The index file that lists a report's files."""
 
 FIRST_RELEASE_MARK: Final = b"ul.verdicts {"
-"""In the style of every report page. The first release wrote no index."""
+"""A CSS snippet in every report page, which identifies first-release reports that have no index file."""
 _FIRST_RELEASE_FIGURES: Final = (
     *("gantt", "utilisation", "pools", "throughput", "regret", "learning"),
     *("latency_cdf", "latency_cdf_1", "latency_cdf_2", "latency_cdf_3"),
 )
 _BESIDE_TABLES: Final = (POLICIES_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
-"""Near the start of every file of a trajectory history."""
+"""The marker near the start of every trajectory history file."""
 
 
 def record_files(directory: Path) -> list[Path]:
@@ -34,7 +34,7 @@ def record_files(directory: Path) -> list[Path]:
 
 
 def report_files(directory: Path) -> list[Path]:
-    """Return the files of the report in `directory`: those in its index, or those of the first release's report."""
+    """Return the report's files in `directory`, from its index or else the first release's fixed names."""
     try:
         names = [*map(str, json.loads((directory / REPORT_INDEX).read_bytes())["files"]), REPORT_INDEX]
     except (OSError, ValueError, KeyError, TypeError):
@@ -53,7 +53,7 @@ def _is_history(path: Path) -> bool:
 
 
 def remove(files: Iterable[Path], root: Path) -> None:
-    """Delete the files, and the folders below `root` that this leaves empty."""
+    """Delete the files, and any directories below `root` that become empty as a result."""
     folders: set[Path] = set()
     for path in files:
         path.unlink(missing_ok=True)

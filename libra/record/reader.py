@@ -1,10 +1,10 @@
-# pyarrow and pandas ship no types: what comes out of them is unknown to the type checker in this file.
+# pyarrow and pandas have no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Reads a run directory: lazy tables as pandas frames, exact steps for a replay.
+"""Reads a run directory, as lazily loaded DataFrames or as exact controller steps for replay.
 
-Records of older releases are converted as they are read (`libra.record.upgrades`). A directory of an unknown schema
-version, an incomplete one or a damaged file is a `UserError` that names the file.
+Records of older releases are converted as they are read (`libra.record.upgrades`). An unknown schema version,
+an incomplete directory or a corrupt file raises a `UserError` that names the file.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from libra.record.schema import ACTIONS, DERIVED, EVENTS, SCHEMA_VERSION, derive
 from libra.record.upgrades import OLDEST_VERSION, UnreadableRow, upgrade_batch
 from libra.record.versions import VERSION_KEY, stored_version
 
-if TYPE_CHECKING:  # A run that shows only its summary does not wait for pandas to load.
+if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary does not load it.
     import pandas as pd
 
 
@@ -48,11 +48,11 @@ REQUIRED_KEYS: Final = (
     "exit_reason",
     "horizon_s",
 )
-"""What the reader itself takes from a manifest."""
+"""The manifest keys that the reader requires."""
 
 
 class Run:
-    """A finished run. Tables are read when first asked for and then kept."""
+    """The record of a finished run, whose tables are loaded on first access and cached."""
 
     def __init__(self, directory: Path, manifest: dict[str, Any]) -> None:
         self._directory = directory
@@ -62,7 +62,7 @@ class Run:
 
     @property
     def directory(self) -> Path:
-        """Where the run lies."""
+        """The run's current directory, which is looked up again if the run has moved."""
         if not self._is_in(self._directory):
             self._directory = next(filter(self._is_in, self._other_places()), self._directory)
         return self._directory
@@ -72,11 +72,11 @@ class Run:
         self._directory = directory
 
     def may_move_to(self, places: Callable[[], Iterable[Path]]) -> None:
-        """Say where to look for the run once its directory no longer holds it."""
+        """Register a callback that lists the directories to search if the run is moved."""
         self._other_places = places
 
     def _is_in(self, directory: Path) -> bool:
-        """Whether a directory holds this run, or one that wrote the same manifest."""
+        """Return whether `directory` contains this run, or a run with an identical manifest."""
         file = directory / "manifest.json"
         if self._opened is None or _file_identity(file) == self._opened:
             return True
@@ -86,7 +86,7 @@ class Run:
             return False
 
     def _file(self, name: str) -> Path:
-        """Return the path of one of the run's files. Raises UserError if another run has taken its place."""
+        """Return the path of a file of this run, raising `UserError` if another run has replaced the run."""
         directory = self.directory
         if not self._is_in(directory) and (directory / "manifest.json").exists():
             raise UserError(
@@ -95,7 +95,7 @@ class Run:
         return directory / name
 
     def _opened_file(self, name: str, opener: Callable[[Path], _T]) -> _T:
-        """Return what `opener` makes of one of the run's files. A sweep may move the run between look-up and read."""
+        """Open a file of this run with `opener`, retrying because a sweep may move the run meanwhile."""
         for _ in range(_MOST_MOVES):
             with suppress(UserError, FileNotFoundError):
                 return opener(self._file(name))
@@ -103,12 +103,12 @@ class Run:
 
     @classmethod
     def open(cls, directory: Path | str) -> Run:
-        """Check the manifest and open the directory; `UserError` if it is no run that this Libra can read."""
+        """Open a run directory, raising `UserError` if it is not a run that this version can read."""
         path = Path(directory)
         if not path.is_dir():
             raise UserError(f"{path}: no such directory; give the directory of a run")
         manifest = read_json(path / "manifest.json")
-        if "kind" in manifest:  # which runs of one pipeline do not have
+        if "kind" in manifest:  # Single-pipeline runs do not have this key.
             raise UserError(
                 f"{path}: a run of several pipelines ({manifest['kind']}), not of one; its figures are in its "
                 "report.html and summary.json"
@@ -120,21 +120,21 @@ class Run:
 
     @property
     def config(self) -> dict[str, Any]:
-        """The resolved configuration that the run was made with."""
+        """The run's resolved config."""
         return self.manifest["config"]
 
     @property
     def policies(self) -> dict[str, str]:
-        """Source hash of each policy, by role."""
+        """The hash of each policy's source code, by role."""
         return self.manifest["policies"]
 
     @property
     def end_s(self) -> float:
-        """When the run ended, in seconds since its start."""
+        """The run's end time, in seconds since its start."""
         return float(self.manifest["horizon_s"])
 
     def verify(self) -> str:
-        """Empty if configuration and tables are as they were written, else what was changed, in one line."""
+        """Check the config and tables against their hashes, and describe the first mismatch or return ""."""
         change = first_change(self.directory, self.manifest)
         if change is None:
             return ""
@@ -143,7 +143,7 @@ class Run:
         return row or f"{self.directory / name}: {how}"
 
     def _changed_row(self) -> str:
-        """The first row of events or actions that is not as it was written, in one line, or nothing."""
+        """Describe the first event or action row that is modified, missing or out of order, or return ""."""
         events, actions = self._parquet("events", EVENTS), self._parquet("actions", ACTIONS)
         expected = 0
         for batch in events.iter_batches():
@@ -172,28 +172,28 @@ class Run:
 
     @cached_property
     def host(self) -> dict[str, Any]:
-        """Wall times and host shape."""
+        """The run's wall-clock times and machine description, from `host.json`."""
         return self._opened_file("host.json", read_json)
 
     @cached_property
     def summary(self) -> dict[str, float]:
-        """The figures computed when the run was recorded (`libra.record._summary.metrics.METRICS`)."""
+        """The summary metrics computed during recording (`libra.record._summary.metrics.METRICS`)."""
         content = self._opened_file("summary.json", read_json)
         return {name: nan if value is None else float(value) for name, value in content.items()}
 
     @cached_property
     def events(self) -> pd.DataFrame:
-        """The wide table of events; integers are nullable."""
+        """One row per controller event, with a column per field. Integers are nullable."""
         return self._wide("events", EVENTS)
 
     @cached_property
     def actions(self) -> pd.DataFrame:
-        """The wide table of actions; integers are nullable."""
+        """One row per action that a policy issued, with a column per field. Integers are nullable."""
         return self._wide("actions", ACTIONS)
 
     @cached_property
     def turns(self) -> pd.DataFrame:
-        """One row per turn and attempt (`libra.record.schema.TURNS`)."""
+        """One row per attempt at generating a turn (`libra.record.schema.TURNS`)."""
         return self._derived("turns")
 
     @cached_property
@@ -213,26 +213,26 @@ class Run:
 
     @cached_property
     def migrations(self) -> pd.DataFrame:
-        """One row per change of replica (`libra.record.schema.MIGRATIONS`)."""
+        """One row per move of a trajectory to another replica (`libra.record.schema.MIGRATIONS`)."""
         return self._derived("migrations")
 
     @cached_property
     def plans(self) -> pd.DataFrame:
-        """One row per search for a plan (`libra.record.schema.PLANS`)."""
+        """One row per planner search for a GPU allocation (`libra.record.schema.PLANS`)."""
         return self._derived("plans")
 
     @cached_property
     def pools(self) -> pd.DataFrame:
-        """One row per change of who has the GPUs (`libra.record.schema.POOLS`)."""
+        """One row per change in the GPU split between training and rollout (`libra.record.schema.POOLS`)."""
         return self._derived("pools")
 
     def event_batches(self) -> Iterator[list[tuple[EventSeq, float, Event]]]:
-        """The recorded events, exact and in order, a bounded number at a time: (seq, handling time, event)."""
+        """Yield the exact recorded events in order, in bounded batches of (seq, handling time, event)."""
         for batch in self._batches("events", EVENTS):
             yield rows_to_events(batch)
 
     def steps(self) -> Iterator[Step]:
-        """The recorded steps, exact and in order: what a decision replay compares with."""
+        """Yield the exact recorded controller steps (an event and its actions) in order, for replay."""
         actions = (
             (*row, policy)
             for batch in self._batches("actions", ACTIONS)
@@ -265,7 +265,7 @@ class Run:
             raise UserError(f"{path}: missing; run it again") from error
         except (pa.ArrowInvalid, OSError) as error:
             raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
-        # An older record may lack columns, but then it is still the file that its manifest describes. Events and
+        # An older record may lack columns, but then the file still matches its manifest hash. Events and
         # actions need only their leading columns here, because row digests locate any other change.
         needed = schema.names if name in DERIVED else schema.names[: schema.names.index("digest") + 1]
         lacks_columns = not set(needed) <= set(file.schema_arrow.names)
@@ -274,7 +274,7 @@ class Run:
         return file
 
     def _batches(self, name: str, schema: Any) -> Iterator[Any]:
-        """The table's record batches, converted to `schema`."""
+        """Yield a table's Arrow record batches, upgraded to `schema`."""
         file, path = self._parquet(name, schema), self.directory / f"{name}.parquet"
         try:
             for batch in file.iter_batches():
@@ -286,7 +286,7 @@ class Run:
 
     def _table(self, name: str, schema: Any) -> Any:
         if self.manifest["level"] == "full" and f"{name}.parquet" not in self.manifest["files"]:
-            return schema.empty_table()  # the table is newer than the record
+            return schema.empty_table()  # The record predates this table.
         batches = list(self._batches(name, schema))
         return pa.Table.from_batches(batches) if batches else schema.empty_table()
 
@@ -303,7 +303,7 @@ class Run:
 
 
 def _file_identity(path: Path) -> tuple[int, int, int] | None:
-    """Return what stays the same when a file's folder is renamed, and changes when the file is written anew."""
+    """Return a file fingerprint that survives a directory rename but changes if the file is rewritten."""
     try:
         status = path.stat()
     except OSError:
@@ -312,7 +312,7 @@ def _file_identity(path: Path) -> tuple[int, int, int] | None:
 
 
 def _displaced(actions: Any, action_id: int, before: int, after: int) -> str:
-    """What became of an action that is not where it belongs, between those that `before` and `after` caused."""
+    """Describe a missing or out-of-order action that was expected between events `before` and `after`."""
     rows = actions.read(columns=["action_id", "cause"]).to_pydict()
     if action_id not in rows["action_id"]:
         return f"seq {before} to seq {after}: action {action_id} is missing"

@@ -1,10 +1,11 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Converts events and actions to rows of the wide tables and back.
+"""Converts event and action objects to and from Arrow table rows.
 
-The round trip keeps values and types exactly, nan included, and equal input gives equal bytes. Conversion works by
-column and type, and reads all numbers of an object in one visit, which is twice as fast as one visit for each field.
+The round trip preserves values and types exactly, including nan, and equal input gives equal bytes.
+Conversion works by column and type, and reads all numeric fields of an object at once, which is twice as fast
+as reading them separately.
 """
 
 import struct
@@ -35,18 +36,21 @@ _CODES: Final[dict[str, tuple[str, str]]] = {"int": ("q", "<i8"), "float": ("d",
 
 
 class Numbers:
-    """Reads the numeric fields `names` (dotted names allowed) of kinds `int`, `float` or `bool`."""
+    """A reader that extracts numeric attributes of objects into a numpy structured array.
+
+    Names may be dotted, and each kind is `int`, `float` or `bool`.
+    """
 
     def __init__(self, names: Sequence[str], kinds: Sequence[str]) -> None:
         self.names = tuple(names)
-        # A getter of one name would give bare values; the second name makes it give tuples.
+        # `attrgetter` returns a tuple for several names, but a bare value for one.
         self._get = attrgetter(*names) if len(names) > 1 else None
         self._only = attrgetter(names[0]) if len(names) == 1 else None
         self._pack = struct.Struct("<" + "".join(_CODES[kind][0] for kind in kinds)).pack
         self._dtype = np.dtype([(name, _CODES[kind][1]) for name, kind in zip(names, kinds, strict=True)])
 
     def read(self, objects: Sequence[Any]) -> Any:
-        """A structured array with a field per name and an element per object."""
+        """Return a structured array with one element per object and one field per attribute."""
         if self._get is not None:
             packed = b"".join(starmap(self._pack, map(self._get, objects)))
         elif self._only is not None:
@@ -57,14 +61,14 @@ class Numbers:
 
 
 def codes_of(values: Sequence[Any]) -> tuple[Any, list[Any]]:
-    """(code of each value, values by code); codes count up in order of first appearance, int32."""
+    """Dictionary-encode values, returning int32 codes and the unique values in order of appearance."""
     index = {value: code for code, value in enumerate(dict.fromkeys(values))}
     codes = np.fromiter(map(index.__getitem__, values), np.int32, len(values))
     return codes, list(index)
 
 
 class Codes(dict[Any, int]):
-    """Numbers texts in order of first appearance: `map(codes.__getitem__, texts)`."""
+    """A dict that assigns the next integer code to each new key on lookup."""
 
     def __missing__(self, text: Any) -> int:
         code = self[text] = len(self)
@@ -72,7 +76,7 @@ class Codes(dict[Any, int]):
 
 
 def grouped(objects: Sequence[Any]) -> Iterable[tuple[type, Any, list[Any]]]:
-    """(type, positions, objects) for each type, in order of first appearance; positions increase."""
+    """Group objects by type, yielding (type, ascending positions, objects) in order of first appearance."""
     codes, classes = codes_of(list(map(type, objects)))
     order = np.argsort(codes, kind="stable")
     ordered = [objects[position] for position in order.tolist()]
@@ -88,7 +92,7 @@ Floats = Sequence[float] | npt.NDArray[np.float64]
 
 
 def dictionary_array(values: Sequence[str | None]) -> Any:
-    """A dictionary-encoded string column; `None` is null. The dictionary is in order of appearance."""
+    """Build an Arrow string column, dictionary-encoded in order of appearance, with None as null."""
     codes, texts = codes_of(values)
     if None in texts:
         null = texts.index(None)
@@ -98,18 +102,18 @@ def dictionary_array(values: Sequence[str | None]) -> Any:
 
 
 def _from_codes(codes: Any, texts: list[str]) -> Any:
-    """-1 is null."""
+    """Build an Arrow dictionary array, treating code -1 as null."""
     indices = from_numbers(codes.astype(np.int32), is_null=codes < 0)
     return pa.DictionaryArray.from_arrays(indices, from_texts(texts))
 
 
 class _Reader:
-    """How to read the fields of one type: numbers in one pass, the rest by field."""
+    """The field getters of one event or action type: one for all numbers, and one per other field."""
 
     def __init__(self, specs: tuple[FieldSpec, ...]) -> None:
         numbers = [spec for spec in specs if spec.arrow in _NUMBERS]
         self.numbers = Numbers([s.name for s in numbers], [_NUMBERS[s.arrow] for s in numbers])
-        # A member of a vocabulary is read by its value: hashing the member itself is slow.
+        # Read enum members by value, because hashing a member is slow.
         self.texts = {
             spec.name: attrgetter(f"{spec.name}._value_" if spec.enum else spec.name)
             for spec in specs
@@ -122,11 +126,11 @@ _NUMBERS: Final = {pa.int64(): "int", pa.float64(): "float", pa.bool_(): "bool"}
 _READERS: Final = {cls: _Reader(specs) for cls, specs in (EVENT_FIELDS | ACTION_FIELDS).items()}
 
 Part = tuple[Any, Any]
-"""Row numbers and their values."""
+"""A pair of row indices and the column's values at those rows."""
 
 
 def _validity(num_rows: int, parts: list[Part]) -> Any:
-    """Arrow's bitmap (least bit first) of the rows that have a value."""
+    """Build the Arrow validity bitmap (least significant bit first) for the rows in `parts`."""
     valid = np.zeros(num_rows, dtype=np.bool_)
     for rows, _ in parts:
         valid[rows] = True
@@ -134,10 +138,11 @@ def _validity(num_rows: int, parts: list[Part]) -> Any:
 
 
 def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: list[str]) -> Any:
-    """One column from the rows and values of each type that has it; null elsewhere.
+    """Build an Arrow column from (row indices, values) parts, leaving all other rows null.
 
-    valid: the bitmap of `_validity`, shared by the columns that the same types have. texts: of a text column,
-    whose values are codes.
+    Args:
+        valid: The bitmap from `_validity`, shared by columns that belong to the same types.
+        texts: The dictionary of a string column, whose values are codes.
     """
     if not parts:
         return pa.nulls(num_rows, arrow)
@@ -160,7 +165,7 @@ def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: li
 
 
 class _Kept:
-    """What is kept of the objects of one type until the batch is made."""
+    """The buffered field values of one event or action type, awaiting the next record batch."""
 
     __slots__ = ("lists", "numbers", "rows", "texts", "type_name")
 
@@ -173,10 +178,10 @@ class _Kept:
 
 
 class RowBuffer:
-    """Collects objects for a record batch in two stages.
+    """A buffer that converts events or actions to Arrow record batches in two stages.
 
-    `add` reads the fields of a few thousand objects while they are still in the processor's cache and lets
-    go of them; `take` makes a batch that is large enough to compress well out of all that was added.
+    `add` reads the fields of a few thousand objects while they are still in the CPU cache, and keeps no
+    reference to them. `take` combines everything added into a batch that is large enough to compress well.
     """
 
     def __init__(self, schema: Any) -> None:
@@ -190,7 +195,11 @@ class RowBuffer:
         self.num_rows = 0
 
     def add(self, head: Sequence[Any], objects: Sequence[Any]) -> dict[type, Any]:
-        """`head`: numpy arrays of the columns before `type`. Returns the numbers of each type, as read."""
+        """Buffer the objects' fields, and return their numeric fields as a structured array per type.
+
+        Args:
+            head: Numpy arrays for the columns that precede `type`.
+        """
         found: dict[type, Any] = {}
         for cls, rows, items in grouped(objects):
             reader = _READERS[cls]
@@ -210,7 +219,7 @@ class RowBuffer:
         return found
 
     def take(self) -> Any:
-        """A record batch of all that was added since the last call, in order."""
+        """Return all buffered rows, in order, as an Arrow record batch and clear the buffer."""
         num_rows = self.num_rows
         types = np.full(num_rows, -1, dtype=np.int32)
         head = [np.concatenate(column) for column in zip(*self._head, strict=True)]
@@ -233,7 +242,7 @@ class RowBuffer:
         bitmaps: dict[tuple[int, ...], Any] = {}
         for field in list(self._schema)[len(arrays) :]:
             mine = parts.get(field.name, [])
-            # Rows of one type are one array object, so their identities name the combination of types.
+            # Each type has one `rows` array, so the arrays' ids identify the combination of types.
             key = tuple(id(rows) for rows, _ in mine)
             if key not in bitmaps:
                 bitmaps[key] = _validity(num_rows, mine)
@@ -255,14 +264,14 @@ class RowBuffer:
 
 
 def events_to_rows(seqs: Ints, times_s: Floats, events: Sequence[Event]) -> Any:
-    """A record batch of the `events` table."""
+    """Convert events to an Arrow record batch of the `events` table."""
     buffer = RowBuffer(EVENTS)
     buffer.add((np.array(seqs, np.int64), np.array(times_s, np.float64)), events)
     return buffer.take()
 
 
 def actions_to_rows(action_ids: Ints, causes: Ints, times_s: Floats, actions: Sequence[Action]) -> Any:
-    """A record batch of the `actions` table."""
+    """Convert actions to an Arrow record batch of the `actions` table."""
     buffer = RowBuffer(ACTIONS)
     head = (np.array(action_ids, np.int64), np.array(causes, np.int64), np.array(times_s, np.float64))
     buffer.add(head, actions)
@@ -270,7 +279,7 @@ def actions_to_rows(action_ids: Ints, causes: Ints, times_s: Floats, actions: Se
 
 
 def with_policies(batch: Any, names: Sequence[str | None]) -> Any:
-    """Return a batch of the `actions` table with its column `policy` filled in, and covered by the digests."""
+    """Return an `actions` batch with its `policy` column filled in and its row checksums updated."""
     codes, texts = codes_of(names)
     words = np.array([0 if text is None else digest.text_word(text) for text in texts], np.uint64)
     columns = dict(zip(batch.schema.names, batch.columns, strict=True))
@@ -281,7 +290,7 @@ def with_policies(batch: Any, names: Sequence[str | None]) -> Any:
 
 
 def stored_digests(batch: Any) -> digest.Words:
-    """Recompute each row's digest from its stored cells, whatever fields its type has today."""
+    """Recompute each row's checksum from its stored cells, regardless of its class's current fields."""
     total = np.zeros(batch.num_rows, dtype=np.uint64)
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         if name == "digest" or column.null_count == len(column):
@@ -325,14 +334,14 @@ def _from_rows(batch: Any, fields: dict[type, tuple[FieldSpec, ...]]) -> list[An
 
 
 def rows_to_events(batch: Any) -> list[tuple[EventSeq, float, Event]]:
-    """The events of a record batch, as (seq, handling time in s, event), in row order."""
+    """Decode a record batch into (seq, handling time in seconds, event) tuples, in row order."""
     seqs: list[EventSeq] = batch.column("seq").to_pylist()
     times: list[float] = batch.column("t_s").to_pylist()
     return list(zip(seqs, times, cast(list[Event], _from_rows(batch, EVENT_FIELDS)), strict=True))
 
 
 def rows_to_actions(batch: Any) -> list[tuple[ActionId, EventSeq, float, Action]]:
-    """The actions of a record batch, as (action id, cause, time of issue in s, action), in row order."""
+    """Decode a record batch into (id, causing event's seq, time in seconds, action) tuples, in row order."""
     ids: list[ActionId] = batch.column("action_id").to_pylist()
     causes: list[EventSeq] = batch.column("cause").to_pylist()
     times: list[float] = batch.column("t_s").to_pylist()

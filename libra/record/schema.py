@@ -1,13 +1,12 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Tables of a run directory, declared once.
+"""The schemas of the Parquet tables in a run directory.
 
-Guarantees that an event or action is one row and comes back from it unchanged. The wide tables `events` and
-`actions` are built from the dataclasses themselves, so a new event type needs no change here; fields of the
-same name share a column and must have the same type. The derived tables are lists of `Column`.
-
-Column `type` of the wide tables is the class name. (`kind` is taken: it is a field of `TurnFailed`.)
+Each event or action is stored losslessly as one row. The `events` and `actions` schemas are generated from
+the dataclasses, so a new event type needs no change here. Fields with the same name share a column and must
+have the same type. The `type` column contains the class name, because `kind` is already a field of
+`TurnFailed`. The derived tables are declared as lists of `Column`.
 """
 
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ from libra.core.actions import Action
 from libra.core.events import LAYOUT, Event
 
 SCHEMA_VERSION: Final = 8
-"""Additions keep the version; `libra.record.upgrades` says which changes need a new one."""
+"""The record format's version. Additions keep it; `libra.record.upgrades` says when to bump it."""
 
 EVENT_TYPES: Final[tuple[type, ...]] = get_args(Event)
 ACTION_TYPES: Final[tuple[type, ...]] = get_args(Action)
@@ -36,7 +35,7 @@ _SCALARS: Final[dict[Any, pa.DataType]] = {
 
 @dataclass(frozen=True, slots=True)
 class FieldSpec:
-    """One field of an event or action: its column, Arrow type and, for a vocabulary, the enumeration."""
+    """The column name, Arrow type and optional enum class of one event or action field."""
 
     name: str
     arrow: Any
@@ -44,14 +43,14 @@ class FieldSpec:
 
 
 def plain_type(hint: Any) -> Any:
-    """The run-time type behind a NewType, else the hint itself."""
+    """Unwrap a `NewType` to its runtime type. Other hints are returned unchanged."""
     while hasattr(hint, "__supertype__"):
         hint = hint.__supertype__
     return hint
 
 
 def field_spec(name: str, hint: Any) -> FieldSpec:
-    """The column of a field. TypeError for a type that the record has no column for."""
+    """Map a field's type hint to its Arrow column, raising `TypeError` for an unsupported type."""
     hint = plain_type(hint)
     if get_origin(hint) is tuple:
         item, rest = get_args(hint)
@@ -65,7 +64,7 @@ def field_spec(name: str, hint: Any) -> FieldSpec:
 
 
 def fields_of(cls: type) -> tuple[FieldSpec, ...]:
-    """The fields of an event or action type in order of declaration."""
+    """Return the column specs of an event or action class's fields, in declaration order."""
     return tuple(field_spec(name, hint) for name, hint in get_type_hints(cls).items())
 
 
@@ -74,7 +73,11 @@ ACTION_FIELDS: Final = {cls: fields_of(cls) for cls in ACTION_TYPES}
 
 
 def union_schema(head: list[tuple[str, Any]], fields: dict[type, tuple[FieldSpec, ...]]) -> pa.Schema:
-    """Head columns, then every field of every type once. TypeError where two types disagree on a name."""
+    """Build an Arrow schema from the `head` columns followed by the union of all classes' fields.
+
+    Raises:
+        TypeError: If fields with the same name have different types.
+    """
     columns: dict[str, pa.DataType] = dict(head)
     seen: dict[str, FieldSpec] = {}
     for cls, specs in fields.items():
@@ -89,24 +92,33 @@ def union_schema(head: list[tuple[str, Any]], fields: dict[type, tuple[FieldSpec
 _ROW_HEAD: Final = [("type", DICTIONARY), ("digest", pa.uint64())]
 
 EVENTS: Final = union_schema([("seq", pa.int64()), ("t_s", pa.float64()), *_ROW_HEAD], EVENT_FIELDS)
-"""seq: position in the run. t_s: when the controller handled it. digest: `libra.record.digest` of the row."""
+"""The Arrow schema of the `events` table.
+
+`seq` is the event's position in the run, `t_s` is when the controller handled it, and `digest` is the row's
+checksum (`libra.record.digest`).
+"""
 
 ACTIONS: Final = union_schema(
     [("action_id", pa.int64()), ("cause", pa.int64()), ("t_s", pa.float64()), *_ROW_HEAD],
     ACTION_FIELDS,
 ).append(pa.field("policy", DICTIONARY))
-"""cause: `seq` of the event that led to the action. t_s: when it was issued. policy: the class name of the policy
-that asked for it; null in older records."""
+"""The Arrow schema of the `actions` table.
+
+`cause` is the `seq` of the triggering event, `t_s` is when the action was issued, and `policy` is the issuing
+policy's class name (null in older records).
+"""
 
 Origin = Literal["exogenous", "endogenous"]
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column of a derived table.
+    """A column of a table that is derived from a run's events and actions.
 
-    origin: exogenous columns are the world's own (the same for every policy); endogenous ones follow from
-    decisions. Integers and strings may be null where `nullable`; unknown times are nan.
+    Attributes:
+        origin: `exogenous` if the values are the same under every policy, `endogenous` if decisions affect
+            them.
+        nullable: Whether integers and strings may be null. Unknown times are nan.
     """
 
     name: str
@@ -115,7 +127,7 @@ class Column:
     nullable: bool = False
 
     def arrow(self) -> Any:
-        """The Arrow field, tagged with the origin."""
+        """Return the column's Arrow field, with `origin` in its metadata."""
         kind = _SCALARS[self.python]
         return pa.field(self.name, kind, nullable=self.nullable, metadata={"origin": self.origin})
 
@@ -138,17 +150,25 @@ TURNS: Final = (
     *_columns("exogenous", int, "payload_tokens", nullable=True),
     *_columns("endogenous", float, "slot_wait_s"),
 )
-"""One row per turn and attempt, in the order in which its tool answered (failed attempts: in which it ended).
+"""The columns of the `turns` table, which has one row per attempt at generating a turn.
 
-attempt: failed attempts of the same turn before it; a resumed turn's prompt holds their tokens. seq: of the
-event that ended it. ready_s: when the turn could first have been submitted: the tool's return; for a first turn
-the start of the trajectory, or its arrival where requests push themselves; between it and submitted_s the
-router lets it wait (and before a pushed first turn, admission and start). prefix_tokens: known (prompt and
-output of the previous turn) where this prompt is longer than those by exactly the tool's payload, and for
-every later turn of an outside agent, whose prompt may share less; else null.
-status: `finished`, `aborted` (as at a chunk's end) or the failure. The last turn's tool_latency_s is the time to the
-end of the episode and it has no tool_status. slot_wait_s: what the call waited for a slot besides tool_latency_s.
-Where an old record lacks it, tool_latency_s includes that wait."""
+Rows are ordered by when the tool returned or, for a failed attempt, by when it ended.
+
+Columns:
+    attempt: The number of earlier failed attempts at this turn. A resumed turn's prompt includes their
+        tokens.
+    seq: The sequence number of the event that ended the attempt.
+    ready_s: The earliest possible submission time, which is when the tool returned. For a first turn, it is
+        the trajectory's start, or its arrival if requests are pushed. The delay until `submitted_s` is due to
+        the router (and, for a pushed first turn, to admission and startup).
+    prefix_tokens: The previous turn's prompt plus output tokens, if this prompt exceeds them by exactly the
+        tool's payload. Also set for every later turn of an external agent, whose prompt may share less.
+        Otherwise null.
+    status: `finished`, `aborted` (for example at the end of a chunk) or the failure kind.
+    tool_latency_s: For the last turn, which has no `tool_status`, the time until the episode ended.
+    slot_wait_s: The tool call's wait for a concurrency slot. Old records lack it, and include it in
+        `tool_latency_s`.
+"""
 
 TRAJECTORIES: Final = (
     *_columns("exogenous", int, "trajectory_id group_id prompt_id sample_index group_size prompt_tokens"),
@@ -170,17 +190,26 @@ TRAJECTORIES: Final = (
     *_columns("endogenous", float, "life_s starting_s in_tools_s in_reward_s slot_wait_s reward_wait_s"),
     *_columns("exogenous", int, "after_action_tokens", nullable=True),
 )
-"""One row per trajectory that arrived, in the order in which it left the run.
+"""The columns of the `trajectories` table, with one row per arrived trajectory, in order of exit.
 
-source_id: the workload's own id, such as a trace's `trajectory_id`; null in a real run.
-forked_tokens, after_action_tokens, ending: see `TrajectoryFinished`. An unknown ending is null.
-data_source: see `TrajectoryArrived`. start_latency_s: without its wait for a slot.
-life_s: from `StartTrajectory` until its reward was known; nan if it never was. The next five are parts of that:
-its environment's start, its tool calls, its reward, the waits for slots of the first two, and that of the reward.
-num_aborted_turns: attempts that ended early on purpose, as chunks do. If null, num_failed_turns includes them.
-offered_tokens: the output tokens of its whole episode, finished or not; known only in a simulation with a trainer.
-train_step: version that the step made. Staleness: trainer version when the step began (train_step - 1) minus
-the version that generated a token; nan unless trained."""
+Columns:
+    source_id: The workload's own id, such as a trace's `trajectory_id`. Null in a real run.
+    forked_tokens, after_action_tokens, ending: See `TrajectoryFinished`. An unknown ending is null.
+    data_source: See `TrajectoryArrived`.
+    start_latency_s: The startup time, excluding the wait for a concurrency slot.
+    life_s: The time from `StartTrajectory` until the reward was known, or nan if it never was.
+    starting_s, in_tools_s, in_reward_s: The parts of `life_s` in environment startup, tool calls and reward
+        computation.
+    slot_wait_s, reward_wait_s: The parts of `life_s` spent waiting for slots, for startup and tools and for
+        the reward.
+    num_aborted_turns: The attempts ended early on purpose, such as chunks. If null, `num_failed_turns`
+        includes them.
+    offered_tokens: The full episode's output tokens, even if unfinished. Known only in a simulation with a
+        trainer.
+    train_step: The weight version produced by the step that trained on it.
+    staleness_*: The trainer's version when the step began (`train_step` - 1) minus the version that generated
+        a token, or nan if untrained.
+"""
 
 TRAIN_STEPS: Final = (
     *_columns("endogenous", int, "version num_groups num_trajectories num_tokens"),
@@ -189,11 +218,17 @@ TRAIN_STEPS: Final = (
     *_columns("endogenous", int, "num_loads"),
     *_columns("endogenous", float, "staleness_min staleness_mean staleness_max streamed_s"),
 )
-"""One row per optimizer step. rollout_wait_s: from the end of the step before (or the run's start) to this
-one's start, the publication in between included (`libra.record._summary.metrics.publication_s` tells it apart), and
-resize_s, in which the trainer stood still to get another layout, and streamed_s, in which it accumulated this step's
-gradients; time on only some of its data-parallel ranks counts by their share.
-load_first_s: first start, load_last_s: last finish of loads of this version."""
+"""The columns of the `train_steps` table, which has one row per optimizer step.
+
+Columns:
+    rollout_wait_s: The time from the previous step's end (or the run's start) to this step's start. It
+        includes `resize_s`, `streamed_s` and weight publication (see
+        `libra.record._summary.metrics.publication_s`).
+    resize_s: The time the trainer paused to change its layout.
+    streamed_s: The time spent accumulating this step's gradients early, weighted by the fraction of
+        data-parallel ranks involved.
+    load_first_s, load_last_s: The earliest start and latest finish of this version's weight loads.
+"""
 
 REPLICAS: Final = (
     *_columns("endogenous", int, "replica_id tp node_id kv_capacity_tokens"),
@@ -205,14 +240,21 @@ REPLICAS: Final = (
     *_columns("endogenous", int, "prefill_tokens lost_prefix_tokens", nullable=True),
     *_columns("endogenous", float, "prefill_s"),
 )
-"""One row per replica, from its first ready to its last end. down_s: between two lives, and from a loss without
-return to the end of the run, which is then end_s; it is neither busy nor idle. A loss counts from when it was
-noticed, or from when it happened where usage_source is `engine`.
-busy + paused + idle + down = end - ready. usage_source: `engine` for the engine's own
-counters, `events` where it was derived: busy from a turn's submission to the end of the last one on it,
-paused while it loads weights. num_steps is 0 where the engine did not tell.
-prefill_tokens: prompt tokens that were not cached. lost_prefix_tokens: those of them that the trajectory's previous
-turn or attempt had computed. prefill_s: the part of busy_s that prefills added; nan for a real engine."""
+"""The columns of the `replicas` table, which has one row per rollout replica.
+
+A row spans the replica's first start to its last stop, so busy + paused + idle + down = end - ready.
+
+Columns:
+    down_s: The time between restarts, or from a permanent failure to the run's end, which is then `end_s`. A
+        failure counts from its detection, or from its occurrence if `usage_source` is `engine`.
+    usage_source: `engine` for the engine's own counters, or `events` for derived times. In that case, a
+        replica is busy while it has a submitted turn, and paused while it loads weights.
+    num_steps: The number of engine steps, or 0 if unreported.
+    prefill_tokens: The uncached prompt tokens.
+    lost_prefix_tokens: The uncached prompt tokens that the trajectory's previous turn or attempt had
+        computed.
+    prefill_s: The part of `busy_s` added by prefills, or nan for a real engine.
+"""
 
 MIGRATIONS: Final = (
     *_columns("endogenous", int, "trajectory_id turn"),
@@ -221,13 +263,21 @@ MIGRATIONS: Final = (
     *_columns("endogenous", float, "asked_s started_s finished_s hidden_s visible_s"),
     *_columns("endogenous", str, "status"),
 )
-"""One row per trajectory that changed its replica, in the order in which that ended.
+"""The columns of the `migrations` table, with one row per move of a trajectory between replicas.
 
-kind: `copy`, a `MigrateTrajectory`, or `recompute`, a turn that was served by another replica than the context before
-it. turn: the next one, or the one served. num_tokens: moved; of a recompute the prompt tokens that the source had had
-and the target did not find in its cache (a weight load may have made the source forget them, too). num_bytes: of a
-copy. status: `finished` or the failure. hidden_s: the part from asked_s to finished_s in which the trajectory did not
-wait (its tool ran); visible_s: in which it was ready; both nan of a recompute, whose time is part of its prefill."""
+Rows are in order of completion.
+
+Columns:
+    kind: `copy` for a KV transfer (`MigrateTrajectory`), or `recompute` for a turn served by a replica other
+        than the one with its context.
+    turn: The next turn for a copy, or the turn served for a recompute.
+    num_tokens: The tokens copied. For a recompute, the prompt tokens that the source had cached and the
+        target had not, although a weight load may have flushed them at the source too.
+    num_bytes: The size of a copy.
+    status: `finished` or the failure kind.
+    hidden_s, visible_s: The parts of `asked_s` to `finished_s` in which the trajectory's tool was running,
+        and in which it was ready and waiting. Both are nan for a recompute, whose time counts as prefill.
+"""
 
 PLANS: Final = (
     *_columns("endogenous", int, "plan_id"),
@@ -242,19 +292,30 @@ PLANS: Final = (
     *_columns("endogenous", float, "modelled_plan_s"),
     *_columns("endogenous", str, "declined", nullable=True),
 )
-"""One row per search for a plan, in the order in which they were asked for, after one for the plan that the run
-began with. rollout_tp: TP degree of each replica, largest first, as `4:2:2`. reason: why it was asked for. status:
-`applied` once trainer and replicas were as it says, at applied_s; `kept`, if they were so already; `dropped`, if they
-never were; else why there is no plan. step_s to lower_bound_s: predicted, see `PlanReady`. modelled_*: where plans
-were simulated, the one that the model alone would have chosen, and its simulated step, of which step_s is what
-simulating left. declined: why a plan that is dropped was not even begun."""
+"""The columns of the `plans` table, which has one row per search for a GPU allocation plan.
+
+The first row is the initial plan, and the rest are in request order.
+
+Columns:
+    rollout_tp: The TP size of each replica, largest first, such as `4:2:2`.
+    reason: Why the search was requested.
+    status: `applied` if the trainer and replicas came to match the plan (at `applied_s`), `kept` if they
+        already did, `dropped` if they never did, or else why the search failed.
+    step_s to lower_bound_s: The predictions of `PlanReady`.
+    modelled_*: If candidates were simulated, the plan that the analytical model alone would have chosen and
+        its simulated step time, for comparison with `step_s`.
+    declined: Why a dropped plan was not started, or was rolled back.
+"""
 
 POOLS: Final = (
     *_columns("endogenous", float, "t_s"),
     *_columns("endogenous", int, "train_gpus lent_gpus rollout_gpus transition_gpus idle_gpus"),
 )
-"""Who has the GPUs from t_s on, up to the next row; see `libra.record.derived.cluster`. Empty where the world does
-not tell of its cluster."""
+"""The columns of the `pools` table: the GPU count in each role, from `t_s` until the next row.
+
+See `libra.record.derived.cluster` for the roles. The table is empty if the backend does not report its
+cluster.
+"""
 
 DERIVED: Final[dict[str, tuple[Column, ...]]] = {
     "turns": TURNS,
@@ -268,5 +329,5 @@ DERIVED: Final[dict[str, tuple[Column, ...]]] = {
 
 
 def derived_schema(name: str) -> pa.Schema:
-    """Arrow schema of a derived table, with the version in its metadata."""
+    """Return the Arrow schema of a derived table, with the schema version in its metadata."""
     return pa.schema([column.arrow() for column in DERIVED[name]], metadata={"schema": str(SCHEMA_VERSION)})

@@ -1,8 +1,9 @@
 # pyright: standard
-"""One run as a trace for ui.perfetto.dev or chrome://tracing.
+"""Exports a run as a trace for ui.perfetto.dev or chrome://tracing.
 
-Follows the JSON object form of Google's Trace Event Format. There is a process for the trainer and for each replica,
-and one each for the groups, the tool calls and the policies' decisions. A move is a flow between two replicas.
+The trace uses the JSON object form of Google's Trace Event Format. The trainer, each replica, the groups, the
+tool calls and the policies' decisions each appear as a process. A trajectory's move between replicas appears
+as a flow.
 """
 
 import json
@@ -28,20 +29,21 @@ Entry = dict[str, Any]
 
 
 def trace(tables: Tables, events: Frame, actions: Frame | None = None) -> dict[str, Any]:
-    """The trace object of a run.
+    """Return a run's timeline as a dict in the Chrome Trace Event Format.
 
-    `events` and `actions` are the wide tables. Without `actions`, it has only the trainer and the replicas.
+    `events` and `actions` are the run's tables of those names. Without `actions`, the trace shows only the
+    trainer and the replicas.
     """
     return json.loads(trace_json(tables, events, actions))
 
 
 def write_trace(tables: Tables, events: Frame, path: Path, actions: Frame | None = None) -> None:
-    """Write `trace` as JSON."""
+    """Write a run's timeline to `path` as Chrome trace JSON."""
     path.write_text(trace_json(tables, events, actions), encoding="utf-8")
 
 
 def trace_json(tables: Tables, events: Frame, actions: Frame | None = None) -> str:
-    """Return `trace` as JSON."""
+    """Return a run's timeline as a Chrome trace JSON string."""
     parts = [*_names(tables.replicas), *_trainer(tables, events), *_replicas(tables.turns, events)]
     parts += _turns(tables, actions)
     if actions is not None:
@@ -85,7 +87,7 @@ def _trainer(tables: Tables, events: Frame) -> Iterator[Entries]:
 
 
 def _replicas(turns: Frame, events: Frame) -> Iterator[Entries]:
-    """Yield the weight loads, and the counters of turns and of the KV cache."""
+    """Yield trace events for each replica's weight loads, in-flight turn count and KV cache usage."""
     loads = events[events["type"] == "WeightsLoaded"]
     names = [f"load {version}" for version in loads["version"]]
     yield slices(
@@ -114,12 +116,12 @@ def _turns(tables: Tables, actions: Frame | None) -> list[Entries]:
         turns = turns.assign(reason=_reasons(turns, actions))
         shown.append("reason")
     spans, pids = turns[["submitted_s", "finished_s"]], _pids(turns["replica_id"])
-    # Perfetto makes a track for each name, so all turns have one.
+    # Perfetto makes a track for each name, so all turns share one name.
     return overlapping(spans, turns[shown], cat="turn", name="turn", pid=pids, tid=1)
 
 
 def _reasons(turns: Frame, actions: Frame) -> Any:
-    """Return the router's reason for each turn: a trajectory's n-th attempt follows from its n-th `SubmitTurn`."""
+    """Return the router's reason for each turn, matching the n-th attempt to the n-th `SubmitTurn`."""
     asked = actions.loc[actions["type"] == "SubmitTurn", ["trajectory_id", "reason"]]
     asked = asked.assign(number=asked.groupby("trajectory_id").cumcount())
     numbers = turns.sort_values("seq").groupby("trajectory_id").cumcount()
@@ -150,7 +152,7 @@ def _groups(trajectories: Frame) -> list[Entries]:
 
 
 def _decisions(actions: Frame) -> Iterator[Entries]:
-    """Yield a track for each policy. A turn's own decision is among that turn's arguments."""
+    """Yield a trace track of each policy's actions, except `SubmitTurn`, which is shown on its turn."""
     others = actions[actions["type"] != "SubmitTurn"]
     policies = others["policy"].astype(object).fillna("policies")
     for tid, (policy, own) in enumerate(others.groupby(policies), 1):
@@ -161,7 +163,10 @@ def _decisions(actions: Frame) -> Iterator[Entries]:
 
 
 def _moves(moved: Frame) -> Iterator[Entries]:
-    """A flow binds to a slice on each side, so each move gets two that take no time."""
+    """Yield a trace flow arrow for each move of a trajectory between replicas.
+
+    A flow must bind to a slice at each end, so each move also gets two zero-length slices.
+    """
     args = moved.drop(columns="t_s")
     for phase, end, name in (("s", "source", "moves away"), ("f", "target", "moves here")):
         shared = {"cat": "move", "pid": _pids(moved[end]), "tid": _MOVES_TID}

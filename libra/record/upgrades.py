@@ -1,10 +1,10 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Converts the tables of an older run record to today's schema, in memory. Files are never rewritten.
+"""Converts the tables of an older run record to the current schema, without rewriting its files.
 
-Additions need no code here and no new version: event and action types, fields with a default, enum members, and
-derived columns and tables. Renaming or removing one of these, or changing its type or meaning, needs a new
+Adding event or action types, fields with a default, enum members, or derived columns or tables needs no code
+here and no new version. Renaming or removing one, or changing its type or meaning, needs a new
 `SCHEMA_VERSION` and an entry in `UPGRADES` (CONTRIBUTING.md).
 """
 
@@ -19,23 +19,23 @@ from libra.core.errors import UserError
 from libra.record.schema import ACTION_TYPES, EVENT_TYPES, SCHEMA_VERSION
 
 OLDEST_VERSION: Final = 8
-"""The version of the first release."""
+"""The oldest readable schema version, which the first release wrote."""
 
 Upgrade: TypeAlias = Callable[[str, Any], Any]
-"""Takes a table's name and an Arrow record batch of it, and returns the batch as the next version stores it."""
+"""A function that takes a table name and an Arrow batch, and returns the batch in the next schema version."""
 
 UPGRADES: Final[dict[int, Upgrade]] = {}
-"""The conversion from each version to the next."""
+"""The function that upgrades each schema version to the next."""
 
 _CLASSES: Final = {cls.__name__: cls for cls in (*EVENT_TYPES, *ACTION_TYPES)}
 
 
 class UnreadableRow(UserError):
-    """A recorded event or action fits none of today's classes."""
+    """Raised if a recorded event or action matches none of the current classes."""
 
 
 def recorded_class(name: str) -> type:
-    """Return the event or action class that a record calls `name`. Raises UserError."""
+    """Return the event or action class called `name`, raising `UnreadableRow` if there is none."""
     if name not in _CLASSES:
         raise UnreadableRow(
             f"unknown event or action {name!r}; upgrade Libra to the version that recorded it"
@@ -44,9 +44,12 @@ def recorded_class(name: str) -> type:
 
 
 def upgrade_batch(table: str, batch: Any, version: int, schema: Any) -> Any:
-    """Return a batch that was stored as `version` with exactly the columns of `schema`.
+    """Upgrade a record batch stored under schema `version` to exactly the columns of `schema`.
 
-    A missing field of an event or action gets its default. A missing derived column is null. Raises UserError.
+    A missing event or action field gets its default, and a missing derived column is null.
+
+    Raises:
+        UnreadableRow: If a row's type is unknown, or a missing field has no default.
     """
     for older in range(version, SCHEMA_VERSION):
         if older in UPGRADES:
@@ -62,7 +65,10 @@ def upgrade_batch(table: str, batch: Any, version: int, schema: Any) -> Any:
 
 
 def _fill_defaults(columns: dict[str, Any]) -> None:
-    """Types share columns by field name, so a new field may have a stored column that is null for its type."""
+    """Fill in default values for event or action fields that an older record did not store.
+
+    Types share columns by field name, so a new field's column may exist but be null for its type.
+    """
     types = columns["type"]
     codes = types.indices.to_numpy(zero_copy_only=False)
     for code, name in enumerate(types.dictionary.to_pylist()):

@@ -1,4 +1,4 @@
-"""The version check that every stored file shares (docs/reference/upgrading.md)."""
+"""The format version check shared by all stored files (docs/reference/upgrading.md)."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,13 +8,14 @@ from libra.core.errors import UserError
 
 VERSION_KEY: Final = "schema_version"
 OUTPUT_VERSION: Final = 1
-"""The format of what `sim plan`, `sim validate` and `sim route-accuracy` write with `--json`."""
+"""The format version of the `--json` output of `sim plan`, `sim validate` and `sim route-accuracy`."""
 
 
 def stored_version(content: Mapping[str, Any], place: Path | str, *, newest: int, oldest: int = 1) -> int:
-    """Return the format version of a file's content. A file without one has version 1.
+    """Return the format version in a file's parsed content, defaulting to 1.
 
-    Raises UserError for a version that this Libra cannot read.
+    Raises:
+        UserError: If the version is not between `oldest` and `newest`.
     """
     given = content.get(VERSION_KEY)
     version = 1 if given is None else given

@@ -1,11 +1,11 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the checks for unknown types are disabled in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""Writes a run directory while the run goes on.
+"""Writes a run directory incrementally during the run.
 
-Guarantees: a directory under its final name is complete (everything is written to a sibling and renamed);
-the same steps give the same bytes; memory is that of one chunk of steps plus what is in flight. `append` only
-collects, so a driver's loop pays about a tenth of a microsecond; the work comes a chunk at a time.
+Everything is written to a sibling directory and then renamed, so a directory under its final name is
+complete. The same controller steps give the same bytes. Memory use is one chunk of steps plus the work in
+flight. `append` only buffers, at about 0.1 microseconds per call, and steps are processed in chunks.
 """
 
 from collections.abc import Iterable, Mapping
@@ -34,14 +34,14 @@ from libra.system.tables._arrow import from_numbers
 Level = Literal["full", "summary"]
 
 CHUNK_STEPS: Final = 50_000
-"""Steps per row group: large enough for columns to compress."""
+"""The controller steps per Parquet row group, enough for columns to compress well."""
 
 DIGEST_STEPS: Final = 2_000
-"""Steps that wait as objects. Few enough to be still in the processor's cache when they are read."""
+"""The controller steps buffered before processing, few enough to still be in the CPU cache."""
 
 
 def derived_batch(name: str, columns: col.Columns) -> Any:
-    """A record batch of a derived table; unknown values of nullable columns become null."""
+    """Convert a derived table's columns to an Arrow batch, with unknown nullable values as null."""
     schema = derived_schema(name)
     arrays = [_array(column, columns[column.name]) for column in DERIVED[name]]
     return pa.RecordBatch.from_arrays(arrays, schema=schema)
@@ -57,9 +57,10 @@ _ENCODINGS: Final = {pa.int64(): "DELTA_BINARY_PACKED", pa.float64(): "BYTE_STRE
 
 
 class _Table:
-    """One Parquet file. Dictionaries only for texts: the numbers hardly repeat.
+    """A writer for one Parquet file. Only strings are dictionary-encoded, as numbers rarely repeat.
 
-    Measured on a scripted run's events: 27 bytes a row in 0.48 us, against 34 in 0.58 with plain numbers.
+    On a scripted run's events, a row took 27 bytes and 0.48 us, versus 34 bytes and 0.58 us with plain number
+    encoding.
     """
 
     def __init__(self, path: Path, schema: Any, statistics: list[str]) -> None:
@@ -79,21 +80,28 @@ class _Table:
         self.num_rows += batch.num_rows
 
     def close(self) -> None:
-        """Write the footer."""
+        """Write the Parquet footer and close the file."""
         try:
             self._writer.close()
-        finally:  # pyarrow leaves it open when the disk is full, and a deleted open file keeps its space
+        # pyarrow leaves the file open if the disk is full, and a deleted file keeps its space while open.
+        finally:
             if self._writer.file_handle is not None:
                 self._writer.file_handle.close()
 
 
 class RunWriter:
-    """Records one run into `directory`; use as a context manager.
+    """A context manager that records a run's controller steps into `directory`.
 
-    Leaving the block without `close`, by an exception or not, removes what was written. level: `full` has
-    all tables, `summary` only `manifest.json`, `host.json` and `summary.json`. training: whether a trainer
-    consumes trajectories (if not, they are written and forgotten as they finish). `UserError` when the
-    directory exists (unless `overwrite`) or cannot be made.
+    Exiting the block without calling `close` deletes everything written.
+
+    Args:
+        level: `full` writes all tables. `summary` writes only `manifest.json`, `host.json` and
+            `summary.json`.
+        training: Whether a trainer consumes trajectories. If not, they are written and released as they
+            finish.
+
+    Raises:
+        UserError: If the directory exists and `overwrite` is false, or it cannot be created.
     """
 
     def __init__(
@@ -132,7 +140,7 @@ class RunWriter:
 
     @property
     def folder(self) -> Path:
-        """Where the directory is made; what else is put here comes along when it gets its name."""
+        """The temporary directory being written. Any file placed here ends up in the final directory."""
         return self._draft.folder
 
     @property
@@ -141,37 +149,38 @@ class RunWriter:
         return not (self._steps or self._num_events)
 
     def add_file(self, name: str, content: bytes) -> None:
-        """A file beside the tables, of either level; its hash goes into the manifest."""
+        """Store an extra file in the record, at any `level`, and list its hash in the manifest."""
         (self.folder / name).write_bytes(content)
         self._added.append(name)
 
     def add_source_ids(self, source_ids: Iterable[tuple[int, str]]) -> None:
-        """Name trajectories that are about to arrive, for the column `source_id`."""
+        """Register the workload's own ids of upcoming trajectories, for the `source_id` column."""
         if self._level == "full":
             self._source_ids.update(source_ids)
 
     def add_offered_tokens(self, offered: Iterable[tuple[int, int]]) -> None:
-        """Give the whole output lengths of trajectories that are about to arrive, for the column `offered_tokens`."""
+        """Register the full output lengths of upcoming trajectories, for the `offered_tokens` column."""
         if self._deriver.training:
             self._offered.update(offered)
 
     def append(self, step: Step) -> None:
-        """Record a step. Steps come in order."""
+        """Record a controller step. Steps must be appended in order."""
         steps = self._steps
         steps.append(step)
         if len(steps) >= DIGEST_STEPS:
             self._digest()
 
     def consumed(self) -> npt.NDArray[np.int64]:
-        """Return the trajectories that were trained on so far or, without a trainer, have finished.
+        """Return the trajectories that have been trained on so far or, without a trainer, have finished.
 
-        The three rows are their ids, their `train_step`, and how often their turns failed, were aborted or preempted.
+        The array's three rows are their ids, their `train_step`, and their total of turn failures, aborts and
+        preemptions.
         """
         self._digest()
         return np.concatenate(self._consumed, axis=1)
 
     def _digest(self) -> None:
-        """Read what is needed of the steps at hand and let go of them."""
+        """Convert the buffered controller steps to table rows and metrics, then release them."""
         steps, self._steps = self._steps, []
         if not steps:
             return
@@ -203,7 +212,7 @@ class RunWriter:
         sizes = np.array([len(step.actions) for step in busy], np.int64)
         actions = [action for step in busy for action in step.actions]
         first = np.repeat(np.array([step.first_action_id for step in busy], np.int64), sizes)
-        # Position inside the step: counts up from the step's own start.
+        # Each action's index within its step.
         offset = np.arange(len(actions), dtype=np.int64) - np.repeat(np.cumsum(sizes) - sizes, sizes)
         causes = np.repeat(np.array([step.seq for step in busy], np.int64), sizes)
         times = np.repeat(np.array([step.now_s for step in busy], np.float64), sizes)
@@ -212,7 +221,7 @@ class RunWriter:
         self._num_actions += len(actions)
 
     def _take_rows(self) -> None:
-        """Count rows that are complete, and keep them for the tables where there are tables."""
+        """Add completed trajectory and migration rows to the summary, and buffer them if tables are written."""
         full = self._level == "full"
         trajectories = col.take_trajectories(self._deriver)
         if trajectories:
@@ -230,7 +239,7 @@ class RunWriter:
                 self._migrations.append(migrations)
 
     def _write_chunk(self) -> None:
-        """Make row groups of all that was kept."""
+        """Write all buffered rows as Parquet row groups."""
         if self._events.num_rows:
             self._tables["events"].write(self._events.take())
         if self._actions.num_rows:
@@ -251,10 +260,12 @@ class RunWriter:
         usage: Mapping[int, ReplicaUsage] | None = None,
         bounds: Mapping[str, float] | None = None,
     ) -> dict[str, float]:
-        """Write what is left, give the directory its name and return the summary.
+        """Write the remaining data, give the directory its final name and return the summary metrics.
 
-        usage: the engines' own account of their time, by replica id. bounds: figures of the world on the makespan
-        (`libra.record._summary.metrics.BOUNDS`).
+        Args:
+            usage: The time breakdown reported by each engine, by replica id.
+            bounds: Metrics that only the backend knows, such as makespan bounds
+                (`libra.record._summary.metrics.BOUNDS`).
         """
         self._digest()
         replicas = col.replica_columns(self._deriver.end(usage or {}))
@@ -280,7 +291,7 @@ class RunWriter:
         return figures
 
     def abort(self) -> None:
-        """Remove what was written. Does nothing after `close`."""
+        """Delete the partially written record. Does nothing after `close`."""
         if self._open:
             self._open = False
             self._steps = []

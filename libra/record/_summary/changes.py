@@ -1,8 +1,8 @@
-"""Estimates what a run's changes of plan gained, from its own steps alone.
+"""Estimates the time saved by a run's GPU allocation plan changes, using only its own train steps.
 
-Only comparable steps count: their samples were all generated under one plan, and after the first step. Other steps
-train on a pipeline that is still filling, or on batches that piled up during a change. Up to `NEAR_STEPS` of them are
-taken on each side, because lengths drift.
+A step is *comparable* if all its samples were generated under one plan, after the first step. Other steps
+train on a pipeline that is still filling, or on batches that piled up during a change. Only up to
+`NEAR_STEPS` comparable steps on each side are used, because output lengths drift.
 """
 
 from collections.abc import Mapping
@@ -19,20 +19,26 @@ from libra.record.derived.columns import Columns
 NEAR_STEPS: Final = 10
 _FEWEST_STEPS: Final = 3
 _TOKENS_WITHIN: Final = 0.15
-"""Batches whose sizes differ by a larger share would compare workloads, and not plans."""
+"""The largest relative difference in tokens per batch at which step times are still compared.
+
+Beyond it, the comparison would reflect the workloads rather than the plans.
+"""
 
 NO_CHANGES: Final = {"num_plan_changes": 0.0, "plan_gain_predicted": nan, "plan_gain_realised": nan}
-"""What a summary says of changes where there was none."""
+"""The plan change metrics of a run whose GPU allocation plan never changed."""
 
 
 def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapping[str, Any]) -> Columns:
-    """Return one entry for each change, in order, from the columns of these tables.
+    """Return the predicted and measured effect of each GPU allocation plan change, in order.
 
-    plan_id; ready_s, applied_s: when it was found and came into force; predicted_before_s, predicted_after_s: seconds
-    of a step, as the decision had them; before_s, after_s: of comparable steps, nan for too few; lost_s: GPU time in
-    transition meanwhile, as seconds of the whole cluster; saved_s: by how much the steps up to the next change, with
-    the pause, were shorter than at the earlier pace, nan if they cannot be compared; saved_share: the same, of the
-    time that the run would have taken without its changes.
+    Returns:
+        plan_id, ready_s, applied_s: The plan, when it was found and when it took effect.
+        predicted_before_s, predicted_after_s: The step times predicted at the decision.
+        before_s, after_s: The mean measured times of comparable steps, or nan if there are too few.
+        lost_s: The GPU time in transition, divided by the cluster's GPU count.
+        saved_s: The time saved until the next change relative to the earlier pace, including the pause, or
+            nan if the steps are not comparable.
+        saved_share: `saved_s` as a fraction of the run's estimated duration without any changes.
     """
     applied = np.flatnonzero((plans["status"] == "applied") & (plans["plan_id"] > 0))
     out: Columns = {name: plans[name][applied] for name in ("plan_id", "ready_s", "applied_s")}
@@ -51,7 +57,7 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
             before_s[i] = mean(lengths_s[before])
         if len(after) >= _FEWEST_STEPS:
             after_s[i] = mean(lengths_s[after])
-        # The steps cannot tell a loan's effect from that of a plan.
+        # Step times cannot separate the effect of lent GPUs from that of a plan.
         if np.isnan(before_s[i] + after_s[i]) or np.any(pools["lent_gpus"]):
             continue
         affected = (finished_s > ready_s) & (finished_s <= until_s[i])
@@ -64,7 +70,10 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
 
 
 def change_figures(changes: Columns) -> dict[str, float]:
-    """Return the summary's figures. The realised gain is nan unless that of every change is known."""
+    """Return the number of plan changes and their predicted and realized gains, as summary metrics.
+
+    The realized gain is nan unless it is known for every change.
+    """
     if not len(changes["plan_id"]):
         return dict(NO_CHANGES)
     predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
@@ -73,7 +82,10 @@ def change_figures(changes: Columns) -> dict[str, float]:
 
 
 def describe_changes(figures: Mapping[str, float]) -> str:
-    """Return what the changes of a run without twins gained, or an empty text if it had none."""
+    """Describe the time saved by a run's plan changes, or return "" if it had no changes or GPU loans.
+
+    This is for runs that have no counterfactual simulation to compare with.
+    """
     if figures.get("gpu_lent_share", 0) > 0:
         return "the run cannot tell what its loans gained; simulate it, or repeat it without them"
     if not figures.get("num_plan_changes", 0) > 0:
@@ -91,19 +103,19 @@ def describe_changes(figures: Mapping[str, float]) -> str:
 
 
 def counted(num_changes: int, num_loans: int) -> str:
-    """Return these numbers of changes of plan and of loans in words."""
+    """Format the counts as a phrase, such as "2 changes of plan and 1 loan"."""
     changes = "1 change of plan" if num_changes == 1 else f"{num_changes} changes of plan"
     loans = "1 loan" if num_loans == 1 else f"{num_loans} loans"
     return " and ".join(text for text, count in ((changes, num_changes), (loans, num_loans)) if count)
 
 
 def saved_or_cost(saved: float) -> str:
-    """Return the verb for a gain of this sign."""
+    """Return "saved" for a non-negative gain, and "cost" otherwise."""
     return "saved" if saved >= 0 else "cost"
 
 
 def predicted_loss(current_step_s: float, step_s: float) -> str:
-    """Return the warning for a plan that is applied against its prediction, or an empty text."""
+    """Return a warning if a forced plan change is predicted to slow steps down, or "" otherwise."""
     if not step_s > current_step_s > 0:
         return ""
     return (
@@ -113,9 +125,9 @@ def predicted_loss(current_step_s: float, step_s: float) -> str:
 
 
 def _comparable(steps: Mapping[str, Any], since_s: float, until_s: float) -> npt.NDArray[np.intp]:
-    """Return the indices of the steps that were generated and trained on between these times."""
+    """Return the indices of the train steps whose samples were generated and trained on in this interval."""
     finished_s = steps["finished_s"]
-    # No token is older than the step that made its weights, whose index this is.
+    # The index of the step that produced each batch's oldest weights. No token of the batch predates it.
     made_by = np.arange(len(finished_s)) - 1 - np.nan_to_num(steps["staleness_max"], nan=len(finished_s))
     is_warm = made_by >= 0
     generated_s = finished_s[np.maximum(made_by, 0).astype(int)]
@@ -123,7 +135,7 @@ def _comparable(steps: Mapping[str, Any], since_s: float, until_s: float) -> npt
 
 
 def _in_transition_s(pools: Mapping[str, Any], begin_s: float, end_s: float) -> float:
-    """Between these times, GPU seconds in transition over all GPUs."""
+    """Return the GPU-seconds spent in transition in this interval, divided by the total GPU count."""
     if not len(pools["t_s"]):
         return nan
     bounds = np.clip(np.append(pools["t_s"], np.inf), begin_s, end_s)

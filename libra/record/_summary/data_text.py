@@ -1,4 +1,4 @@
-"""Puts the metrics of a run's training data into words, for simulated and real runs alike."""
+"""Formats the training data metrics of simulated and real runs as text."""
 
 from collections.abc import Mapping, Sequence
 from math import isfinite, nan
@@ -10,7 +10,7 @@ Metrics = Mapping[str, float]
 
 
 def describe_data(runs: Sequence[Metrics]) -> str:
-    """Describe the training data of one experiment by the means over its seeds; empty if it has no such metrics."""
+    """Describe an experiment's training data, averaged over seeds, or return "" if it lacks the metrics."""
     trained, offered = mean_of(runs, "trained_length_mean"), mean_of(runs, "offered_length_mean")
     if not offered > 0:
         return ""
@@ -31,13 +31,16 @@ def describe_data(runs: Sequence[Metrics]) -> str:
 
 
 def compared_length(runs: Sequence[Metrics]) -> str:
-    """Return the metric by which these runs' trained lengths are compared. Earlier records lack the steady one."""
+    """Return the name of the metric to use for comparing the runs' trained sample lengths.
+
+    This is `steady_length_mean`, or `trained_length_mean` if any run lacks it, as older records do.
+    """
     is_known = all(run.get("steady_length_mean", nan) > 0 for run in runs)
     return "steady_length_mean" if is_known else "trained_length_mean"
 
 
 def trained_shares(runs: Sequence[Metrics]) -> dict[str, float]:
-    """Return each data source's mean share of the trained samples; empty for a single source."""
+    """Return each data source's mean fraction of the trained samples, or {} if there is only one source."""
     shares = [own for run in runs if (own := by_source(run, "trained_share"))]
     names = sorted({name for own in shares for name in own})
     return {name: mean([own.get(name, 0.0) for own in shares]) for name in names}
@@ -59,17 +62,17 @@ def _describe_sources(runs: Sequence[Metrics]) -> str:
 
 
 def mean_of(runs: Sequence[Metrics], name: str) -> float:
-    """Return the mean of a metric over the runs that know it, or nan."""
+    """Return a metric's mean over the runs that have a finite value for it, or nan."""
     return mean([value for run in runs if isfinite(value := run.get(name, nan))])
 
 
 def longer_than(change: float) -> str:
-    """Return a relative change of length as the words before what it is compared with."""
+    """Format a relative length difference as a phrase, such as "12 % longer than" or "as long as"."""
     if abs(change) < 0.005:
         return "as long as"
     return f"{percent(abs(change))} {'longer' if change > 0 else 'shorter'} than"
 
 
 def percent(share: float) -> str:
-    """Return a share in whole percent."""
+    """Format a fraction as a whole percentage."""
     return f"{100 * share:.0f} %"

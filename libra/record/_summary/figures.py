@@ -10,7 +10,7 @@ TP_DEGREES: Final = (1, 2, 4, 8)
 
 
 class Metric(NamedTuple):
-    """Unit, which direction is better, and what exactly is counted."""
+    """A summary metric's unit, preferred direction and description."""
 
     unit: str
     better: Literal["higher", "lower", "neutral"]
@@ -300,17 +300,17 @@ METRICS: Final[dict[str, Metric]] = {
     ),
     "num_refused_prompts": Metric("1", "lower", "Turns refused because the prompt was too long."),
 }
-"""Every figure of a summary, in the order in which reports show them."""
+"""The definitions of all summary metrics, in the order in which reports show them."""
 
 HEADLINE_TRAINING: Final = "trained_tokens_per_s"
 HEADLINE_ROLLOUT: Final = "output_tokens_per_s"
 
 
 def headline(training: bool) -> str:
-    """The metric that a comparison is about unless it names one.
+    """Return the name of the default throughput metric for comparing runs.
 
-    Where a trainer consumes trajectories only what it consumed counts: a policy that generates and throws away is
-    no better for it. Where nothing is trained, all that was generated counts.
+    With a trainer, only trained tokens count, so a policy gains nothing by generating and discarding.
+    Otherwise, all generated tokens count.
     """
     return HEADLINE_TRAINING if training else HEADLINE_ROLLOUT
 
@@ -343,16 +343,16 @@ OF_STEPS: Final = (
     "num_untrained_prompts",
     "num_discarded_prompts",
 )
-"""What a run without a train step has nothing to say about."""
+"""The metrics that are nan for a run without any train step."""
 
 RANKS: Final = {50: "p50", 95: "p95", 99: "p99", 99.9: "p999", 100: "max"}
-"""Percentiles as a figure's name has them."""
+"""The label of each percentile in metric names."""
 
 BOUNDS: Final = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
-"""What a world that knows the whole workload says about the makespan; the others have nothing to say."""
+"""The makespan lower-bound metrics, which only a backend that knows the whole workload can supply."""
 
 OF_EVALUATIONS: Final = ("evaluation_s", "evaluation_hold_s", "evaluation_outside_s")
-"""Evaluations pass by the controller, so only the driver knows these."""
+"""The evaluation time metrics, which the driver supplies because evaluations bypass the controller."""
 
 OF_MIGRATIONS: Final = (
     "num_kv_migrations",
@@ -362,4 +362,4 @@ OF_MIGRATIONS: Final = (
     "migrated_kv_gib",
     "migration_recomputed_tokens",
 )
-"""What became of trajectories that changed their replica."""
+"""The metrics that count trajectory migrations between replicas, and their tokens and bytes."""

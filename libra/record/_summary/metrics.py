@@ -1,7 +1,8 @@
 """Computes a run's summary metrics from its derived tables.
 
-Full and summary-only records feed the same columns to `SummaryBuilder`, so their metrics are equal. It keeps sums
-and, for medians, seven numbers a turn and eight a trajectory. nan means that a metric does not apply.
+Full and summary-only records feed the same columns to `SummaryBuilder`, so their metrics are equal. It keeps
+sums and, for percentiles, seven numbers per turn and eight per trajectory. A metric that does not apply is
+nan.
 """
 
 from array import array
@@ -15,7 +16,7 @@ import numpy.typing as npt
 from libra.core._averages import mean, percentile
 from libra.core.ids import FailureKind
 from libra.cost.hardware import GIB
-from libra.record._summary.changes import NEAR_STEPS as NEAR_STEPS  # released under this module
+from libra.record._summary.changes import NEAR_STEPS as NEAR_STEPS  # Re-exported for compatibility.
 from libra.record._summary.changes import NO_CHANGES as NO_CHANGES
 from libra.record._summary.changes import change_figures as change_figures
 from libra.record._summary.changes import plan_changes as plan_changes
@@ -44,7 +45,10 @@ def _share(part: float, whole: float) -> float:
 
 
 def tail_share(finished_s: Floats, begin_s: float) -> float:
-    """(last - t90) / (last - begin), t90 the time by which 90 % have finished; nan for none or no span."""
+    """Return the fraction of the rollout time spent after 90 % of the trajectories have finished.
+
+    This is (last - t90) / (last - `begin_s`), or nan if there are no trajectories or no elapsed time.
+    """
     if not len(finished_s):
         return nan
     ordered = np.sort(finished_s)
@@ -54,22 +58,23 @@ def tail_share(finished_s: Floats, begin_s: float) -> float:
 
 
 def publication_s(steps: Mapping[str, Any]) -> Floats:
-    """For each train step, seconds between the end of the one before and its start spent on a publication.
+    """Return the seconds spent publishing weights in the gap before each train step.
 
-    `steps`: columns of `train_steps`, in order. The trainer publishes between steps, so `rollout_wait_s` holds this
-    time; a publication that trajectories would have been waited for anyway counts as publication.
+    `steps` has the columns of `train_steps`, in order. The trainer publishes between steps, so
+    `rollout_wait_s` includes this time. It counts as publication even if the trainer would have been waiting
+    for trajectories anyway.
     """
     out = np.zeros(len(steps["version"]))
     begin = np.fmax(steps["publish_started_s"], steps["finished_s"])[:-1]
     end = np.fmin(steps["publish_finished_s"][:-1], steps["started_s"][1:])
-    # A step that was not published has nan bounds; fmax and fmin would take the other one for it.
+    # An unpublished step has nan times, which fmax and fmin would replace with their other argument.
     published = steps["publish_finished_s"][:-1] == steps["publish_finished_s"][:-1]
     out[1:] = np.where(published, np.maximum(end - begin, 0.0), 0.0)
     return out
 
 
 class SummaryBuilder:
-    """Takes the columns of derived tables, in any number of parts, and gives `METRICS`."""
+    """An accumulator that computes a run's summary metrics (`METRICS`) from batches of table rows."""
 
     def __init__(self) -> None:
         self._attempts = Attempts()
@@ -109,10 +114,13 @@ class SummaryBuilder:
         self._outside, self._sources = OutsideTimes(), SourceFigures()
 
     def add_finished_turns(self, turns: Any, ready_s: Floats) -> None:
-        """Some finished turns: anything that gives arrays for `libra.record.derived.columns.SUMMARY_FIELDS`.
+        """Accumulate the latencies and token counts of finished turns.
 
-        ready_s: when each could first have been submitted. The wait for the router belongs to what its trajectory
-        waits for, so queue, first token and latency count from there; `engine_*` figures count from submission.
+        Args:
+            turns: Arrays indexed by the names in `libra.record.derived.columns.SUMMARY_FIELDS`.
+            ready_s: When each turn could first have been submitted. Queueing time, TTFT and latency count
+                from then, because the trajectory also waits for the router. The `engine_*` metrics count from
+                submission.
         """
         waits, engine = self._attempts.times(turns, ready_s)
         self._queue.frombytes(waits.queue_s.tobytes())
@@ -126,7 +134,7 @@ class SummaryBuilder:
         self._count_tokens(turns, ~engine.is_continued)
 
     def add_failed_turns(self, turns: Any) -> None:
-        """Some failed or aborted attempts, with the columns of `turns`. Add them before their turns finish."""
+        """Accumulate `turns` rows of failed or aborted attempts. Call this before adding the finished turns."""
         num_aborted = int(np.count_nonzero(turns["status"] == FailureKind.ABORTED.value))
         self._sums["aborted"] += num_aborted
         self._sums["failed"] += len(turns["status"]) - num_aborted
@@ -134,7 +142,10 @@ class SummaryBuilder:
         self._count_tokens(turns, self._attempts.add_failed(turns))
 
     def _count_tokens(self, turns: Any, firsts: npt.NDArray[np.bool_] | list[int]) -> None:
-        """Add up some attempts. Prompts count only in `firsts`, which gave their turns the first token."""
+        """Sum the token and preemption counts of turn attempts.
+
+        Prompt tokens count only for `firsts`, the attempts that produced their turn's first token.
+        """
         sums = self._sums
         sums["prompt"] += int(turns["prompt_tokens"][firsts].sum())
         sums["output"] += int(turns["output_tokens"].sum())
@@ -143,13 +154,13 @@ class SummaryBuilder:
         sums["preemptions"] += int(turns["num_preemptions"].sum())
 
     def add_turns(self, turns: Mapping[str, Any]) -> None:
-        """Some rows of the table `turns`, finished and failed."""
+        """Accumulate rows of the `turns` table, both finished and failed."""
         done = turns["status"] == "finished"
         self.add_failed_turns({name: values[~done] for name, values in turns.items()})
         self.add_finished_turns({name: turns[name][done] for name in SUMMARY_FIELDS}, turns["ready_s"][done])
 
     def add_trajectories(self, trajectories: Mapping[str, Any]) -> None:
-        """Some rows of `trajectories`."""
+        """Accumulate rows of the `trajectories` table."""
         self._data.add(trajectories)
         self._outside.add(trajectories)
         self._sources.add(trajectories)
@@ -179,14 +190,14 @@ class SummaryBuilder:
             self._stale_max = float(np.fmax(self._stale_max, high))
 
     def add_whole(self, tables: Mapping[str, Mapping[str, Any]]) -> None:
-        """All rows of `train_steps`, `replicas`, `pools` and `plans`, by name."""
+        """Supply the complete `train_steps`, `replicas`, `pools` and `plans` tables, keyed by name."""
         self._steps, self._replicas, self._pools = (
             tables[name] for name in ("train_steps", "replicas", "pools")
         )
         self._changes = change_figures(plan_changes(tables["plans"], self._steps, self._pools))
 
     def add_migrations(self, migrations: Mapping[str, Any]) -> None:
-        """Some rows of `migrations`."""
+        """Accumulate rows of the `migrations` table."""
         sums = self._moves
         copy, done = migrations["kind"] == "copy", migrations["status"] == "finished"
         sums["num_kv_migrations"] += float(np.count_nonzero(copy & done))
@@ -199,9 +210,11 @@ class SummaryBuilder:
             self._moved_s[part].frombytes(migrations[part][copy].tobytes())
 
     def result(self, end_s: float, bounds: Mapping[str, float] | None = None) -> dict[str, float]:
-        """Name to figure for every metric, in the order of `METRICS`, and then those of each data source.
+        """Return all metrics by name, in the order of `METRICS`, followed by the per-data-source metrics.
 
-        end_s: when the run ended, in s. bounds: figures that only the world knows, such as those of `BOUNDS`.
+        Args:
+            end_s: The run's end time.
+            bounds: Metrics that only the backend knows, such as the makespan bounds (`BOUNDS`).
         """
         self._end_s = end_s
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
@@ -277,7 +290,7 @@ class SummaryBuilder:
         return out
 
     def _load(self) -> dict[str, float]:
-        """How full the engines and the admission window were."""
+        """Return the mean in-flight trajectories, mean decode batch size and lost prefix cache tokens."""
         unfinished_s = self._end_s - np.asarray(self._unfinished_started, dtype=np.float64)
         finished_s = np.asarray(self._finished, dtype=np.float64) - np.asarray(self._started)
         in_flight_s = float(np.nansum(np.sort(np.concatenate([finished_s, unfinished_s]))))

@@ -1,4 +1,4 @@
-"""Measures what the trajectories that steps waited for did outside the engines."""
+"""Measures the time that straggler trajectories spend outside the inference engines."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -13,16 +13,19 @@ PARTS: Final = {
     "straggler_slot_wait_share": "slot_wait_s",
     "straggler_reward_wait_share": "reward_wait_s",
 }
-"""Each metric, with the column of `trajectories` that it sets against `life_s`."""
+"""The `trajectories` column that each straggler metric divides by the total duration, `life_s`."""
 _COLUMNS: Final = ("life_s", *PARTS.values())
 _UNIT_S: Final = 1e-6
-"""Sums count whole multiples of this, so that they do not depend on the order of the rows."""
+"""The unit to which times are rounded, so that sums are exact and independent of row order."""
 
 _Times = npt.NDArray[np.float64]
 
 
 class OutsideTimes:
-    """Takes rows of `trajectories` in any number of parts, and keeps one for each step."""
+    """An accumulator of stragglers' time in environment startup, tools, rewards and slot waits.
+
+    It keeps one straggler per train step: the last trajectory of the batch to finish.
+    """
 
     def __init__(self) -> None:
         self._stragglers: dict[int, tuple[tuple[float, int], _Times]] = {}
@@ -30,7 +33,7 @@ class OutsideTimes:
         self._count = 0
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Take in some rows. Old records lack these times."""
+        """Accumulate rows of the `trajectories` table, ignoring old records that lack the timing columns."""
         if "life_s" not in trajectories:
             return
         is_known = np.isfinite(trajectories["life_s"])
@@ -48,7 +51,7 @@ class OutsideTimes:
                 self._stragglers[step] = ended, times[row].copy()
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics, or none if no trajectory has its times."""
+        """Return the stragglers' time fractions and the mean slot wait, or {} if no trajectory has timings."""
         late = [times for _, times in self._stragglers.values()]
         life, *parts = (np.sum(late, axis=0) if late else self._all).tolist()
         if not life:

@@ -1,4 +1,4 @@
-"""The metrics of each data source of a run with several. They are named like `trained_share[math]`."""
+"""Per-data-source metrics, such as `trained_share[math]`, for runs with several data sources."""
 
 from collections.abc import Mapping
 from math import nan
@@ -19,20 +19,20 @@ UNNAMED: Final = "(unnamed)"
 OTHERS: Final = "(others)"
 _MOST_SOURCES: Final = 20
 _UNIT: Final = 1e-6
-"""Sums count whole multiples of this, so that they do not depend on the order of the rows."""
+"""The unit to which rewards are rounded, so that sums are exact and independent of row order."""
 _SUMS: Final = ("trained", "dropped", "tokens", "staleness", "rewarded", "reward")
 
 _Sums = npt.NDArray[np.float64]
 
 
 class SourceFigures:
-    """Takes rows of `trajectories` in any number of parts."""
+    """An accumulator that computes per-data-source metrics from batches of `trajectories` rows."""
 
     def __init__(self) -> None:
         self._sums: dict[str, _Sums] = {}
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Add up some rows. Those that the run's end left over do not count."""
+        """Accumulate trajectory rows by data source, ignoring requeued ones and those pending at the run's end."""
         if "data_source" not in trajectories:
             return
         place, reward = trajectories["place"], trajectories["reward"]
@@ -50,7 +50,7 @@ class SourceFigures:
             self._sums[name] = self._sums.get(name, 0.0) + terms[names == name].sum(axis=0)
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics, or none if the run had a single source or trained nothing."""
+        """Return the per-source metrics, or {} if the run had a single data source or trained nothing."""
         by_source = self._largest()
         total = dict(zip(_SUMS, sum(by_source.values(), np.zeros(len(_SUMS))).tolist(), strict=True))
         if len(by_source) < 2 or not total["trained"]:
@@ -71,7 +71,10 @@ class SourceFigures:
         return found
 
     def _largest(self) -> dict[str, _Sums]:
-        """A column with a value for each prompt would otherwise flood the summary."""
+        """Return the sums of the largest data sources, merging the rest into `OTHERS`.
+
+        Otherwise, a source column with a different value for each prompt would flood the summary.
+        """
         names = sorted(self._sums, key=lambda name: (-float(self._sums[name][:2].sum()), name))
         kept = {name: self._sums[name] for name in sorted(names[:_MOST_SOURCES])}
         if rest := names[_MOST_SOURCES:]:
@@ -84,6 +87,6 @@ def _mean(total: float, count: float) -> float:
 
 
 def by_source(metrics: Mapping[str, float], metric: str) -> dict[str, float]:
-    """Return one of `BY_SOURCE` from a run's summary, for each source."""
+    """Extract one per-source metric (a key of `BY_SOURCE`) from a run's summary, keyed by data source."""
     opening = f"{metric}["
     return {name[len(opening) : -1]: value for name, value in metrics.items() if name.startswith(opening)}

@@ -1,11 +1,11 @@
 """Measures how the samples that a run trained on differ from those that its workload offered.
 
-The offered samples are the first draws of all prompts up to the last one that the run touched, so a prompt that a
-policy skips or passes over counts too. A simulation knows their whole lengths. A real run knows only how far an
-unfinished sample got, so its offered lengths are lower bounds.
+The offered samples are the first draws of all prompts up to the last one that the run touched, including
+prompts that a policy skipped or passed over. A simulation knows their full lengths. A real run knows only how
+far an unfinished sample got, so its offered lengths are lower bounds.
 
-Samples that are in flight when a run ends are mostly long ones, which a longer run would have trained. They are left
-out of the length bias, which therefore does not depend on the number of steps.
+Samples in flight at the end are mostly long ones, which a longer run would have trained on. They are excluded
+from the length bias, so that it does not depend on the number of steps.
 """
 
 from collections.abc import Mapping
@@ -34,13 +34,13 @@ _ROW: Final = np.dtype(
 
 
 class TrainingData:
-    """Takes rows of `trajectories` in any number of parts."""
+    """An accumulator that compares the samples trained on with those that the workload offered."""
 
     def __init__(self) -> None:
         self._parts: list[npt.NDArray[np.void]] = [np.empty(0, _ROW)]
 
     def add(self, trajectories: Mapping[str, Any]) -> None:
-        """Keep what the metrics need of some rows. Rows without their groups leave the metrics unknown."""
+        """Accumulate `trajectories` rows. Rows without a `group_id` column are ignored."""
         if "group_id" not in trajectories:
             return
         place = trajectories["place"]
@@ -58,7 +58,7 @@ class TrainingData:
         self._parts.append(rows)
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics, or none if nothing was trained."""
+        """Return the sample length, length bias and prompt count metrics, or {} if nothing was trained."""
         rows = np.concatenate(self._parts)
         trained = rows[rows["is_trained"]]
         if not len(trained):
@@ -70,7 +70,7 @@ class TrainingData:
         trained_mean, offered_mean = mean(trained["tokens"]), mean(lengths)
         settled_mean = mean(lengths[~known["is_in_flight"]])
         factor = trained_mean / settled_mean if settled_mean else nan
-        # The first samples are the same in all arms of a seed, however far each of them has run ahead.
+        # For a given seed, the first samples are the same in all variants, however far each has run ahead.
         due = known[: len(trained)]
         return {
             "num_trained": len(trained),

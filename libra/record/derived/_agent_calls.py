@@ -1,4 +1,4 @@
-"""Sums up how the calls of outside agents were joined into training sequences."""
+"""Summarizes how external agents' LLM calls were merged into training sequences."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def describe_agent_calls(steps: Iterable[Mapping[str, Any]]) -> str:
-    """Describe the rows of `steps.jsonl` in one sentence, or return "" if no agent was trained."""
+    """Summarize the agent LLM call counts in `steps.jsonl` rows, or return "" if no agent was trained."""
     counts: Counter[str] = Counter()
     for row in steps:
         counts.update(row.get("agent_calls", {}))

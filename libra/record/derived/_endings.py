@@ -1,4 +1,4 @@
-"""Words why a real run's episodes ended, from the `endings` of `steps.jsonl` and `eval.jsonl`."""
+"""Describes why a real run's episodes ended, from the `endings` in `steps.jsonl` and `eval.jsonl`."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -22,7 +22,7 @@ _UNKNOWN: Final = "unknown"
 
 
 def endings_of(rows: Iterable[Mapping[str, Any]]) -> Counter[str]:
-    """Count the episodes of these rows by their endings. The steps of earlier releases recorded none."""
+    """Count the rows' episodes by termination reason. Steps from earlier releases count as "unknown"."""
     counts: Counter[str] = Counter()
     for row in rows:
         counts.update(row.get("endings") or {_UNKNOWN: row.get("num_trajectories", 0)})
@@ -30,7 +30,7 @@ def endings_of(rows: Iterable[Mapping[str, Any]]) -> Counter[str]:
 
 
 def describe_endings(counts: Mapping[str, int]) -> str:
-    """Return the shares, such as `75% answer, 25% context`."""
+    """Format episode termination counts as percentages, such as `75% answer, 25% context`."""
     total = sum(counts.values())
     shares = ((count / total, ending) for ending, count in Counter(counts).most_common())
     return ", ".join(
@@ -39,12 +39,12 @@ def describe_endings(counts: Mapping[str, int]) -> str:
 
 
 def unusual_endings(counts: Mapping[str, int]) -> str:
-    """Return the shares for a line of progress, or "" if every episode ended with its answer."""
+    """Format termination reasons for a progress line, or return "" if all episodes ended with an answer."""
     return f"ended: {describe_endings(counts)}" if set(counts) - {Ending.ANSWER} else ""
 
 
 def limits_warning(counts: Mapping[str, int]) -> str:
-    """Return what to say if many of these episodes ended at a limit, or ""."""
+    """Return a warning if many episodes hit a turn, token, context or time limit, or "" otherwise."""
     at_limits = Counter({ending: counts[ending] for ending in AT_A_LIMIT if counts.get(ending)})
     total = sum(counts.values())
     if not at_limits or at_limits.total() < _MANY * total:

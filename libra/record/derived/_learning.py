@@ -1,4 +1,4 @@
-"""Picks and words the learning metrics of a row of `steps.jsonl`, for the terminal and the report alike."""
+"""Selects and formats the learning metrics in `steps.jsonl`, for the terminal and for reports."""
 
 from collections.abc import Mapping, Sequence
 from math import isfinite
@@ -12,7 +12,14 @@ _MAX_NAME_CHARACTERS: Final = 40
 
 
 class Metric(NamedTuple):
-    """source: where a row has `key`. name: in a line or a table. title: of its plot. spec: formats a value."""
+    """The definition of a learning metric: its location in a `steps.jsonl` row, and how to display it.
+
+    Attributes:
+        source: The section of the row that contains `key`.
+        name: The label in log lines and tables.
+        title: The plot title.
+        spec: The format spec for values.
+    """
 
     source: Literal["row", "figures", "reward_parts", "logged", "endings"]
     key: str
@@ -21,7 +28,7 @@ class Metric(NamedTuple):
     spec: str = ".3g"
 
     def of(self, row: Row) -> float | None:
-        """Return its value, or None if the row did not measure it."""
+        """Return this metric's value in a train step's row, or None if it was not measured."""
         figures = _section(row, "figures")
         if self is LEARNING_RATE:
             value = row.get("lr", figures.get("lr"))
@@ -29,13 +36,13 @@ class Metric(NamedTuple):
             counts = _section(row, "endings")
             value = counts.get(self.key, 0) / sum(counts.values()) if counts else None
         elif self.source == "figures" and figures.get("num_tokens") == 0:
-            return None  # The trainer writes zeros for a batch without a signal.
+            return None  # The trainer writes zeros for a batch with no learning signal.
         else:
             value = (row if self.source == "row" else _section(row, self.source)).get(self.key)
         return float(value) if isinstance(value, int | float) else None
 
     def text(self, row: Row) -> str:
-        """Return its value as text, or a dash."""
+        """Format this metric's value in a train step's row, or return "-" if it is missing."""
         return "-" if (value := self.of(row)) is None else format(value, self.spec)
 
 
@@ -69,11 +76,18 @@ _ENDINGS: Final = tuple(
     if each is not Ending.ANSWER
 )
 _ONLY_UNLESS_ZERO: Final = (_AFTER_ACTION, CLIPPED, *_ENDINGS, *_OF_STALENESS)
-"""Under the default loss no token is ever clipped, and an on-policy run has no age and seldom a capped weight."""
+"""The metrics that are hidden if they are zero in every step.
+
+The default loss never clips a token, and an on-policy run has no staleness and rarely caps an importance
+weight.
+"""
 
 
 def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metric]:
-    """Return the metrics that any row has, the reward first. KL is 0, and left out, without a reference model."""
+    """Return the learning metrics that are present in any row, with the reward first.
+
+    KL is omitted if there is no reference model and it is always 0.
+    """
     parts, logged = (_named(rows, source) for source in ("reward_parts", "logged"))
     return [
         metric
@@ -99,7 +113,11 @@ def _section(row: Row, name: str) -> Row:
 
 
 def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
-    """Return a step's metrics in one line. after: goes before the learning rate and what reward functions logged."""
+    """Format a train step's learning metrics as one line.
+
+    Args:
+        after: Extra fields, placed before the learning rate and the values logged by reward functions.
+    """
     metrics = metrics_of([row], has_reference=has_reference)
     texts = {metric: f"{metric.name} {metric.text(row)}" for metric in metrics}
     parts = ", ".join(text for metric, text in texts.items() if metric.source == "reward_parts")
@@ -112,18 +130,18 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
 
 
 def is_cut_off(row: Row) -> bool:
-    """Whether every turn of the step reached a token limit, and none had completed an action before."""
+    """Return whether every turn of a train step hit a token limit before completing a tool call or answer."""
     return TRUNCATED.of(row) == 1 and not _AFTER_ACTION.of(row)
 
 
 def has_fixed_lengths(config: Row) -> bool:
-    """Whether the experiment ends each turn at its limit on purpose, as the cipher task and played workloads do."""
+    """Return whether turns end at their token limit by design, as in the cipher task and replayed workloads."""
     workload = _section(config, "workload")
     return workload.get("kind") != "environment" or _section(workload, "environment").get("kind") == "cipher"
 
 
 def duration(seconds: float) -> str:
-    """Return a time in the one or two units that a person would say."""
+    """Format seconds as a readable duration, such as "45 s" or "2 h 5 min"."""
     if not isfinite(seconds):
         return "-"
     if seconds < 90:

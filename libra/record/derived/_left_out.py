@@ -1,4 +1,4 @@
-"""Says how many episodes a real run's mean rewards leave out."""
+"""Describes the episodes that are excluded from a real run's mean rewards."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,7 @@ from libra.record.derived._evaluations import counts_failures
 
 
 def left_out_of(evaluation: Mapping[str, Any]) -> str:
-    """Describe what a row of `eval.jsonl` leaves out, or return "" if it covers everything."""
+    """Describe the failed episodes and overlong tasks that an evaluation excludes, or return "" if none."""
     names = {"num_failed": "failed episodes", "num_too_long": "too long tasks"}
     if counts_failures(evaluation):
         del names["num_failed"]
@@ -16,7 +16,7 @@ def left_out_of(evaluation: Mapping[str, Any]) -> str:
 
 
 def describe_left_out(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapping[str, Any]]) -> str:
-    """Describe what the learning curves leave out in one sentence, or return "" if that is nothing."""
+    """Describe the episodes excluded from the training and evaluation rewards, or return "" if none are."""
     dropped: Counter[str] = Counter()
     for row in steps:
         dropped.update(row.get("dropped", {}))

@@ -1,4 +1,4 @@
-"""How long turns waited, also where an abort or a failure split them into several attempts."""
+"""Computes the wait times of turns, including turns split into several attempts by aborts or failures."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -18,7 +18,11 @@ class Waits(NamedTuple):
 
 
 class EngineTimes(NamedTuple):
-    """Each finished turn's seconds without the router's part, and whether an earlier attempt gave it tokens."""
+    """Each finished turn's queueing time, TTFT and latency in seconds, excluding waits at the router.
+
+    Attributes:
+        is_continued: Whether an earlier attempt at the turn had already generated tokens.
+    """
 
     queue_s: Floats
     first_token_s: Floats
@@ -27,9 +31,11 @@ class EngineTimes(NamedTuple):
 
 
 class _Earlier(NamedTuple):
-    """A turn's attempts that ended early with tokens.
+    """The combined timing of a turn's interrupted attempts that generated tokens.
 
-    It holds when the first was submitted and gave a token, and the seconds of all on replicas and in engine steps.
+    Attributes:
+        first_submitted_s, first_token_s: When the first attempt was submitted, and produced a token.
+        submitted_s, running_s: The attempts' total time on replicas, and in engine steps.
     """
 
     first_submitted_s: float
@@ -39,15 +45,19 @@ class _Earlier(NamedTuple):
 
 
 class Attempts:
-    """Remembers failed attempts until their turn finishes. All attempts of a turn have the same `ready_s`."""
+    """A tracker that folds the timing of a turn's failed attempts into its waits once it finishes.
+
+    Attempts at the same turn are matched by their shared `ready_s`.
+    """
 
     def __init__(self) -> None:
         self._earlier: dict[tuple[int, float], _Earlier] = {}
 
     def add_failed(self, turns: Mapping[str, Any]) -> list[int]:
-        """Note rows of failed attempts, and return those that gave their turn its first token.
+        """Record failed attempts, and return the row indices of those that produced their turn's first token.
 
-        An attempt without a token only waited, and one without times began at once.
+        An attempt without tokens counts as waiting. An attempt without timestamps is assumed to have started
+        on submission.
         """
         names = ("trajectory_id", "ready_s", "submitted_s", "started_s", "first_token_s", "finished_s")
         with_tokens = np.flatnonzero(turns["output_tokens"] > 0)
@@ -68,11 +78,11 @@ class Attempts:
         return firsts
 
     def waits(self, turns: Any, ready_s: Floats) -> Waits:
-        """Return the waits of finished turns, whose failed attempts must have been added."""
+        """Return the wait times of finished turns. Their failed attempts must be added first."""
         return self.times(turns, ready_s)[0]
 
     def times(self, turns: Any, ready_s: Floats) -> tuple[Waits, EngineTimes]:
-        """Return the waits of finished turns, and their times on the engines."""
+        """Return the wait times and engine-side times of finished turns, including their earlier attempts."""
         found = Waits(*(turns[name] - ready_s for name in ("submitted_s", "started_s", "first_token_s")))
         queue_s, first_token_s, latency_s = (
             turns[name] - turns["submitted_s"] for name in ("started_s", "first_token_s", "finished_s")
@@ -93,7 +103,7 @@ class Attempts:
 
 
 def waits_of(table: Any) -> Waits:
-    """Return the waits of the finished rows of a run's table `turns`, in their order."""
+    """Return the wait times of the finished turns in a run's `turns` table, in row order."""
     is_done = (table["status"] == "finished").to_numpy()
     failed, done = ({name: table[name].to_numpy()[rows] for name in table} for rows in (~is_done, is_done))
     attempts = Attempts()

@@ -1,8 +1,8 @@
-"""Tracks replicas, plans and GPU ownership for the tables `replicas`, `plans` and `pools`.
+"""Tracks replicas, plans and GPU ownership for the `replicas`, `plans` and `pools` tables.
 
-A plan takes effect when trainer and replicas match it. A GPU counts as training, rollout (a ready replica), lent, in
-transition (starting, drained, stopping, or waiting for a resize) or idle (no owner, or a lost replica). In a
-colocated run a sleeping replica's GPUs count as training.
+A plan takes effect when the trainer and replicas match it. A GPU's role is training, rollout (a ready
+replica), lent to the trainer, in transition (starting, drained, stopping, or waiting for a resize) or idle
+(no owner, or a lost replica). In a colocated run, a sleeping replica's GPUs count as training.
 """
 
 from collections.abc import Collection
@@ -17,38 +17,42 @@ from libra.core.ids import NO_ACTION
 from libra.record.derived.replicas import ReplicaLives
 
 Plan: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]
-"""The trainer's layout, and the TP degree of each replica, largest first."""
+"""The trainer's parallel layout, and the TP size of each rollout replica, largest first."""
 
 ROLLED_BACK: Final = "rolled back: "
-"""How the column `declined` begins for a plan that failed on the way."""
+"""The prefix of the `declined` column for a plan that failed while being applied."""
 _PREDICTED: Final = ("step_s", "train_s", "rollout_s", "current_step_s", "lower_bound_s", "solve_s")
 _UNKNOWN: Final = -1
 _MODELLED: Final = {"modelled_train_gpus": _UNKNOWN, "modelled_rollout_tp": None, "modelled_plan_s": nan}
-"""Where nothing was simulated."""
+"""The default `modelled_*` column values, for a search that simulated no candidate plans."""
 
 
 class PlanRows:
-    """The first row is the plan that the run began with, where the world tells of it."""
+    """A builder for the `plans` table, which records each GPU allocation search and its outcome.
+
+    The first row is the initial plan, if the backend reports it.
+    """
 
     def __init__(self) -> None:
         self._rows: list[dict[str, Any]] = []
-        self._asked: dict[int, tuple[dict[str, Any], Plan]] = {}  # with what ran then, loans included
+        # Each pending search's row, and the plan in effect when it was requested, including lent replicas.
+        self._asked: dict[int, tuple[dict[str, Any], Plan]] = {}
         self._first: tuple[tuple[int, ...], list[int]] | None = None
-        self._open: tuple[dict[str, Any], Plan] | None = None  # found, and not in force yet
+        self._open: tuple[dict[str, Any], Plan] | None = None  # A plan that is found but not yet in effect.
 
     def begin(self, event: RunStarted) -> None:
-        """The trainer's part of the first plan."""
+        """Record the trainer layout of the initial plan."""
         if event.num_nodes:
             self._first = event.train_layout, []
             self._add("start", 0.0)
 
     def add_first(self, tp: int) -> None:
-        """A replica that was there when the run began."""
+        """Add a replica of TP size `tp` to the initial plan."""
         if self._first is not None:
             self._first[1].append(tp)
 
     def ask(self, action_id: int, action: SolvePlan, now_s: float) -> None:
-        """A plan is searched for."""
+        """Add a row for a newly requested plan search."""
         row = self._add(action.reason, now_s)
         self._asked[action_id] = row, (action.train_layout, action.rollout_tp)
 
@@ -59,13 +63,13 @@ class PlanRows:
         return self._rows[-1]
 
     def failed(self, event: ActionFailed, now_s: float) -> None:
-        """Some action has failed; a search perhaps."""
+        """Mark a plan search as failed. Failures of other actions are ignored."""
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
             asked[0].update({"ready_s": now_s, "status": event.kind.value, "declined": event.message})
 
     def found(self, event: PlanReady, now_s: float) -> None:
-        """A search has ended. An older plan that is not in force yet is dropped."""
+        """Record the result of a plan search, dropping any older plan that has not taken effect."""
         row, running = self._asked.pop(event.closes)
         plan = event.train_layout, event.rollout_tp
         row |= _columns(plan) | {"ready_s": now_s} | {name: getattr(event, name) for name in _PREDICTED}
@@ -80,30 +84,36 @@ class PlanRows:
             self._open = row, plan
 
     def decline(self, reason: str) -> None:
-        """Why the plan that was just found is not applied."""
+        """Record why the newly found plan will not be applied."""
         if self._open is not None:
             self._open[0]["declined"] = reason
             self._open = None
 
     def roll_back(self, reason: str) -> None:
-        """A start or a resize has failed, which ends the plan that is being applied."""
+        """Mark the plan being applied as rolled back, after a failed replica start or trainer resize."""
         if self._open is not None and self._open[0]["declined"] is None:
             self._open[0]["declined"] = f"{ROLLED_BACK}{reason}"
 
     @property
     def waits(self) -> bool:
-        """Whether a plan may come into force."""
+        """Whether a plan has been found but has not yet taken effect."""
         return self._open is not None
 
     def changed(self, current: Plan | None, now_s: float, *, just_found: bool) -> None:
-        """What is in force now, None in the middle of a change. just_found: nothing was done for the plan yet."""
+        """Mark the pending plan as in effect if the cluster matches it.
+
+        Args:
+            current: The cluster's actual allocation, or None during a transition.
+            just_found: Whether no action was taken for the plan yet, so that it counts as `kept`, not
+                `applied`.
+        """
         if self._open is not None and self._open[1] == current:
             row, _ = self._open
             row |= {"status": "kept" if just_found else "applied", "applied_s": now_s, "declined": None}
             self._open = None
 
     def rows(self) -> list[dict[str, Any]]:
-        """All of them, in the order in which they were asked for."""
+        """Return all rows of the `plans` table, in request order."""
         if self._first is not None:
             layout, replicas = self._first
             found = _columns((layout, tuple(sorted(replicas, reverse=True))))
@@ -112,7 +122,7 @@ class PlanRows:
 
 
 def _columns(plan: Plan | None) -> dict[str, Any]:
-    """The plan in numbers, unknown ones where there is none."""
+    """Return a plan's GPU counts and parallel sizes as table columns, marked unknown if `plan` is None."""
     if plan is None:
         sizes = dict.fromkeys(("train_gpus", "rollout_gpus", *(f"train_{name}" for name in LAYOUT)), _UNKNOWN)
         return {**sizes, "rollout_tp": None}
@@ -132,35 +142,38 @@ ROLES: Final[tuple[Role, ...]] = ("train", "lent", "rollout", "transition", "idl
 
 
 class PoolRows:
-    """Memory: a few numbers for each time that a GPU changed its role."""
+    """A builder for the `pools` table, which tracks the GPU count in each role (train, rollout, etc.).
+
+    It stores a few numbers per role change.
+    """
 
     def __init__(self) -> None:
         self._num_gpus = 0
-        self._trains = 0  # the trainer's own GPUs
-        self._joins = 0  # more, for a change that is under way
-        self._lent: tuple[int, ...] = ()  # replicas that it has on loan
-        self._borrows: tuple[int, ...] = ()  # and those that it will have after the change
+        self._trains = 0  # The trainer's own GPUs.
+        self._joins = 0  # The GPUs that a pending resize adds.
+        self._lent: tuple[int, ...] = ()  # The replicas lent to the trainer.
+        self._borrows: tuple[int, ...] = ()  # The replicas that will be lent after the resize.
         self._replicas: dict[int, tuple[Role, int]] = {}
-        self._moves: list[tuple[float, Role, Role, int]] = []  # time, from, to, GPUs
+        self._moves: list[tuple[float, Role, Role, int]] = []  # (time, old role, new role, GPU count)
 
     def begin(self, event: RunStarted) -> None:
-        """The cluster and its trainer. Nothing is told, and nothing counted, where the world does not know."""
+        """Record the cluster size and the trainer's initial GPUs. If the size is unknown, nothing is tracked."""
         self._num_gpus = event.num_nodes * event.gpus_per_node
         self._trains = 0 if event.colocated else sum(event.node_gpus)
         self._move(0.0, "idle", "train", self._trains)
 
     def replica(self, replica_id: int, role: Role, tp: int, now_s: float) -> None:
-        """All GPUs of a replica have this role from now on; `tp` of one that is new."""
+        """Assign a replica's GPUs to `role` from `now_s` on. `tp` is used only for a new replica."""
         had, tp = self._replicas.get(replica_id, ("idle", tp))
         self._replicas[replica_id] = role, tp
         self._move(now_s, had, role, tp)
 
     def has(self, replica_id: int) -> bool:
-        """Whether the replica has its GPUs."""
+        """Return whether the replica currently holds its GPUs."""
         return self._replicas.get(replica_id, ("idle", 0))[0] != "idle"
 
     def serving(self) -> tuple[int, ...] | None:
-        """TP degree of each replica, those on loan too, largest first; None while one comes or goes."""
+        """Return the TP sizes of all replicas, lent ones included, largest first, or None during a transition."""
         found = [(role, tp) for role, tp in self._replicas.values() if role != "idle"]
         if any(role == "transition" for role, _ in found):
             return None
@@ -169,14 +182,19 @@ class PoolRows:
     def begin_resize(
         self, had: tuple[int, ...], gets: tuple[int, ...], lent: tuple[int, ...], now_s: float
     ) -> None:
-        """The trainer will change: GPUs by node now and then; replicas that are on loan to it then."""
+        """Mark the GPUs that a requested trainer resize will add as in transition.
+
+        Args:
+            had, gets: The trainer's GPU count on each node, before and after.
+            lent: The replicas lent to the trainer afterwards.
+        """
         self._borrows = lent
         borrows = self._set_role([each for each in lent if each not in self._lent], "transition", now_s)
         self._joins = sum(max(0, new - old) for old, new in zip(had, gets, strict=True)) - borrows
         self._move(now_s, "idle", "transition", self._joins)
 
     def resized(self, event: TrainerResized, now_s: float) -> None:
-        """It has changed."""
+        """Update the GPU roles after a completed trainer resize."""
         before, self._lent = self._lent, self._borrows
         self._set_role(before, "transition", event.started_s)
         self._set_role([each for each in before if each not in self._lent], "idle", now_s)
@@ -187,13 +205,13 @@ class PoolRows:
         self._trains, self._joins = has, 0
 
     def resize_failed(self, now_s: float) -> None:
-        """It stays as it is."""
+        """Mark the GPUs reserved for a failed trainer resize as idle."""
         self._set_role([each for each in self._borrows if each not in self._lent], "idle", now_s)
         self._move(now_s, "transition", "idle", self._joins)
         self._joins = 0
 
     def _set_role(self, replica_ids: Collection[int], role: Role, now_s: float) -> int:
-        """Returns how many GPUs these replicas have."""
+        """Assign the replicas' GPUs to `role` and return their total GPU count."""
         for replica_id in replica_ids:
             self.replica(replica_id, role, 0, now_s)
         return sum(self._replicas[replica_id][1] for replica_id in replica_ids)
@@ -203,7 +221,7 @@ class PoolRows:
             self._moves.append((time_s, had, gets, num_gpus))
 
     def rows(self) -> list[dict[str, Any]]:
-        """A row for each time at which something changed, in order."""
+        """Return the GPU count per role at each time that the counts changed, in time order."""
         count: dict[Role, int] = dict.fromkeys(ROLES, 0)
         count["idle"] = self._num_gpus
         at: dict[float, dict[str, Any]] = {}
@@ -222,7 +240,7 @@ EVENTS: Final = (
     ev.TrainerResized,
     ev.PlanReady,
 )
-"""What only this is about; `RunStarted` and `ActionFailed` are others' as well."""
+"""The event types that only `ClusterRows` handles. It also receives `RunStarted` and `ActionFailed`."""
 ACTIONS: Final = (
     ac.StartReplica,
     ac.StopReplica,
@@ -235,29 +253,29 @@ ACTIONS: Final = (
 
 
 class ClusterRows:
-    """Collects the rows of the cluster's tables."""
+    """A builder for the `replicas`, `plans` and `pools` tables, fed with events and actions."""
 
     def __init__(self) -> None:
         self.replicas = ReplicaLives()
         self.pools = PoolRows()
         self.plans = PlanRows()
         self._asked: dict[int, Any] = {}
-        self._node_gpus: tuple[int, ...] = ()  # of the trainer
-        self._layout: tuple[int, ...] = ()  # of the trainer when nothing is on loan to it
+        self._node_gpus: tuple[int, ...] = ()  # The trainer's GPU count on each node.
+        self._layout: tuple[int, ...] = ()  # The trainer's layout without borrowed replicas.
         self._resize_s = 0.0
 
     def take_resize_s(self) -> float:
-        """How long the trainer stood still for another layout since the last call."""
+        """Return the seconds that the trainer has paused for layout changes since the last call."""
         taken, self._resize_s = self._resize_s, 0.0
         return taken
 
     def _plan(self) -> Plan | None:
-        """What is in force, and stays so while replicas are on loan; None in the middle of a change."""
+        """Return the current GPU allocation, ignoring temporary loans, or None during a transition."""
         serving = self.pools.serving()
         return None if serving is None else (self._layout, serving)
 
     def on_event(self, event: Any, now_s: float) -> None:
-        """One of `EVENTS`, a `RunStarted` or an `ActionFailed`."""
+        """Update the replica, plan and GPU tables for an event in `EVENTS`, `RunStarted` or `ActionFailed`."""
         pools, replicas = self.pools, self.replicas
         match event:
             case ev.RunStarted():
@@ -307,7 +325,7 @@ class ClusterRows:
                 pass
 
     def on_action(self, action_id: int, action: Any, now_s: float) -> None:
-        """One of `ACTIONS`."""
+        """Update the replica, plan and GPU tables for an action in `ACTIONS`."""
         if isinstance(action, ac.DeclinePlan):
             self.plans.decline(action.reason)
             return

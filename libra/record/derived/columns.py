@@ -1,7 +1,7 @@
-"""Derived rows to columns: numpy arrays and lists named as in `libra.record.schema`.
+"""Converts the rows of derived tables to numpy columns, named as in `libra.record.schema`.
 
-One conversion for both uses, the Parquet tables and the summary, so a figure cannot depend on how much of
-a run was kept. -1 stands for an unknown integer in nullable columns and `None` for an unknown text.
+The Parquet tables and the summary share this conversion, so metrics cannot depend on how much of a run was
+recorded. In nullable columns, an unknown integer is -1 and an unknown string is `None`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ from libra.record.rows import Numbers
 from libra.record.schema import DERIVED
 
 Columns = dict[str, Any]
-"""Column name to values, all of one length: int64, float64 or object arrays."""
+"""A table as a dict from column name to equal-length int64, float64 or object arrays."""
 
 _EVENT_INTS = [
     "trajectory_id",
@@ -36,7 +36,7 @@ _EVENT_INTS = [
 _FINISHED_TIMES = ("submitted_s", "started_s", "first_token_s", "finished_s")
 _SUMMARY_INTS = ("prompt_tokens", "output_tokens", "cached_tokens", "recomputed_tokens", "num_preemptions")
 SUMMARY_FIELDS = ("trajectory_id", *_SUMMARY_INTS, *_FINISHED_TIMES)
-"""Fields of a finished turn that a summary counts."""
+"""The fields of a finished turn that the summary metrics use."""
 
 _FAILED = Numbers(
     (*_EVENT_INTS, *_FINISHED_TIMES[:3], "failed_s"), ["int"] * len(_EVENT_INTS) + ["float"] * 4
@@ -51,24 +51,24 @@ def _texts(values: Sequence[str | None]) -> Any:
 
 
 def summary_turns(events: Sequence[Event]) -> Any:
-    """The `SUMMARY_FIELDS` of the finished turns among some events, as a structured array."""
+    """Return the `SUMMARY_FIELDS` of the `TurnFinished` events in `events`, as a structured array."""
     return _SUMMARY.read([event for event in events if type(event) is TurnFinished])
 
 
 class TurnBuffer:
-    """The numbers of finished turns, until their tools have answered and their rows are complete."""
+    """A buffer for the numeric fields of finished turns, until their tool calls complete their rows."""
 
     def __init__(self) -> None:
         self._kept: list[Any] = []
         self._ready_s: list[Any] = []
 
     def add(self, numbers: Any, ready_s: Any) -> None:
-        """Numbers of some `TurnFinished` events, in order (as `RowBuffer.add` gives them), and their ready_s."""
+        """Buffer the numeric fields (from `RowBuffer.add`) and ready times of `TurnFinished` events, in order."""
         self._kept.append(numbers)
         self._ready_s.append(ready_s)
 
     def take(self, deriver: Deriver) -> Columns:
-        """Rows of the `turns` table that have become complete."""
+        """Remove and return the completed rows of the `turns` table."""
         if not self._kept:
             return {}
         done, staying = deriver.take_turns()
@@ -79,13 +79,13 @@ class TurnBuffer:
 
 
 def take_failed_turns(deriver: Deriver) -> Columns:
-    """Rows of the `turns` table for the attempts that have failed since the last call."""
+    """Remove and return the `turns` rows of the attempts that have failed since the last call."""
     failed, deriver.failed = deriver.failed, []
     return _failed_columns(failed) if failed else {}
 
 
 def joined(parts: Sequence[Columns]) -> Columns:
-    """One set of columns out of several, in order; those without rows are left out."""
+    """Concatenate column dicts in order, skipping empty ones."""
     parts = [part for part in parts if part]
     return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]} if parts else {}
 
@@ -157,7 +157,7 @@ _LIFE = Numbers(
 
 
 def trajectory_columns(lives: Sequence[Life]) -> Columns:
-    """Rows of the `trajectories` table."""
+    """Convert per-trajectory tracking state to the columns of the `trajectories` table."""
     numbers = _LIFE.read(lives)
     columns: Columns = {name.removeprefix("arrived."): numbers[name] for name in _LIFE.names}
     up_s = np.fmin(columns.pop("prepared_s"), columns["started_s"])
@@ -177,13 +177,13 @@ def _typed(name: str, rows: Sequence[dict[str, Any]]) -> Columns:
 
 
 def train_step_columns(steps: Iterable[StepLife]) -> Columns:
-    """Rows of the `train_steps` table."""
+    """Convert train step records to the columns of the `train_steps` table."""
     names = [column.name for column in DERIVED["train_steps"]]
     return _typed("train_steps", [{name: getattr(step, name) for name in names} for step in steps])
 
 
 def replica_columns(replicas: Iterable[tuple[ReplicaLife, ReplicaUsage | None]]) -> Columns:
-    """Rows of the `replicas` table; the engine's own account wins over the derived one."""
+    """Build the `replicas` table's columns, preferring engine-reported times to those derived from events."""
     counters = ("num_turns", "output_tokens", "num_preemptions", "recomputed_tokens", "num_loads")
     counters += ("prefill_tokens", "lost_prefix_tokens")
     rows: list[dict[str, Any]] = []
@@ -206,7 +206,7 @@ def replica_columns(replicas: Iterable[tuple[ReplicaLife, ReplicaUsage | None]])
 
 
 def cluster_columns(deriver: Deriver) -> dict[str, Columns]:
-    """The tables `plans` and `pools`, by name."""
+    """Return the columns of the `plans` and `pools` tables, by table name."""
     cluster = deriver.cluster
     return {
         "plans": _typed("plans", cluster.plans.rows()),
@@ -215,23 +215,23 @@ def cluster_columns(deriver: Deriver) -> dict[str, Columns]:
 
 
 def take_migrations(deriver: Deriver) -> Columns:
-    """The rows of `migrations` that have come since the last call."""
+    """Remove and return the `migrations` rows added since the last call."""
     rows, deriver.migrations.rows = deriver.migrations.rows, []
     return _typed("migrations", rows) if rows else {}
 
 
 def take_trajectories(deriver: Deriver) -> Columns:
-    """The trajectory rows that have become complete since the last call."""
+    """Remove and return the `trajectories` rows completed since the last call."""
     lives, deriver.trajectories = deriver.trajectories, []
     return trajectory_columns(lives) if lives else {}
 
 
 def consumed(trajectories: Columns) -> Any:
-    """Return what `RunWriter.consumed` keeps of the rows of trajectories that have left the run."""
+    """Return the ids, train steps and interruption counts of finished trajectories, as a 3-row array."""
     num_stops = sum(trajectories[f"num_{name}"] for name in ("failed_turns", "aborted_turns", "preemptions"))
     rows = np.stack([trajectories["trajectory_id"], trajectories["train_step"], num_stops])
     return rows[:, np.isin(trajectories["place"], list(FINISHED_PLACES))]
 
 
 FINISHED_PLACES = frozenset({Place.FINISHED.value, Place.TRAINING.value, Place.TRAINED.value})
-"""Places of trajectories whose episode is over and was not given up."""
+"""The `place` (state) values of trajectories that finished their episode and were not dropped."""

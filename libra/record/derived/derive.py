@@ -1,8 +1,7 @@
-"""From steps to what happened: turns, trajectories, train steps and replicas.
+"""Derives the turn, trajectory, train step and replica tables from controller events and actions.
 
-Guarantees that the derived tables follow from events and actions alone, so the simulator and a cluster get
-theirs by the same code, and that memory grows with what is in flight, not with the run. `Deriver` takes steps
-in order, a chunk at a time; finished rows wait in its lists until the writer takes them.
+The tables depend on nothing else, so simulated and real runs share this code. Memory grows with the work in
+flight, not with the run's length.
 """
 
 from array import array
@@ -28,17 +27,21 @@ from libra.record.derived.trajectories import (
     StepLife,
 )
 
-# Reading a member off its enumeration costs as much as the rest of a handler's assignment.
+# Cached, because looking up an enum member costs as much as the rest of a handler's assignment.
 _STARTING, _READY, _GENERATING, _IN_TOOL = Place.STARTING, Place.READY, Place.GENERATING, Place.IN_TOOL
 _FINISHED, _TRAINING, _DROPPED = Place.FINISHED, Place.TRAINING, Place.DROPPED
 _ABORTED = FailureKind.ABORTED
 
 
 class Deriver:
-    """See the module.
+    """A builder of turn, trajectory, train step and replica rows from controller events and actions.
 
-    training: finished trajectories stay in memory until a step or a drop takes them. keep_turns: make rows of
-    finished turns (`take_turns`); failed attempts are always kept (`failed`).
+    It takes controller steps in order, in chunks, and keeps completed rows until the writer takes them.
+
+    Args:
+        training: Whether to keep finished trajectories in memory until they are trained on or dropped.
+        keep_turns: Whether to build rows for finished turns (`take_turns`). Failed attempts are always kept
+            (`failed`).
     """
 
     def __init__(self, training: bool, *, keep_turns: bool = True) -> None:
@@ -59,7 +62,8 @@ class Deriver:
         self._groups: dict[int, list[Life]] = {}
         self._asked: dict[int, tuple[ac.StartTrainStep, float]] = {}
         self._last_step_end_s = self._streamed_s = 0.0
-        self._dp_size, self._rank_share = 1, 1.0  # of the trainer, and of the accumulation under way
+        # The trainer's DP size, and the fraction of its ranks in the current gradient accumulation.
+        self._dp_size, self._rank_share = 1, 1.0
         self._on_event: dict[type, Callable[[Any], None]] = {
             ev.TurnFinished: self._turn_finished,
             ev.ToolReturned: self._tool_returned,
@@ -90,7 +94,7 @@ class Deriver:
         }
 
     def feed(self, steps: Iterable[Step]) -> None:
-        """Take in steps in order."""
+        """Process the events and actions of controller steps, in order."""
         on_event, on_action = self._on_event, self._on_action
         for step in steps:
             self.now_s = step.now_s
@@ -108,7 +112,7 @@ class Deriver:
                     action_id += 1
 
     def end(self, usage: Mapping[int, ReplicaUsage]) -> list[tuple[ReplicaLife, ReplicaUsage | None]]:
-        """The run is over: all that is still open becomes rows. Returns replicas in order of appearance."""
+        """Finalize all open rows at the end of the run, and return the replicas in order of appearance."""
         for life in self._lives.values():
             self._close_turn(life, nan)
             self.trajectories.append(life)
@@ -187,13 +191,13 @@ class Deriver:
     def _tool_returned(self, event: ev.ToolReturned) -> None:
         life = self._lives.get(event.trajectory_id)
         if life is None:
-            return  # dropped meanwhile
+            return  # The trajectory has been dropped.
         turn, waited_s = life.open_turn, event.waited_s
         own_s = event.latency_s - waited_s
         life.in_tools_s += own_s
         life.slot_wait_s += waited_s
         if turn is not None:
-            if life.is_agent:  # Its next call may be the first sign of which tool it ran.
+            if life.is_agent:  # An external agent's next LLM call may be the first sign of which tool it ran.
                 turn = (*turn[:5], event.tool_name, turn[6])
             self.turns.add(turn, event.status._value_, event.payload_tokens, own_s, waited_s)
             life.open_turn = None
@@ -203,20 +207,20 @@ class Deriver:
         life.place = _READY
 
     def _close_turn(self, life: Life, latency_s: float, waited_s: float = 0.0) -> None:
-        """The turn's row is complete although no tool answered."""
+        """Complete the row of a trajectory's last turn, for which no tool result will arrive."""
         if life.open_turn is not None:
             self.turns.add(life.open_turn, None, -1, latency_s - waited_s, waited_s)
             life.open_turn = None
 
     def take_ready_s(self) -> "array[float]":
-        """When the turns that have finished since the last call could first be submitted, in order, in s."""
+        """Return when each turn finished since the last call became ready to submit, in order, in seconds."""
         taken, self._ready_s = self._ready_s, array("d")
         return taken
 
     def take_turns(self) -> tuple[DoneTurns, list[int]]:
-        """Turns with complete rows, and the numbers of the turns that stay open.
+        """Return the turns with complete rows, and the indices of those still awaiting a tool result.
 
-        Those are numbered anew: the i-th of the last list is turn i from now on.
+        The open turns are then renumbered, so that the i-th in the returned list gets index i.
         """
         done, self.turns = self.turns, DoneTurns()
         staying: list[int] = []
@@ -232,13 +236,13 @@ class Deriver:
 
     def _arrived(self, event: ev.TrajectoryArrived) -> None:
         life = self._lives[event.trajectory_id] = Life(event, self.now_s)
-        # Whoever pushes a request waits from then on; a prompt that was fetched waits for nobody until it starts.
+        # A pushed request's client waits from arrival, but nobody waits for a fetched prompt until it starts.
         life.ready_s = self.now_s if self._push else nan
         self._groups.setdefault(event.group_id, []).append(life)
 
     def _start(self, action_id: int, action: ac.StartTrajectory) -> None:
         life = self._lives[action.trajectory_id]
-        if life.requested_s != life.requested_s:  # nan, unless its environment was started ahead
+        if life.requested_s != life.requested_s:  # It is nan unless the sandbox was prewarmed.
             life.requested_s = self.now_s
         life.asked_s = self.now_s
         life.place = _STARTING
@@ -268,7 +272,7 @@ class Deriver:
     def _finished(self, event: ev.TrajectoryFinished) -> None:
         life = self._lives.get(event.trajectory_id)
         if life is None:
-            return  # dropped meanwhile
+            return  # The trajectory has been dropped.
         if life.open_turn is not None:
             self._close_turn(life, self.now_s - life.open_turn[6], event.waited_s)
         life.rewarded(self.now_s, self.now_s - life.turn_ended_s, event.waited_s)
@@ -295,12 +299,12 @@ class Deriver:
         self._close_turn(life, nan)
         life.place = Place.SKIPPED if action.drop_reason is DropReason.SKIPPED else _DROPPED
         life.drop_reason = action.drop_reason.value
-        # A turn under way still ends by its own event, and belongs to this trajectory.
+        # If a turn is in flight, its end event will still arrive and needs this trajectory.
         if life.on_replica == NO_VERSION:
             self._leave(life)
 
     def _leave(self, life: Life) -> None:
-        """Write the row and forget it."""
+        """Queue a trajectory's row for writing and stop tracking the trajectory."""
         self._close_turn(life, nan)
         self.trajectories.append(life)
         del self._lives[life.arrived.trajectory_id]

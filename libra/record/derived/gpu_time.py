@@ -1,7 +1,7 @@
-"""Divides the GPU time of a run's whole cluster by what it was spent on, from the derived tables.
+"""Breaks down the cluster's total GPU time by activity, from a run's derived tables.
 
-Training, generation, both kinds of waiting and weight sync add up to 1 with `gpu_transition_share` and
-`gpu_idle_share`. Decode, prefill and recompute add up to generation; only a simulated engine can tell them apart.
+The fractions for training, generation, trainer wait, rollout wait, weight sync, transition and idle sum to 1.
+Generation splits into decode, prefill and recompute, which only a simulated engine can distinguish.
 """
 
 from collections.abc import Mapping
@@ -28,14 +28,14 @@ _PARTS: Final = (
 
 
 def streamed_s(steps: Mapping[str, Any]) -> Any:
-    """Seconds in which each train step accumulated gradients before it began; older records have none."""
+    """Return the seconds of early gradient accumulation before each train step, or 0 for older records."""
     return np.nan_to_num(np.asarray(steps.get("streamed_s", 0.0), np.float64))
 
 
 def gpu_time(
     pools: Mapping[str, Any], steps: Mapping[str, Any], replicas: Mapping[str, Any], end_s: float
 ) -> dict[str, float]:
-    """Return `gpu_time_s` and every `gpu_*_share`; nan where the record does not describe its cluster."""
+    """Return the total GPU-seconds and each activity's fraction, all nan if the cluster was not recorded."""
     gpu_s = dict.fromkeys(_PARTS, nan)
     total_s = nan
     if pools and len(pools["t_s"]):
@@ -60,12 +60,15 @@ def gpu_time(
         gpu_s["trainer_wait"] = max(0.0, held_s["train"] + held_s["lent"] - gpu_s["training"] - publish_s)
         gpu_s["rollout_wait"] = max(0.0, held_s["rollout"] - gpu_s["generation"] - load_s)
     shares = {f"gpu_{part}_share": gpu_s[part] / total_s if total_s > 0 else nan for part in _PARTS}
-    # A difference of equal sums is not exactly 0.
+    # Round tiny values to 0, because subtracting equal float sums leaves a residue.
     return {"gpu_time_s": total_s} | {name: 0.0 if share < 1e-12 else share for name, share in shares.items()}
 
 
 def _engines(replicas: Mapping[str, Any]) -> dict[str, float]:
-    """A replica's prefill time is divided between new and repeated tokens in proportion to their numbers."""
+    """Return the replicas' GPU-seconds in generation, and its split into decode, prefill and recompute.
+
+    Prefill time is divided between new and recomputed tokens in proportion to their counts.
+    """
     busy_s = replicas["tp"] * replicas["busy_s"]
     prefill_s = np.minimum(replicas["tp"] * replicas["prefill_s"], busy_s)
     repeated = replicas["recomputed_tokens"] + replicas["lost_prefix_tokens"]
@@ -80,7 +83,7 @@ def _engines(replicas: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _trainer_gpu_s(pools: Mapping[str, Any], end_s: float, since_s: Any, until_s: Any) -> float:
-    """GPU seconds that the trainer held, loans included, within intervals; those with a nan bound are skipped."""
+    """Return the trainer's GPU-seconds, borrowed GPUs included, within the intervals that have no nan bound."""
     times_s = np.append(pools["t_s"], end_s)
     held_s = np.append(0.0, np.cumsum((pools["train_gpus"] + pools["lent_gpus"]) * np.diff(times_s)))
     known = until_s > since_s
