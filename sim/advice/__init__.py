@@ -1,1 +1,1 @@
-"""`libra advise`: reads a training job in its framework's own terms, and finds a faster setup for it."""
+"""The `libra advise` command, which reads an RL framework's training job and finds a faster setup."""

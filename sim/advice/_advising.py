@@ -1,4 +1,4 @@
-"""Searches each mode of a job within one budget, and collects the results as an `Advice`."""
+"""Searches for a job's fastest setup at each placement and staleness bound, and builds the `Advice`."""
 
 import sys
 import tempfile
@@ -31,18 +31,24 @@ from sim.search.setups import with_settings
 from sim.search.space import FAMILIES
 
 _BUDGET_TURNS: Final = 200_000
-"""Simulated turns for up to 64 GPUs. The budget grows with the square root of the GPUs beyond."""
+"""The search budget in simulated turns for up to 64 GPUs. Beyond that, it grows with the square root of the
+GPU count.
+"""
 _USUAL_STALENESS: Final = 2
 _FIRST: Final = Round(num_setups=3, num_steps=1, seed=0)
 _FAMILIES: Final = replace(_FIRST, num_setups=len(FAMILIES))
 _TIE: Final = 1.01
-"""Of the setups within this factor of the fastest, the one with the fewest changes is advised."""
+"""Setups within this factor of the fastest step time tie, and the one with the fewest changes wins."""
 _OTHER_SIZES: Final = (0.5, 2, 4)
 EXECUTOR: Final = "Libra's executor"
 
 
 def advice_for(inputs: Inputs, *, progress: bool) -> Advice:
-    """Return the advice, without writing anything. Raises UserError."""
+    """Search for faster setups of a job and return the advice. Writes no output.
+
+    Raises:
+        UserError: If an input is invalid or no setup can run.
+    """
     bar = Bar(
         total=_BUDGET_TURNS,
         disable=not progress,
@@ -58,7 +64,8 @@ def advice_for(inputs: Inputs, *, progress: bool) -> Advice:
 
     def on_stage(name: str, share_done: float) -> None:
         bar.set_description(name, refresh=False)
-        bar.update(max(0, round(share_done * bar.total) - bar.n))  # most searches end before their budget
+        # Skip ahead, because most searches finish under budget.
+        bar.update(max(0, round(share_done * bar.total) - bar.n))
 
     with bar, tempfile.TemporaryDirectory(prefix="libra-") as scratch:
         adviser = _Adviser(diagnosed(inputs, Path(scratch), on_work), inputs, Path(scratch))
@@ -67,7 +74,7 @@ def advice_for(inputs: Inputs, *, progress: bool) -> Advice:
 
 
 def best_setups(prepared: Prepared, inputs: Inputs, scratch: Path) -> list[tuple[Any, Any]]:
-    """Return the space and the best setup of each mode, for checks of the search."""
+    """Return the search space and best setup per placement and staleness, for benchmarking the search."""
     return [found[1:] for found in _Adviser(prepared, inputs, scratch).search_modes(lambda name, share: None)]
 
 
@@ -76,7 +83,7 @@ def _name(mode: Mode) -> str:
 
 
 def _age_notes(modes: list[Mode]) -> list[str]:
-    """Say what limits the age in the rows whose staleness is only their work ahead."""
+    """Return notes on the sample age limit of modes whose staleness only counts batches started early."""
     rules: dict[str, None] = {}
     for mode in modes:
         if mode.max_age == NO_AGE_LIMIT:
@@ -134,7 +141,7 @@ class _Adviser:
         advised = self._advised(options, setups)
         if prepared.executor is not None:
             on_stage(EXECUTOR, 0.75)
-            if advised:  # it is compared with the advice
+            if advised:  # The executor is compared with the recommended setup.
                 self._given = _document(*setups[advised])
             options += self._executor_row()
         on_stage("other cluster sizes", 0.9)
@@ -160,7 +167,10 @@ class _Adviser:
         )
 
     def _advised(self, options: list[Option], setups: dict[int, tuple[Any, Any]]) -> int:
-        """Return the index of the advice, and give that option its shares. Memory is not spent on a doubtful gain."""
+        """Return the index of the option to recommend, and attach its per-change speedup breakdown.
+
+        A setup that needs more memory must gain more to be recommended.
+        """
         study, bound, given_s = self._prepared.study, self._job["staleness"], options[0].step_s
         if not isinstance(study, FrameworkStudy) or given_s is None:
             return self._fastest(options, bound)
@@ -193,7 +203,7 @@ class _Adviser:
         return advised
 
     def _warn_of_barred(self, study: FrameworkStudy, advised: Option) -> None:
-        """Simulate the leader among engines that may take more memory, although that is not estimated."""
+        """Warn if a setup is faster but was excluded because its extra engine memory cannot be checked."""
         with suppress(UserError):
             space = study.space(study.pricing.job.deployment.mode, advised.gpus, any_memory=True)
             if space.takes_more_memory(setup := space.first(1)[0]):
@@ -210,7 +220,7 @@ class _Adviser:
         return self._timer.times(_document(space, setup)).step_s
 
     def _reweighting(self, advised: Option, found: tuple[Any, Any] | None) -> str:
-        """Describe a trainer that would beat the advice, or fit, and is left out for changing the loss."""
+        """Describe a trainer config that would be faster, or would fit, but changes the loss; else ""."""
         study = self._prepared.study
         if not (isinstance(study, FrameworkStudy) and advised.step_s and any(study.pricing.job.reweighting)):
             return ""
@@ -251,7 +261,7 @@ class _Adviser:
         return replace(self._option("as given", job["framework"], given), verdict="", fits=fits)
 
     def _fastest(self, options: list[Option], staleness: float) -> int:
-        """Return the index of the fastest option within a bound; the setup as given wins a tie."""
+        """Return the index of the fastest option within a staleness bound. The user's setup wins ties."""
         times = {
             i: (each.step_s - self._timer.unexplained_s) * (_TIE if i else 1.0)
             for i, each in enumerate(options)
@@ -261,10 +271,13 @@ class _Adviser:
         return min(within or times, key=times.__getitem__)
 
     def search_modes(self, on_stage: Callable[[str, float], object]) -> Iterator[tuple[Mode, Any, Any]]:
-        """Yield each mode in which the job runs, with its space and best setup. Unused budget passes to the next."""
+        """Yield each feasible mode (placement and staleness) with its search space and best setup.
+
+        Unused simulation budget carries over to the next mode.
+        """
         study, modes = self._prepared.study, self._modes()
         if isinstance(study, FrameworkStudy):
-            with suppress(UserError):  # a setup that cannot run is no alternative
+            with suppress(UserError):  # The user's setup may be unable to run, and then sets no threshold.
                 given_s = self._timer.times(study.given()).step_s
                 study.trainers.least_gain_s = given_s - given_s / LEAST_MEMORY_GAIN
         weights = [3 * mode.staleness + 2 for mode in modes] + [3 * self._job["staleness"] + 3]
@@ -279,21 +292,22 @@ class _Adviser:
                 self._failures.setdefault(_name(mode), str(error))
 
     def _best(self, study: Study, space: Any, label: str, budget: float) -> Any:
-        """Search one space, and return its best setup. Raises UserError if none runs."""
+        """Return the best setup in a search space. Raises UserError if none can run."""
         if isinstance(space, FrameworkSpace) and space.mode.staleness > self._job["staleness"] + 1:
-            with suppress(UserError):  # such a row is never starred, and takes longest to simulate
+            # Skip the search: this mode is never recommended, and is the slowest to simulate.
+            with suppress(UserError):
                 return self._frugal(space, space.first(1)[0])
         timer, first = (
             (self._timer.coarse(), _FAMILIES) if label == EXECUTOR else (self._timer.brief(), _FIRST)
         )
         trials = BudgetedTrials(timer, space.document, budget)
         standings = search(space, trials, [first])
-        # The executor's further mechanisms ration the KV cache, so they wait until it limits the batch.
+        # The executor's other mechanisms ration the KV cache, so try them only if it limits concurrency.
         leader: Any = standings.ranking()[0]
         if label != EXECUTOR or leader.concurrency < self._job["batch_size"]:
             climb(space, trials, standings, _FIRST)
         if label != EXECUTOR:
-            self._timer.work = max(self._timer.work, timer.work)  # The brief timer spends the same budget.
+            self._timer.work = max(self._timer.work, timer.work)  # Both timers draw on the same budget.
         self._cut_short += [label] * bool(trials.num_skipped)
         ranking = standings.ranking()
         near = [each for each in ranking if _TIE * standings.score(each) >= standings.score(ranking[0])]
@@ -307,7 +321,7 @@ class _Adviser:
         return self._frugal(space, best)
 
     def _frugal(self, space: FrameworkSpace, best: Deployment) -> Deployment:
-        """Undo each change that gives the engines more memory for a simulated gain within the error."""
+        """Revert engine changes that use more memory for a speedup within the simulation error."""
         best_s = self._step_s(space, best)
         for fields in (("memory_share",), ("eager", "graph_limit")):
             with suppress(UserError):
@@ -317,7 +331,7 @@ class _Adviser:
         return best
 
     def _described(self, study: Study, space: Any, setup: Any, name: str) -> Option:
-        """Return a setup with its changes, and keep what writes its file."""
+        """Build the `Option` for a setup, with its config changes, and register its output file."""
         changes, render = study.describe(space, setup)
         option = self._option(name, study.framework, document := _document(space, setup))
         for warning in self._timer.times(document).warnings:
@@ -346,16 +360,18 @@ class _Adviser:
         return [replace(option, changes=[f"libra executor run {option.file}"])]
 
     def _curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
-        """Return the option, and the step model's best setup of its mode on other numbers of GPUs.
+        """Return a scaling curve: the option, plus the best predicted setup at other cluster sizes.
 
-        found: the option's space and setup. A framework's other sizes are then scaled from it by the step model.
+        Args:
+            found: The option's search space and setup. If given for an external framework, the other step
+                times are scaled analytically from it.
         """
         study, name = self._prepared.study, f"{_name(mode)}, staleness {mode.staleness}"
         points = [replace(option, name=name, changes=[], file="")] * option.fits
         for num_gpus in (int(factor * option.gpus) for factor in _OTHER_SIZES):
             if not 1 <= num_gpus <= MAX_GPUS:
                 continue
-            with suppress(UserError):  # the job does not fit on so many GPUs
+            with suppress(UserError):  # The job may not fit on this number of GPUs.
                 space, times = study.space(mode, num_gpus), None
                 document = _document(space, setup := space.plain(space.first(1)[0]))
                 if found and isinstance(space, FrameworkSpace):
@@ -381,7 +397,7 @@ class _Adviser:
             evidence = replace(evidence, margin=margin_percent((first, second), error))
             given_s, fixed_s = self._timer.times(self._given).step_s, step_s - times.step_s
             low, high = evidence.ratio_range(times.step_s / given_s)
-            share = given_s / (given_s + fixed_s)  # of the step, what a setup can change
+            share = given_s / (given_s + fixed_s)  # The fraction of the step that a setup can affect.
             ratios = 1 + share * (low - 1), 1 + share * (high - 1)
             verdict = "faster" if high < 1 else "slower" if low > 1 else TOO_CLOSE
         low_s, high_s = self._range_s(evidence, times.step_s, step_s)
@@ -409,7 +425,10 @@ class _Adviser:
         )
 
     def _range_s(self, evidence: Evidence, simulated_s: float, step_s: float) -> tuple[float, float]:
-        """Return a step's range. With a log, the error is that of the change from the logged run, and its spread."""
+        """Return the 80 % prediction interval of a step time, in seconds.
+
+        With a log, it covers only the change from the logged run and that run's step-to-step spread.
+        """
         if (fit := self._fit) is None:
             return evidence.step_range(step_s)
         ratio, spread = simulated_s / (fit["step_s"] - fit["extra_s"]), 1 + fit["error_percent"] / 100
@@ -420,7 +439,7 @@ class _Adviser:
 
 
 def _bottleneck(times: StepTimes, fit: dict[str, Any] | None, *, is_serial: bool) -> str:
-    """Name what a step mostly waits for. is_serial: rollout and training take turns."""
+    """Return the stage that dominates a step. `is_serial` means that rollout and training alternate."""
     rollout_s = min(times.generation_s, times.step_s - times.training_s) if is_serial else times.generation_s
     unexplained = {row["stage"]: row["unexplained_s"] for row in fit["diagnosis"]} if fit else {}
     if unexplained and max(unexplained.values()) > max(rollout_s, times.training_s):

@@ -1,4 +1,4 @@
-"""Prepares a job with the costs of its log, and puts what the log shows into words."""
+"""Calibrates a job's cost model to its training log, and reports the stages that are slow."""
 
 from collections.abc import Callable
 from copy import copy
@@ -20,7 +20,7 @@ from sim.advice._studies import FrameworkStudy
 from sim.advice._wording import number
 
 _FINDING_SHARE: Final = 0.1
-"""Unexplained time is a finding from this share of the step."""
+"""The fraction of a step above which a stage's unexplained time is reported."""
 _SLOW_ROLLOUT: Final = "a slower GPU than given, a slow CPU, many responses at the limit, or preemptions"
 _SLOW_TRAINER: Final = "a slower GPU or network than given, attention without a flash kernel, or offloading"
 _CAUSES: Final = {
@@ -36,10 +36,16 @@ _CAUSES: Final = {
 
 
 def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -> Prepared:
-    """Return the job with costs that are fitted to its log, at the log's own setup and lengths. Raises UserError."""
+    """Prepare a job for the search, with its costs calibrated to its training log, if it has one.
+
+    The fit uses the logged run's own setup and lengths.
+
+    Raises:
+        UserError: If the job is invalid or cannot be fitted to the log.
+    """
     if (log := inputs.log) is None or (inputs.source and not inputs.logged):
         return prepare(inputs, scratch, on_work)
-    # Another setup's run says nothing about this one's memory.
+    # A run with a different setup does not show that this setup fits in memory.
     unproven = replace(log, steps=(), peak_gib=None)
     as_logged = _as_logged(inputs, log)
     if _model(inputs.source) != _model(inputs.logged):
@@ -50,7 +56,8 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
     if as_logged.request != inputs.request or not is_same:
         (folder := scratch / "logged").mkdir()
         gpu = inputs.request.gpu or (prepared.job["gpu"] if inputs.source else None)
-        gpu = None if log.recorded and log.recorded.hardware else gpu  # A record knows what it ran on.
+        # A run record specifies its own hardware.
+        gpu = None if log.recorded and log.recorded.hardware else gpu
         logged = prepare(replace(as_logged, request=replace(as_logged.request, gpu=gpu)), folder, on_work)
     then, now = (each.job["max_new_tokens"] or 0 for each in (logged, prepared))
     is_cut = then < now and (log.truncated_share or (log.longest_tokens or 0) >= then)
@@ -83,7 +90,7 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
             "that far; give the file as it ran, and each edit with --set"
         )
     prepared.fit, prepared.timer.calibration = fit | {"findings": _findings(fit)}, logged.timer.calibration
-    # A workload's own waits take the place of the log's.
+    # If the workload has tool waits, they replace the logged tool time.
     simulated_s = unexplained.get("tools", 0.0) if prepared.timer.sizes.waits_s.any() else 0.0
     prepared.timer.unexplained_s = logged.timer.unexplained_s - simulated_s
     if isinstance(prepared.study, FrameworkStudy) and isinstance(logged.study, FrameworkStudy):
@@ -97,7 +104,7 @@ def _model(source: Source | None) -> str:
 
 
 def _as_logged(inputs: Inputs, log: Log) -> Inputs:
-    """Return the inputs of the run that wrote the log, without what the request changes."""
+    """Return the inputs that describe the logged run, without the request's overrides."""
     request, source = inputs.request, copy(inputs.logged)
     if log.response_tokens:
         request = replace(
@@ -112,7 +119,7 @@ def _as_logged(inputs: Inputs, log: Log) -> Inputs:
             return replace(inputs, request=replace(request, gpus=None), experiment=written)
         return replace(inputs, request=request)
     job = source.framework.read(source.settings.changed({}))
-    try:  # the job's model stands for the logged one only where nothing else names that
+    try:  # Use the job's model for the logged run only if nothing else identifies the logged model.
         request = request if model_of(job, source, log.model).is_guess else replace(request, model=None)
     except UserError:
         source.settings = source.settings.changed({source.framework.MODEL_KEY: _model(inputs.source)})
@@ -125,14 +132,17 @@ def _as_logged(inputs: Inputs, log: Log) -> Inputs:
 
 
 def _by_generation(log: Log, count: int) -> Log:
-    """Add up the updates that share a generation batch. A line has the mean of those since the line before."""
+    """Convert a log's per-update step times to totals per generation batch of `count` updates.
+
+    Each log line reports the mean since the previous line.
+    """
     groups = [log.steps_s[i : i + count] for i in range(0, max(1, len(log.steps_s) - count + 1), count)]
     steps_s = tuple(count * mean(group) for group in groups if group)
     return replace(log, steps_s=steps_s, step_s=median(steps_s) if steps_s else None)
 
 
 def _contradictions(log: Log, logged: dict[str, Any], job: dict[str, Any]) -> list[str]:
-    """Name each size in which the job differs from the run of its log."""
+    """Return a warning for each difference in lengths, GPUs or model between the job and the logged run."""
     sizes = {
         "response tokens": "mean_response_tokens",
         "prompt tokens": "mean_prompt_tokens",
@@ -152,7 +162,7 @@ def _contradictions(log: Log, logged: dict[str, Any], job: dict[str, Any]) -> li
 
 
 def _findings(fit: dict[str, Any]) -> list[str]:
-    """Describe the stages with much unexplained time, the largest first."""
+    """Describe each stage with much logged time that the cost model cannot explain, largest first."""
     step_s, rows = fit["step_s"], sorted(fit["diagnosis"], key=lambda row: -row["unexplained_s"])
     return [
         f"{row['stage'].capitalize()}: {row['logged_s']:.1f} s, {row['logged_s'] / step_s:.0%} of the step, where "
@@ -164,7 +174,7 @@ def _findings(fit: dict[str, Any]) -> list[str]:
 
 
 def _misfits(fit: dict[str, Any]) -> list[str]:
-    """Warn of the fitted stages that are beyond the factor within which a fit explains them."""
+    """Return a warning about stages whose logged and expected times differ by more than `MOST_FACTOR`."""
     ratios = {
         row["stage"]: row["logged_s"] / row["expected_s"]
         for row in fit["diagnosis"]

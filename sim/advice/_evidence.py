@@ -1,6 +1,6 @@
-"""The 80 % ranges of a step and of the ratio of two setups, and what widens them (docs/how-to/advice.md).
+"""The 80 % prediction intervals for step times and their ratios (docs/how-to/advice.md).
 
-`python -m benchmarks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, with each source left out in turn.
+`python -m benchmarks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, leaving out each data source in turn.
 """
 
 import math
@@ -14,7 +14,10 @@ from libra.cost.hardware import Gpu, Model, catalogue_name
 Range = tuple[float, float]
 STEP: Final = (0.75, 1.5)
 RATIO: Final = (0.83, 1.17)
-"""Measured over predicted, at the 10th and 90th percentile. A ratio is of the faster setup over the slower."""
+"""The P10 and P90 of measured / predicted for the step-time ratio of a faster setup to a slower one.
+
+`STEP` is the same for a single step time.
+"""
 PAIRS: Final[dict[str, tuple[int, float, float]]] = {
     "dynamic batching": (3, 0.48, 1.0),
     "CUDA graphs": (2, 0.73, 0.95),
@@ -27,15 +30,15 @@ PAIRS: Final[dict[str, tuple[int, float, float]]] = {
     "placement": (4, 0.62, 0.96),
     "sequence limit": (1, 0.52, 0.52),
 }
-"""By kind of change: the number of published pairs, and their least and greatest measured ratio."""
+"""Per kind of change, the number of published before/after pairs and their min and max step-time ratio."""
 LEAST_GAIN: Final = 1.05
-"""A framework's job is left as it is unless a setup is faster by this factor."""
+"""The minimum speedup for recommending a change to an external framework's job."""
 LEAST_TP_GAIN: Final = 1.1
-"""The same for a change of the engines' TP size."""
+"""The minimum speedup for recommending a different rollout TP size."""
 LEAST_MEMORY_GAIN: Final = 1.08
-"""The same for a change that takes more memory: about the median error of a ratio."""
+"""The minimum speedup for a change that uses more memory. It is about the median error of a ratio."""
 _WIDER: Final = 2.0
-"""An assumption: what is not modelled may make a step so many times as long or as short."""
+"""The assumed factor by which an unmodelled feature may lengthen or shorten a step."""
 _MINOR: Final = re.compile(
     r"validation|evaluation|checkpoints|fused kernels|kernel\W|engine options|interleaved|partial FSDP|"
     r"routing replay|DeepEP|multi-token|LoRA in the critic|the data plane|offloading between stages"
@@ -44,21 +47,29 @@ _ONLY_FASTER: Final = re.compile(r"partial rollouts|skipped|shared prompts|dynam
 _ONLY_SLOWER: Final = re.compile(
     r"a (teacher|reward model|second rollout)|images|profiling|offloading|deterministic|quant|tools|TRL|transformers"
 )
-"""With the two above, the beginnings of topics. One that matches none widens both ends."""
+"""Matches the names of unmodelled features that can only slow a step down.
+
+A feature that matches neither this, `_ONLY_FASTER` nor `_MINOR` widens both ends of the interval.
+"""
 ENGINE_OPTIONS: Final = {
     "an engine's option": r"(^--sglang-|engine_kwargs\.|vllm_kwargs\.|sglang_cfg\.)(?!.*(log|metric|port=|seed|"
     r"router|timeout|parser|tokenizer|context.length|model_len|swap_space|preprocessor|prefill.size|backend=f))"
 }
-"""The unread options of engines, but for those that are known to matter little."""
+"""A pattern for engine options that are not modelled, excluding those known to matter little."""
 _NEMO_MODELS: Final = ("DeepSeek-V3", "Qwen3-235B-A22B", "Qwen3-30B-A3B", "Nemotron-3-Nano-30B-A3B")
-"""The mixtures of experts that NeMo RL's profile was fitted to. Left out of that fit, one is far off."""
+"""The MoE models that NeMo RL's cost profile was fitted to. Held-out MoE models are predicted poorly."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """percent: the error of a step without a log. basis: what it rests on. margin: the error of a ratio.
+    """The error estimates from which the prediction intervals of a job's step times are derived.
 
-    measured: the ranges of both, where runs give them. doubts: what is not modelled and can dominate.
+    Attributes:
+        percent: The step-time error without a log.
+        basis: The source of the estimates.
+        margin: The error of a ratio of two step times, in percent.
+        measured: The empirical intervals for a step time and a ratio, if any.
+        doubts: Unmodelled features that could dominate.
     """
 
     percent: float
@@ -69,22 +80,25 @@ class Evidence:
 
     @property
     def margin_percent(self) -> float:
-        """The smallest gain that tells two setups apart."""
+        """The smallest speedup, in percent, that distinguishes two setups."""
         return max(1.0, self.margin)
 
     def widened(self, topics: Sequence[str]) -> "Evidence":
-        """Return the evidence for a job in which these are not modelled."""
+        """Return a copy with wider intervals for the unmodelled features in `topics`, except minor ones."""
         return replace(self, doubts=(*self.doubts, *(each for each in topics if not _MINOR.match(each))))
 
     def step_range(self, step_s: float) -> Range:
-        """Return the range of a step that is simulated to take so long."""
+        """Return the prediction interval around a simulated step time."""
         low, high = self.measured[0] if self.measured else _around(self.percent)
         low /= _WIDER if any(not _ONLY_SLOWER.match(each) for each in self.doubts) else 1
         high *= _WIDER if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
         return low * step_s, high * step_s
 
     def ratio_range(self, ratio: float) -> Range:
-        """Return the range of a simulated ratio of two steps. A doubt may take or add half of the change."""
+        """Return the prediction interval around a simulated ratio of two step times.
+
+        Unmodelled features may add or remove half of the change.
+        """
         low, high = self.measured[1] if self.measured else _around(self.margin_percent)
         if self.measured and ratio > 1:
             low, high = 1 / high, 1 / low
@@ -94,17 +108,20 @@ class Evidence:
 
 
 def scale_of(ratio: float) -> float:
-    """Return the power of `RATIO` for a predicted ratio, whose error grows with the change."""
+    """Return the exponent that widens the error bounds `RATIO` for a predicted step-time ratio.
+
+    The exponent is 1 for a ratio of 1, and grows because larger changes are predicted less accurately.
+    """
     return 1 + abs(math.log(ratio))
 
 
 def _around(percent: float) -> Range:
-    """Return the factors on a prediction whose error is at most this share of the truth."""
+    """Return the low and high multipliers on a prediction that is within `percent` of the true value."""
     return 1 / (1 + percent / 100), 1 / (1 - min(0.75, percent / 100))
 
 
 def evidence_for(framework: str, gpu: Gpu, model: Model) -> Evidence:
-    """Return the evidence for a job of this framework, GPU and model."""
+    """Return the prediction error estimates for a job with this framework, GPU and model."""
     basis = "published runs of verl, slime and NeMo RL"
     evidence = Evidence(100 * (STEP[1] - 1), basis, 100 * (1 - 1 / RATIO[1]), (STEP, RATIO))
     if framework == "nemo_rl" and model.num_experts and catalogue_name(model) not in _NEMO_MODELS:
@@ -113,13 +130,16 @@ def evidence_for(framework: str, gpu: Gpu, model: Model) -> Evidence:
 
 
 def pairs_of(name: str) -> tuple[int, float, float]:
-    """Return the number of published pairs that made this change, and their least and greatest, in per cent."""
+    """Return the number of published before/after runs of a change, and their min and max effect in %."""
     count, least, most = max(PAIRS.get(each, (0, 1.0, 1.0)) for each in name.split(" with "))
     return count, 100 * (least - 1), 100 * (most - 1)
 
 
 def ranges_of(shares: Mapping[str, float]) -> dict[str, tuple[int, float, float]]:
-    """Return for each change that pairs of its kind have measured their number, and the range of its share."""
+    """Return the published run-pair count and the 80 % interval of each change's effect on step time.
+
+    Changes without published pairs are omitted.
+    """
     after, found = 100.0, dict[str, tuple[int, float, float]]()
     for name, percent in shares.items():
         before, after = after, after + percent

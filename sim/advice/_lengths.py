@@ -1,4 +1,4 @@
-"""The lengths of a job's trajectories: from a mean, a log, a preset or a trace."""
+"""Builds a job's trajectory lengths from mean values, a training log, a preset or a trace."""
 
 import math
 from collections.abc import Iterator
@@ -26,16 +26,21 @@ _NUM_DRAWN: Final = 4096
 _SIGMA: Final = 0.8
 _RUNAWAY_SHARE: Final = 1 / 200
 _PROMPT_TOKENS: Final = 200
-"""With `_SIGMA` and `_RUNAWAY_SHARE`, as assumed for the published steps that the cost profiles were checked on."""
+"""The default prompt length. Like `_SIGMA` and `_RUNAWAY_SHARE`, it was also assumed when validating the cost
+profiles on published runs.
+"""
 _USUAL_TURNS: Final = 2
 _RESULT_TOKENS: Final = 128
-"""With `_USUAL_TURNS`, what is assumed of a job with tools. Where results have a limit, they take half of it."""
+"""The assumed length of a tool result. If the job limits that length, half the limit is assumed instead."""
 _MOST_TURNS: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Lengths:
-    """workload: the section of an experiment. table: the content of `LENGTHS_FILE`, if the workload names it."""
+    """A job's trajectory lengths, as the `workload` section of an experiment config.
+
+    `table` is the content of `LENGTHS_FILE`, if the workload refers to it.
+    """
 
     workload: dict[str, Any]
     table: bytes = b""
@@ -44,7 +49,7 @@ class Lengths:
 
 @dataclass(frozen=True, slots=True)
 class Means:
-    """What is known of a trajectory's means. response: generated tokens. turns: of the model."""
+    """The known means of generated tokens, prompt tokens and model turns per trajectory, and any log."""
 
     response: float | None
     prompt: float | None
@@ -55,16 +60,23 @@ class Means:
 def from_mean(
     mean: float, prompt: float | None, log: Log | None, n_samples: int, limits: tuple[int, int], folder: Path
 ) -> Lengths:
-    """Draw responses with this mean, and write them into `folder`. Raises UserError."""
+    """Sample response lengths with this mean, and write them as a CSV in `folder`.
+
+    Raises:
+        UserError: If the lengths exceed the token `limits` of a response or the context.
+    """
     return from_means(Means(mean, prompt, None, log), n_samples, limits, folder)
 
 
 def from_means(
     means: Means, n_samples: int, limits: tuple[int, int], folder: Path, job: Job | None = None
 ) -> Lengths:
-    """Draw trajectories with these means, or else the log's, and write them into `folder`. Raises UserError.
+    """Sample trajectory lengths with the given or logged means, and write them as a CSV in `folder`.
 
-    limits: tokens of a response and of the whole context.
+    `limits` holds the token limits of a response and of the whole context.
+
+    Raises:
+        UserError: If the means do not fit within the limits.
     """
     (limit, context), log = limits, means.log
     mean = means.response or (log.response_tokens if log else None) or 1.0
@@ -81,21 +93,22 @@ def from_means(
             f"a mean of {mean:,.0f} tokens exceeds the job's limit of {limit:,}",
             fix=(f"{fix} ", RESPONSE_TOKENS),
         )
-    if not prompt:  # where prompt and response share one limit, the mean that was given decides
+    if not prompt:  # Shrink the assumed prompt so that the mean response fits in the context.
         prompt_tokens = max(1, min(prompt_tokens, context - math.ceil(mean)))
     cap, num_groups = min(limit, context - prompt_tokens), max(1, _NUM_DRAWN // n_samples)
     turns, result_tokens = _turns(means, job.turns if job else Turns(), min(mean, cap), cap, notes)
-    if means.response is None:  # a logged response includes the tools' results
+    if means.response is None:  # A logged response length includes tool results.
         mean -= (turns - 1) * result_tokens
     cap -= (math.ceil(turns) - 1) * result_tokens
-    logged_mean = mean if means.response is None else log and log.response_tokens  # the log's spread is kept
+    # Keep the log's spread even if the user gives another mean.
+    logged_mean = mean if means.response is None else log and log.response_tokens
     batch_size = (job.generated or job.batch_size) if job and logged_mean else 0
     sigma, share = _spread(log, min(logged_mean or mean, cap), cap, batch_size)
     outputs = _drawn(num_groups, n_samples, min(mean, cap), cap, share, sigma)
     notes.append(
         f"response lengths are log-normal (sigma {sigma:.2g}), and {np.mean(outputs == cap):.1%} reach the limit"
     )
-    # Where rollout and training take turns, the diagnosis keeps the logged time of tools outside the simulation.
+    # In a synchronous job, calibration accounts for the logged tool time outside the simulation.
     overlaps = job is None or job.deployment.mode.staleness > 0
     wait_s = (log.tool_s or 0.0) / (turns - 1) if log and turns > 1 and overlaps else 0.0
     rows = _rows(outputs.tolist(), n_samples, prompt_tokens, turns, result_tokens, wait_s)
@@ -107,7 +120,7 @@ def from_means(
 
 
 def _turns(means: Means, allowed: Turns, mean: float, cap: int, notes: list[str]) -> tuple[float, int]:
-    """Return the mean number of turns and the tokens of a tool's result, and note what is assumed of them."""
+    """Return the mean turn count and the tool result length, appending any assumptions to `notes`."""
     turns = means.turns or (means.log.turns if means.log else None)
     if turns is None and allowed.most != 1:
         turns = min(_USUAL_TURNS, allowed.most or _USUAL_TURNS)
@@ -128,7 +141,7 @@ def _turns(means: Means, allowed: Turns, mean: float, cap: int, notes: list[str]
 def _rows(
     outputs: list[int], n_samples: int, prompt_tokens: int, turns: float, result_tokens: int, wait_s: float
 ) -> Iterator[str]:
-    """Yield the lines of the table. A trajectory's turns share its tokens equally."""
+    """Yield one CSV line per turn, splitting each trajectory's tokens equally among its turns."""
     for i, tokens in enumerate(outputs):
         count, context = min(tokens, int((i + 1) * turns) - int(i * turns)), prompt_tokens
         for turn in range(count):
@@ -138,13 +151,17 @@ def _rows(
 
 
 def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[float, float]:
-    """Return sigma and the share of responses that run on to the limit. batch_size: of the log; 0 to fit nothing."""
+    """Return the log-normal sigma of response lengths, and the fraction of responses that hit `cap`.
+
+    `batch_size` is that of the logged run, or 0 to skip fitting sigma.
+    """
     share = _RUNAWAY_SHARE if log is None or log.truncated_share is None else log.truncated_share
     if not (log and log.longest_tokens and batch_size > 1):
         return _SIGMA, share
     if log.longest_tokens >= cap:
         return _SIGMA, max(share, 1 / batch_size)
-    # The longest of a batch lies z standard deviations up, so longest / mean = exp(sigma z - sigma^2 / 2).
+    # A batch's longest response is z standard deviations above the mean in log space, so
+    # longest / mean = exp(sigma z - sigma^2 / 2).
     z = NormalDist().inv_cdf(0.5 ** (1 / batch_size))
     spread = z * z - 2 * math.log(max(1.0, log.longest_tokens / mean))
     return min(2 * _SIGMA, z - math.sqrt(max(0.0, spread))), 0.0
@@ -153,7 +170,7 @@ def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[fl
 def _drawn(
     num_groups: int, n_samples: int, mean: float, cap: int, runaway_share: float, sigma: float
 ) -> Ints:
-    """Return lengths at evenly spaced quantiles, in an order in which a group shares half of the variance."""
+    """Return log-normal lengths at evenly spaced quantiles, with half of the variance shared per group."""
     rng, count = stream(0, "advice.lengths"), num_groups * n_samples
     ranks = np.argsort(np.argsort(np.repeat(rng.normal(size=num_groups), n_samples) + rng.normal(size=count)))
     raw = np.exp(sigma * np.vectorize(NormalDist().inv_cdf)((ranks + 0.5) / count))
@@ -166,7 +183,11 @@ def _drawn(
 
 
 def from_workload(name: str, limits: tuple[int, int]) -> Lengths:
-    """Take a preset, a trace or the folder of a run, truncated at the job's limits. Raises UserError."""
+    """Return the lengths of a preset, trace or recorded run, truncated at `limits`.
+
+    Raises:
+        UserError: If `name` is neither a preset nor a valid trace or run.
+    """
     cuts = {"max_new_tokens": limits[0], "max_context_tokens": limits[1]}
     if name in preset_names() and not Path(name).is_file():
         return Lengths({"kind": "preset", "preset": name, **cuts})
@@ -182,7 +203,10 @@ def from_workload(name: str, limits: tuple[int, int]) -> Lengths:
 
 
 def representative(sizes: TrajectorySizes, count: int, stands_for: int) -> TrajectorySizes:
-    """Return `count` trajectories at evenly spaced ranks, the last like the longest of `stands_for`."""
+    """Select `count` trajectories at evenly spaced quantiles of output length.
+
+    The longest is chosen to match the expected maximum of `stands_for` trajectories.
+    """
     rising = np.argsort(sizes.output_tokens, kind="stable")
     rows = rising[((np.arange(count) + 0.5) * len(sizes) / count).astype(np.int64)]
     if count > 1:

@@ -1,4 +1,4 @@
-"""Prepares a request for the search: its model, GPU, lengths and study, and what was assumed on the way."""
+"""Resolves a job's model, GPU and lengths for the setup search, and records the assumptions made."""
 
 import math
 import sys
@@ -60,9 +60,9 @@ _UNPRICED_MEMORY: Final = ("a teacher", "a reward model", "images", "LoRA", "qua
 _RESUMING: Final = {"all steps count (--steps), although the job resumes": r"resume_from_|load_checkpoint_"}
 _DEFAULT_STEPS: Final = 100
 _USUAL_GPUS: Final = ("H100", "H200", "B200")
-"""Without `--gpu`, the first of these on which the job fits is assumed."""
+"""The GPU types tried if `--gpu` is omitted. The first on which the job fits is assumed."""
 _TRUSTED: Final = 1.25
-"""A job that has run is believed to fit on a GPU whose memory its estimate exceeds by up to this factor."""
+"""A job known to have run is assumed to fit if its memory estimate is at most this multiple of GPU memory."""
 _NO_FILE: Final = {
     "batch_size": 1024,
     "n_samples": 8,
@@ -73,9 +73,13 @@ _NO_FILE: Final = {
 
 @dataclass(slots=True)
 class Prepared:
-    """A job that is ready to be searched. job: the facts for `Advice.job`. executor: the same job for Libra.
+    """A training job with everything needed to search for a faster setup.
 
-    fit: `Advice.calibration`. if_edited: the factor on a step if the file has changed since its log.
+    Attributes:
+        job: The data for `Advice.job`.
+        executor: The same job translated for Libra's executor.
+        fit: The data for `Advice.calibration`.
+        if_edited: The step-time multiplier if the job's file was edited after the log was written.
     """
 
     study: Study
@@ -94,7 +98,13 @@ class Prepared:
 
 
 def prepare(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -> Prepared:
-    """Return the job. scratch: a folder for drawn lengths. Raises UserError."""
+    """Resolve a job's model, GPU and lengths for the setup search.
+
+    Sampled lengths are written to `scratch`.
+
+    Raises:
+        UserError: If the job or an option is invalid.
+    """
     if inputs.source is not None:
         return _prepare_framework(inputs, inputs.source, scratch, on_work)
     assert inputs.experiment is not None
@@ -138,7 +148,8 @@ def _timer(
     except UserError as error:
         raise UserError(without_place(error, "workload"), place=WORKLOAD) from None
     opened = partial(open_workload, seed=0, n_samples=n_samples, base_dir=Path())
-    if isinstance(config, RunWorkload):  # A trainer pulls all of it, whenever it arrived in its own job.
+    # Make all groups available to the trainer, regardless of their recorded arrival times.
+    if isinstance(config, RunWorkload):
         config, opened = replace(config, regroup=False), partial(opened, trained_groups=sys.maxsize)
     source, again = opened(config), opened(config)
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
@@ -156,7 +167,7 @@ def _prepare_framework(
     not_modelled = source.settings.matching(framework.NOT_MODELLED)
     unpriced = [each for each in not_modelled if each.partition(" (")[0] in _UNPRICED_MEMORY]
     job = replace(job, unpriced_memory=(*unpriced, *[_UNKNOWN_MODEL] * bool(guesses)))
-    if job.filters:  # without a log, half of the groups are taken to have equal rewards
+    if job.filters:  # Without a log, assume that half of the groups have equal rewards.
         usual = math.ceil(2 * job.batch_size / (job.generated or job.batch_size))
         job = replace(job, rounds=(log and log.rounds) or usual)
     if job.turns.mini_batch:
@@ -198,7 +209,7 @@ def _prepare_framework(
     used = {key: value or "given" for key, value in settings.used.items()}
     used |= {key: f"{value} (default)" for key, value in settings.defaults.items()}
     prepared = Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings, used)
-    framework.refusals(settings, job)  # it reads a few more keys
+    framework.refusals(settings, job)  # Called so that the keys that it reads count as known.
     prepared.not_understood = unknown_keys(settings, framework)
     prepared.evidence = _evidence(prepared, source, pricing, log)
     _add_executor(prepared, inputs, source, pricing)
@@ -215,7 +226,7 @@ def _model(job: Job, source: Source, inputs: Inputs) -> PricedModel:
 
 
 def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
-    """Return the GPU that the user or the job's record names, or else the usual ones."""
+    """Return the GPU type that the user or the run record specifies, or else the default candidates."""
     if inputs.request.gpu is not None:
         return [_gpu_name(inputs.request.gpu)]
     recorded = inputs.log and inputs.log.recorded and inputs.log.recorded.hardware
@@ -223,7 +234,7 @@ def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
 
 
 def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | None) -> Evidence:
-    """Return what gives the job's ranges, and warn of what widens them."""
+    """Return the job's prediction error estimates, and warn of unmodelled features that widen them."""
     job, evidence = pricing.job, evidence_for(source.framework.NAME, pricing.gpu, pricing.model)
     has_waits = (log and log.steps_s) or prepared.timer.sizes.waits_s.any()
     unpriced = {
@@ -243,7 +254,10 @@ def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | N
 
 
 def _by_turns(job: Job, request: Request) -> Job:
-    """Return a job whose turns are samples: a generation batch for each turn, and one train step on all of them."""
+    """Resize the batches of a job that trains on each turn as a separate sample.
+
+    Each turn takes one generation batch, and one train step covers all of them.
+    """
     if request.workload is not None:
         raise UserError(
             "this job trains on single turns",
@@ -272,7 +286,7 @@ def _by_turns(job: Job, request: Request) -> Job:
 
 
 def _doubts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[str]:
-    """Return warnings about the job's memory and its generation batches."""
+    """Return warnings if the job may run out of memory, or its log shows extra generation batches."""
     warnings, job, gpu_gib = list[str](), pricing.job, pricing.gpu.memory_gib
     if study.trainers.given_gib and not study.trainers.fits:
         training_gib, rollout_gib = study.trainers.need_gibs(job.deployment)
@@ -288,11 +302,11 @@ def _doubts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[st
 
 
 def _logged_gib(pricing: Pricing, log: Log | None) -> float | None:
-    """Return the trainer's peak of memory by the log, with the workspace that PyTorch does not count."""
+    """Return the trainer's logged peak GPU memory, plus the workspace that PyTorch does not count."""
     job = pricing.job
     if log is None or not log.peak_gib:
         return None
-    # Of its share, a sleeping engine has allocated the weights and the KV cache, but not its workspace.
+    # A sleeping engine's allocation includes its weights and KV cache, but not its workspace.
     share_gib = job.deployment.engines.memory_share * pricing.gpu.memory_gib
     engines_gib = max(0.0, share_gib - pricing.gpu.engine_workspace_gib) * job.peak_includes_engines
     return round(log.peak_gib - engines_gib + TRAIN_WORKSPACE_GIB, 1) if log.peak_gib > engines_gib else None
@@ -320,7 +334,7 @@ def _job_facts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> dict
 
 
 def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: Pricing) -> None:
-    """Add the same job for Libra's executor, or why there is none."""
+    """Translate the job for Libra's executor into `prepared.executor`, or note why that is impossible."""
     job, steps, lengths = pricing.job, prepared.job["steps"], prepared.lengths
     assert lengths is not None
     try:
@@ -351,12 +365,13 @@ def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: P
 
 
 def _job_on(source: Source, num_gpus: int | None) -> Job:
-    """Return the job, after changing the source's settings to this number of GPUs."""
+    """Resize `source.settings` in place to `num_gpus`, if given, and return the parsed job."""
     framework = source.framework
     job = framework.read(source.settings)
     if num_gpus is None or num_gpus == job.deployment.num_gpus:
         return job
-    if job.deployment.num_gpus == job.gpus_per_node < min(8, num_gpus):  # it was written for a part of a node
+    # The job may have been written for only part of a node.
+    if job.deployment.num_gpus == job.gpus_per_node < min(8, num_gpus):
         job = replace(job, gpus_per_node=8)
     try:
         changes = framework.changes(source.settings, job, resized(job, num_gpus))
@@ -373,7 +388,11 @@ def _on_some_gpu(
     inputs: Inputs,
     timer: StepTimer,
 ) -> tuple[Pricing, FrameworkStudy]:
-    """Price the job on the user's GPU, or on the first usual one that holds it or comes nearest."""
+    """Choose the job's GPU type, and return the cost model and the setup search for it.
+
+    The type is the user's, or else the first default on which the job fits. If none fits, prefer a type whose
+    engines can hold the longest sequence.
+    """
     mean_tokens = float(timer.sizes.context_tokens.mean())
     policy = models[0].config
     critic, reward_model = (each and find_model(each.config) for each in models[1:])
@@ -384,7 +403,7 @@ def _on_some_gpu(
     tried: list[tuple[bool, Pricing, FrameworkStudy]] = []
     for name in _gpus(inputs):
         pricing = Pricing(job, profile, name, policy, mean_tokens, (critic, reward_model), fused=fused)
-        with suppress(UserError):  # the trainer as given cannot be built
+        with suppress(UserError):  # The user's trainer layout may be invalid.
             estimate = pricing.memory(pricing.layout(job.deployment.trainer, job.deployment.train_gpus))
             pricing.unexplained_gib = max(0.0, (_logged_gib(pricing, inputs.log) or 0.0) - estimate.total_gib)
         study, engines = FrameworkStudy(source, pricing, timer, has_run=has_run), job.deployment.engines
@@ -466,7 +485,7 @@ def _prepare_experiment(
 
 
 def _completed(job: Document, request: Request) -> list[str]:
-    """Complete the smallest job as `run` does, on the request's GPUs. Return what was chosen."""
+    """Fill in a minimal config as `libra run` does, on the requested GPUs, and return notes on it."""
     has_replicas = value_at(job, "heterogeneous_rollout.instances")
     if request.gpus is not None and value_at(job, "workload.kind") == "environment" and not has_replicas:
         job.replace("cluster", on_gpus(job, request.gpus).tree["cluster"], "--gpus")
@@ -477,7 +496,7 @@ def _completed(job: Document, request: Request) -> list[str]:
 
 
 def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
-    """Put the request's GPU and model into the experiment, and a job's usual sizes where there is no file."""
+    """Apply the requested GPU and model, plus default sizes if there is no file. Return the assumptions."""
     request, settings = inputs.request, dict[str, Any]()
     assumed: list[str] = []
     if request.file is None:
@@ -507,7 +526,7 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
 
 
 def _own_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths | None:
-    """Replace the experiment's workload by the request's lengths, within the experiment's limits."""
+    """Replace the experiment's workload with the requested lengths, if any, within its token limits."""
     key = "workload.simulated" if value_at(experiment, "workload.kind") == "environment" else "workload"
 
     def size(usual: int, *keys: str) -> int:

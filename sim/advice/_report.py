@@ -1,4 +1,4 @@
-"""The files of `libra advise`: each setup's changed script, and a report with time against cost."""
+"""Writes the output of `libra advise`: a modified script per setup, and an HTML report."""
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -18,7 +18,7 @@ from sim.results.text import markup
 
 _COLOURS: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7")
 _FIRST_COLUMNS: Final = ("setup", "staleness", "GPUs", "hours", "cost", "time")
-"""These come first in the tables, so that a phone shows them."""
+"""The table columns that are moved to the front, so that they are visible on a phone."""
 _STYLE: Final = "<style>pre { white-space: pre-wrap; }</style>"
 
 
@@ -28,7 +28,10 @@ def write_advice(
     renders: Mapping[str, Callable[[Path], str | None]],
     inputs: Collection[Path],
 ) -> None:
-    """Replace the advice in `folder`. inputs: the user's files. Raises UserError, and then changes nothing."""
+    """Write each setup's file and the HTML report to `folder`, replacing any earlier advice.
+
+    `inputs` are the user's files, which must not be overwritten. On UserError, nothing is changed.
+    """
     check_folder(folder, inputs)
     files = {
         name: (render(folder) or "").encode("utf-8", "surrogateescape") for name, render in renders.items()
@@ -38,7 +41,7 @@ def write_advice(
 
 
 def check_folder(folder: Path, inputs: Collection[Path]) -> None:
-    """Refuse a folder in which an earlier advice or report wrote one of the user's inputs, or that holds a run."""
+    """Raise UserError if writing advice to `folder` would replace an input file or a run's report."""
     if folder.exists() and not folder.is_dir():
         raise UserError("is not a folder", place=folder, fix=ANOTHER_OUT)
     index = folder / REPORT_INDEX
@@ -100,7 +103,7 @@ def _changes(option: Option) -> str:
 
 
 def _time_against_cost(advice: Advice) -> bytes:
-    """Return the chart as SVG. Loading matplotlib for it would take a fifth of the time of an advice."""
+    """Draw the time-versus-cost chart as raw SVG, since importing matplotlib would take a fifth of the run."""
     has_price, own = advice.job["price"] is not None, advice.job["framework"]
     single = [
         each for i, each in enumerate(advice.options) if each.step_s and (not i or each.framework != own)
@@ -149,7 +152,7 @@ def _hours_range(option: Option) -> list[float]:
 
 
 def _ticks(most: float) -> list[float]:
-    """Return round values from 0 to at least `most`."""
+    """Return round axis ticks from 0 to at least `most`."""
     unit = 10.0 ** math.floor(math.log10(most / 5)) if most > 0 else 1.0
     step = next(factor * unit for factor in (1, 2, 5, 10) if 6 * factor * unit >= most)
     return [i * step for i in range(max(1, math.ceil(most / step)) + 1)]

@@ -1,4 +1,4 @@
-"""The arguments of `sim.advise`, and the user's file read with them. Mistakes show before a simulator is imported."""
+"""Validates the arguments of `sim.advise` and reads the user's files, before importing the simulator."""
 
 import math
 import re
@@ -22,7 +22,7 @@ from sim.advice._readers.matching import logged_job
 from sim.advice._readers.source import Source, is_yaml, open_source
 
 JOB: Final = "the job"
-"""The place of values that come from no experiment file."""
+"""The location that error messages give for values that do not come from an experiment file."""
 SCRIPTS: Final = EXAMPLES / "scripts"
 _SCRIPTS: Final = (".sh", ".bash", ".slurm", ".sbatch", ".py")
 _LENGTHS: Final = ("response_tokens", "prompt_tokens", "truncated_share", "longest_tokens", "turns")
@@ -50,7 +50,7 @@ _SIZES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """See `sim.advise`. sets: values as text."""
+    """The validated arguments of `sim.advise`. `sets` holds the `set` overrides as strings."""
 
     file: Path | None = None
     gpu: str | None = None
@@ -93,7 +93,7 @@ class Request:
 
     @property
     def version(self) -> tuple[int, int] | None:
-        """The major and minor number of `framework_version`. Raises UserError."""
+        """The (major, minor) of `framework_version`, or None. Raises UserError if it is malformed."""
         if self.framework_version is None:
             return None
         if not (match := re.fullmatch(r"v?(\d{1,3})\.(\d{1,3})(\..*)?", self.framework_version)):
@@ -105,20 +105,20 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """What a request names: a framework's file or a Libra experiment, and a log."""
+    """The parsed inputs of `sim.advise`: a framework's job file or a Libra experiment, and any log."""
 
     request: Request
     source: Source | None
     experiment: Document | None
     log: Log | None
     speculation: Mapping[str, Any] = field(default_factory=dict)
-    """The settings in the request's `acceptance`, by key path."""
+    """The speculative decoding settings from the `acceptance` file, by dotted key."""
     logged: Source | None = None
-    """The job that wrote the log, which may be `source` itself; None if the log cannot be matched to it."""
+    """The job that produced the log, possibly `source` itself, or None if the log does not match."""
 
     @property
     def files(self) -> tuple[Path, ...]:
-        """The user's files, none of which may be overwritten."""
+        """The user's input files, which must not be overwritten."""
         request = self.request
         named = (
             request.file,
@@ -131,7 +131,11 @@ class Inputs:
 
 
 def read_inputs(request: Request) -> Inputs:
-    """Read the user's file and log. Raises UserError."""
+    """Read and validate the job file and training log that the request specifies.
+
+    Raises:
+        UserError: If a file is invalid, or required information such as response lengths is missing.
+    """
     example = SCRIPTS / f"{request.file}.sh"
     if request.file is not None and not is_file(request.file) and is_file(example):
         request = replace(request, file=example)
@@ -154,7 +158,7 @@ def read_inputs(request: Request) -> Inputs:
         if request.framework_version is not None:
             raise UserError((VERSION, " has no effect on a Libra experiment; leave it out"))
     logged = logged_job(source, log, request.sets, opened) if source and log else None
-    if source and log and not logged:  # another job's log can only stand in for missing lengths
+    if source and log and not logged:  # Another job's log can only supply missing lengths.
         note = f"the lengths are those of {log.path} (--mean-response-tokens)"
         log = Log(log.path, (), notes=(note,), **{name: getattr(log, name) for name in _LENGTHS})
         log = None if request.workload or request.mean_response_tokens else log
@@ -179,16 +183,23 @@ def read_inputs(request: Request) -> Inputs:
 
 
 def _log_at(path: Path) -> Log:
-    """Return a log, or the record of a verl job as one. Raises UserError."""
+    """Read a training log, or a verl job's run record, as a `Log`.
+
+    Raises:
+        UserError: If the file is neither.
+    """
     if not is_record(path):
         return read_log(path)
-    from sim.advice._readers.record import read_record  # here, because it is slow to load
+    from sim.advice._readers.record import read_record  # Imported here because it is slow to load.
 
     return read_record(path)
 
 
 def _as_log(path: Path) -> Log | None:
-    """Return the log if that is what the job's file is. Raises UserError for one without the configuration."""
+    """Read the job file as a training log, or return None if it is not a log.
+
+    Raises UserError if the log lacks the job's config.
+    """
     if is_record(path):
         return _log_at(path)
     if is_yaml(path) or path.suffix.lower() in _SCRIPTS or not is_file(path):
@@ -207,7 +218,7 @@ def _as_log(path: Path) -> Log | None:
 
 
 def _check_turns(source: Source, request: Request, log: Log | None) -> None:
-    """Refuse a job whose turns are open."""
+    """Raise UserError if the job might be multi-turn, but its number of turns is unknown."""
     job = source.framework.read(source.settings.changed({}))
     has_turns = request.mean_turns or request.workload or (log and log.turns) or job.turns.most != 1
     for doubt in () if has_turns else source.fork.doubts:
@@ -218,10 +229,13 @@ def _check_turns(source: Source, request: Request, log: Log | None) -> None:
 
 
 def _speculation(path: Path | None) -> dict[str, Any]:
-    """Read the measured acceptance and its proposer. The search decides what is switched on."""
+    """Read speculative decoding settings from a `libra acceptance` file, without the on/off switches.
+
+    The search sets those.
+    """
     if path is None:
         return {}
-    from libra.config.unchecked import value_at  # here, because these are slow to load
+    from libra.config.unchecked import value_at  # Imported here because these are slow to load.
     from libra.config.validate import validate
     from libra.cost.serving._speculation import SpeculationConfig
 

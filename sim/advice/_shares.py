@@ -1,4 +1,4 @@
-"""Divides the gain of an advised setup among its changes."""
+"""Attributes the speedup of a recommended setup to its individual config changes."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -12,7 +12,8 @@ from sim.advice._costs.trainers import Trainers
 from sim.advice._steps import StepTimer
 
 _ENGINE_CHANGES: Final = {
-    "CUDA graphs": ("eager", "graph_limit"),  # first, since without them the host hides the others' gains
+    # CUDA graphs come first, because without them host overhead masks the other gains.
+    "CUDA graphs": ("eager", "graph_limit"),
     "rollout TP": ("tp",),
     "engine memory": ("memory_share",),
     "sequence limit": ("max_num_seqs",),
@@ -31,9 +32,13 @@ def shares_of(
     steps_s: tuple[float, float],
     trainers: Trainers | None = None,
 ) -> dict[str, float]:
-    """Return what each change adds to the step, in per cent of the given one. steps_s: as given, and as wanted.
+    """Return each config change's effect on the step time, in percent of the original step time.
 
-    The changes are made one after another, so their shares add up. One that cannot run alone is joined to the next.
+    Changes are applied cumulatively, so the effects add up. A change that cannot run alone is merged with the
+    next.
+
+    Args:
+        steps_s: The step times of the original setup and of `wanted`.
     """
     (given_s, wanted_s), trainers = steps_s, trainers or Trainers(pricing, timer)
     before_s, names, shares = given_s, list[str](), dict[str, float]()
@@ -42,7 +47,7 @@ def shares_of(
         try:
             pricing = trainers.pricing(setup.trainer.switches)
             if not setup.mode.staleness and replace(setup, trainer=wanted.trainer) == wanted:
-                # Rollout and training take turns, so the step differs by the trainer's time alone.
+                # Rollout and training alternate, so only the trainer's time differs.
                 own_s, last_s = (trainers.train_s(each.trainer, each.train_gpus) for each in (setup, wanted))
                 step_s = wanted_s + timer.calibration.training * (own_s - last_s)
             else:
@@ -56,7 +61,7 @@ def shares_of(
 
 
 def _path(given: Deployment, wanted: Deployment) -> Iterator[tuple[str, Deployment]]:
-    """Yield each change with the setup after it."""
+    """Yield the name of each change from `given` to `wanted`, with the setup after applying it."""
     setup = replace(wanted, trainer=given.trainer, engines=given.engines)
     if setup != given:
         yield "placement", setup

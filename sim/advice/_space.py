@@ -1,6 +1,7 @@
-"""The search space of a framework's job: the deployments that its flags can express, for one mode and cluster size.
+"""The search space of deployments that an external RL framework's flags can express.
 
-A candidate is priced from its changed flags, read again, so the advice is what the changed file gives.
+Each candidate is evaluated by re-parsing its modified flags, so the prediction matches the file that is
+written.
 """
 
 import math
@@ -24,17 +25,20 @@ from sim.advice._costs.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
 from sim.advice._steps import StepTimer
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
-"""The largest share of memory that is advised for engines, by whether they are colocated."""
+"""The largest GPU memory fraction to recommend for rollout engines, by whether they are colocated."""
 _MOST_SEQS: Final = 1024
 _MOST_GRAPHS: Final = 512
 _PROMISING: Final = 1.1
-"""A setup is simulated if the step model puts it within this factor of the leader."""
+"""A setup is simulated only if its analytical step time is within this factor of the best."""
 
 
 class FrameworkSpace:
-    """The deployments of one mode on `num_gpus` GPUs, ranked by the step model. Raises UserError for none.
+    """The candidate deployments of a framework's job for one placement, staleness and GPU count.
 
-    any_memory: engines may take more memory even where the job has parts whose memory is not estimated.
+    Candidates are ranked by analytical step time. Raises UserError if none fits.
+
+    Args:
+        any_memory: Let engines use more memory even if part of the job's memory use is not estimated.
     """
 
     def __init__(
@@ -54,7 +58,8 @@ class FrameworkSpace:
         self.mode, self._num_gpus = place
         self._is_shared = self._job.shares_gpus(self.mode)
         self._context_tokens = timer.sizes.mean_context_tokens()
-        self._peak = max(1.5, timer.sizes.context_tokens.mean() / self._context_tokens)  # of the mean KV use
+        # The ratio of peak to mean KV cache use.
+        self._peak = max(1.5, timer.sizes.context_tokens.mean() / self._context_tokens)
         self._model = cache(self._step_model)
         self.predicted_s, self._experiment = cache(self._predict), cache(self._experiment_of)
         self._is_frugal = bool(self._job.unpriced_memory) and not any_memory
@@ -63,18 +68,26 @@ class FrameworkSpace:
             raise UserError(f"no trainer and engines fit on {self._num_gpus} {pricing.gpu.name}")
 
     def takes_more_memory(self, setup: Deployment) -> bool:
-        """Return whether the trainer or the engines need more of a GPU than the given ones."""
+        """Return whether the trainer or engines need more GPU memory than in the user's setup."""
         given, own = self._job.deployment.engines, setup.engines
         grows = own.memory_share > given.memory_share or own.eager < given.eager
         grows |= own.graph_limit != given.graph_limit
         return grows or self._trainers.takes_more_memory(setup.trainer, setup.train_gpus)
 
     def changed(self, setup: Deployment) -> Settings:
-        """Return the user's settings with this deployment. Raises UserError."""
+        """Return the user's framework settings, modified to use this deployment.
+
+        Raises:
+            UserError: If the settings cannot be changed that way.
+        """
         return self._trainers.changed(self._framework, self._settings, setup)
 
     def settings(self, setup: Deployment) -> dict[str, Any]:
-        """Return the experiment that the changed settings describe. Raises UserError."""
+        """Return the Libra experiment config that simulates this deployment.
+
+        Raises:
+            UserError: If the framework cannot express the deployment or would reject it.
+        """
         return deepcopy(self._experiment(setup))
 
     def _experiment_of(self, setup: Deployment) -> dict[str, Any]:
@@ -87,7 +100,7 @@ class FrameworkSpace:
         return self._trainers.pricing(setup.trainer.switches).experiment(job)
 
     def allows(self, setup: Deployment) -> bool:
-        """Return whether the framework can express the setup."""
+        """Return whether the framework's settings can express this deployment."""
         try:
             self.settings(setup)
         except UserError:
@@ -95,7 +108,7 @@ class FrameworkSpace:
         return True
 
     def is_safe(self, setup: Deployment) -> bool:
-        """Return whether trainer and engines of any deployment keep to the limits that the search sets itself."""
+        """Return whether a deployment meets the search's limits on memory, sharding and token budget."""
         trainer, engines, job = setup.trainer, setup.engines, self._job
         sizes = setup.train_gpus, setup.rollout_gpus, engines.max_num_seqs, trainer.tp, trainer.pp, trainer.cp
         if min(*sizes, trainer.ep) < 1:
@@ -111,7 +124,7 @@ class FrameworkSpace:
         )
 
     def first(self, count: int) -> list[Deployment]:
-        """Return the step model's best. Raises UserError if the framework can express none."""
+        """Return up to `count` valid setups with the best predicted step times. Raises UserError if none."""
         found: list[Deployment] = []
         for setup in sorted(self._placements, key=self.predicted_s):
             is_far = found and self.predicted_s(setup) > _PROMISING * self.predicted_s(found[0])
@@ -124,10 +137,11 @@ class FrameworkSpace:
         return found
 
     def neighbours(self, setup: Deployment) -> Iterator[tuple[str, Deployment]]:
-        """Yield the promising setups that differ in one respect, and then those that undo a change."""
+        """Yield promising labelled setups that differ in one setting, then those that revert a change."""
         engines, given = setup.engines, self._job.deployment
         times = self._timer.times(Document(self.settings(setup), source="the job"))
-        # The step model is far too fast where the KV cache is short, so it does not set the bar alone.
+        # The analytical model is far too optimistic if the KV cache is scarce, so the simulated time counts
+        # too.
         limit_s = max(_PROMISING * self.predicted_s(setup), times.step_s)
         for change, other in sorted(self._adjacent(setup), key=lambda each: self.predicted_s(each[1])):
             if self.predicted_s(other) <= limit_s:
@@ -143,7 +157,10 @@ class FrameworkSpace:
             yield "the given trainer", undone
 
     def with_given(self, setup: Deployment, fields: tuple[str, ...]) -> Deployment | None:
-        """Return the setup with these settings of its engines undone, if that saves memory and is not far slower."""
+        """Revert the engine `fields` to the user's values, to save memory, and return the setup.
+
+        Return None if that changes nothing, needs more memory, does not fit or is much slower.
+        """
         given = self._job.deployment.engines
         engines = replace(setup.engines, **{name: getattr(given, name) for name in fields})
         other, is_less = replace(setup, engines=engines), engines.memory_share <= setup.engines.memory_share
@@ -155,27 +172,27 @@ class FrameworkSpace:
         return self._pricing.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
-        """Return the best setup whose engines keep their TP size, unless this one does or is far faster."""
+        """Return the best setup with the user's rollout TP size, or None if `setup` has it or is much faster."""
         tp = self._job.deployment.engines.tp
         others = [each for each in self._placements if each.engines.tp == tp != setup.engines.tp]
         near = (each for each in others if self.predicted_s(each) <= _PROMISING**2 * self.predicted_s(setup))
         return min(near, key=self.predicted_s, default=None)
 
     def plain(self, setup: Deployment) -> Deployment:
-        """Return the setup, since a framework has no mechanisms to switch off."""
+        """Return `setup` unchanged, since external frameworks have no Libra mechanisms to disable."""
         return setup
 
     def other_syncs(self, setup: Deployment) -> list[Deployment]:
-        """Return none, since the framework's profile fixes the sync."""
+        """Return no alternative weight sync modes, since the framework's cost profile fixes the mode."""
         return []
 
     def _is_open(self, setting: str) -> bool:
-        """Whether the advice may change this setting of the engines."""
+        """Return whether the search may change this engine setting."""
         is_barred = setting in ("eager", "memory_share") and self._is_frugal
         return not (is_barred or self._job.fixed & {"engines", setting})
 
     def _with_engines(self, setup: Deployment, **changes: Any) -> Deployment:
-        """Return the setup with these changes, and with CUDA graphs for its batches if the given limit is lower."""
+        """Return the setup with these engine changes, raising the CUDA graph batch limit if needed."""
         engines = replace(setup.engines, **changes, graph_limit=self._job.deployment.engines.graph_limit)
         batch = min(engines.max_num_seqs, self._demand(setup, engines.tp)) / engines.ranks_in_limit
         tokens = min(_MOST_GRAPHS, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
@@ -191,7 +208,7 @@ class FrameworkSpace:
                 change = f"{'more' if tp + gpus > 0 else 'less'} {'TP' if tp else 'training'}"
                 sides.setdefault(change, []).append((abs(tp + gpus), each))
         for change, others in sides.items():
-            # The nearest size may have only a poor layout, so the model's best is tried too.
+            # The nearest size may only allow a poor layout, so also try the best predicted one.
             yield change, min(others, key=lambda each: each[0])[1]
             yield change, min((each for _, each in others), key=self.predicted_s)
 
@@ -210,7 +227,7 @@ class FrameworkSpace:
                 yield Deployment(mode, train_gpus, rollout_gpus, trainer, given.engines)
 
     def _with_sizes(self, setup: Deployment) -> Iterator[Deployment]:
-        """Yield the setup with engines of each TP size that fits, and higher limits where the given ones bind."""
+        """Yield the setup at each rollout TP size that fits, raising memory and sequence limits that bind."""
         job, given, ceiling = self._job, self._job.deployment.engines, self.ceiling(setup)
         found = False
         for tp in sorted({given.tp, *(() if "rollout_tp" in job.fixed else DEGREES)}):
@@ -236,14 +253,15 @@ class FrameworkSpace:
             require_tp(model, tp)
         except UserError:
             return False
-        width = model.ffn if model.dp_of(tp) > 1 else model.ffn // tp  # Spread experts stay whole.
+        # Expert parallelism does not split an expert.
+        width = model.ffn if model.dp_of(tp) > 1 else model.ffn // tp
         tp = model.rank_tp(tp)
         kv_heads = [layer.mixer.kv_heads for layer, _ in model.kinds if layer.mixer.kind == "attention"]
-        splits_blocks = model.weight_dtype == "fp8" and width % 128 > 0  # a scale has 128 columns
+        splits_blocks = model.weight_dtype == "fp8" and width % 128 > 0  # An FP8 scale covers 128 columns.
         return not splits_blocks and all(heads % tp == 0 or tp % heads == 0 for heads in kv_heads)
 
     def ceiling(self, setup: Deployment) -> float:
-        """Return the largest share of memory that engines may take beside this trainer."""
+        """Return the largest GPU memory fraction that rollout engines may use in this setup."""
         job, given, pricing = self._job, self._job.deployment, self._trainers.pricing(setup.trainer.switches)
         is_shared = job.shares_gpus(setup.mode)
         share = _ENGINE_SHARES[is_shared] if self._is_open("memory_share") else given.engines.memory_share
@@ -251,7 +269,7 @@ class FrameworkSpace:
             return max(share, given.engines.memory_share)
         layout = self._trainers.layout(setup.trainer, setup.train_gpus)
         resident_gib = pricing.stages.resident_gib(layout)
-        if not job.engines_sleep:  # the trainer's peak must fit beside them
+        if not job.engines_sleep:  # The trainer's peak memory must fit beside the engines.
             peak_gib = pricing.memory(layout, whole_logits=True).total_gib
             left = SAFE_MEMORY_SHARE - peak_gib / pricing.gpu.memory_gib
             return max(min(share, int(20 * left) / 20), given.engines.memory_share * self._trainers.fits)
@@ -262,13 +280,13 @@ class FrameworkSpace:
         return share
 
     def _demand(self, setup: Deployment, tp: int) -> float:
-        """Return the trajectories that the ranks under one sequence limit are given at once."""
+        """Return the number of concurrent trajectories per set of ranks that share a `max_num_seqs` limit."""
         engines = setup.engines
         of_replica = trajectories_in_flight(self._job, setup) * tp / setup.rollout_gpus
         return of_replica * engines.ranks_in_limit / engines.dp
 
     def _room(self, engines: Engines) -> float:
-        """Return the sequences that the KV caches of the ranks under one sequence limit hold."""
+        """Return the KV cache capacity, in average sequences, of the ranks that share a `max_num_seqs` limit."""
         pricing = self._pricing
         held_tokens = self._context_tokens + pricing.served.state_tokens(engines.tp)
         ranks = pricing.served.dp_of(pricing.priced_tp(engines.tp))
@@ -318,4 +336,4 @@ class FrameworkSpace:
         if mode.colocate or not mode.staleness:
             return rollout_s + train_s
         step_s = found.step_s if mode.in_flight else max(rollout_s, train_s)
-        return step_s + 0.02 * min(rollout_s, train_s)  # of equal steps, that with more to spare
+        return step_s + 0.02 * min(rollout_s, train_s)  # Break ties in favour of the setup with more slack.

@@ -1,6 +1,7 @@
-"""Deals a job's groups into batches that vary as its real ones do, for timing asynchronous steps.
+"""Builds realistically varying batches for timing asynchronous training steps.
 
-An asynchronous step depends on how the long groups fall into batches, so a few equal batches cannot stand for it.
+Asynchronous step time depends on how long groups are spread over batches, so a few identical batches are not
+representative.
 """
 
 import numpy as np
@@ -14,9 +15,9 @@ from libra.workloads.table import Ints
 def steady_groups(
     sizes: TrajectorySizes, experiment: ExperimentConfig, num_batches: int, batch_size: int
 ) -> Ints:
-    """Return entries of `sizes` as groups, [groups, samples], that have long and short ones in proportion.
+    """Return a [groups, samples] array of indices into `sizes`, with a representative mix of lengths.
 
-    batch_size: of the simulation, which may be a part of the experiment's.
+    `batch_size` is the simulated batch size, which may be smaller than the experiment's.
     """
     n_samples = experiment.n_samples
     siblings = np.argsort(sizes.prompt_tokens, kind="stable")
@@ -34,7 +35,10 @@ def steady_groups(
 
 
 def _thinned(batches: Ints, count: int, *, keeps_longest: bool) -> Ints:
-    """Return so many evenly spaced ranks of each batch. A waiting trainer waits for the whole batch's longest."""
+    """Subsample each batch to `count` evenly spaced length ranks.
+
+    `keeps_longest` retains the longest, which sets the step time if the trainer waits for whole batches.
+    """
     num_batches, whole = batches.shape
     offsets = (0.5 + GOLDEN * np.arange(num_batches)) % 1.0
     places = ((np.arange(count) + offsets[:, None]) * whole / count).astype(np.int64)

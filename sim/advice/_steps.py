@@ -1,8 +1,8 @@
-"""Measures the steady step time of a setup by a short simulation, in memory, and runs the trials of a search so.
+"""Measures a setup's steady-state step time with a short in-memory simulation.
 
-Every setup gets the same representative trajectories, so that a few steps rank them without noise. An asynchronous
-setup whose time is shown gets many different batches. A large batch is simulated on some of the replicas, each with
-its real share, while the trainer is priced for the whole batch.
+All setups get the same representative trajectories, so a few steps rank them without noise. Reported
+asynchronous times use many different batches. A large batch is simulated on a subset of the replicas, each
+with its real load, while training time is modelled for the whole batch.
 """
 
 import math
@@ -37,17 +37,17 @@ from sim.search._measurements import Measurement, Trial
 from sim.search.setups import with_settings
 
 _SAMPLE_TURNS: Final = 512
-"""A smaller batch is simulated for several steps."""
+"""A synchronous batch with well under this many turns is simulated for several steps."""
 _THINNED_TURNS: Final = 256
-"""A batch is thinned to about so many turns, which changes its step by under 2 %."""
+"""Large batches are subsampled to about this many turns, which changes the step time by under 2 %."""
 _FEWEST_TRAJECTORIES: Final = 128
 _STEADY_STEPS: Final = 48
-"""The asynchronous steps that are timed, unless they have more than `_STEADY_TURNS` turns."""
+"""The number of asynchronous steps to time, reduced if they would exceed `_STEADY_TURNS` turns."""
 _STEADY_TURNS: Final = 24_000
 _BRIEF_STEPS: Final = 4
-"""Those that rank the setups of a search."""
+"""The number of asynchronous steps to time when only ranking the setups of a search."""
 _TAIL_SHARE: Final = 0.25
-"""Rollout is in its tail while less than this share of a batch is in flight."""
+"""Rollout counts as being in its long tail while less than this fraction of a batch is in flight."""
 _STEADY: Final[dict[str, Any]] = {
     "total_steps": 1_000_000,
     "sim.faults": {},
@@ -58,7 +58,7 @@ _STEADY: Final[dict[str, Any]] = {
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """Factors on the engines' and the trainer's times, and seconds that are added to a train step."""
+    """Multipliers on simulated rollout and training times, and extra seconds per train step."""
 
     rollout: float = 1.0
     training: float = 1.0
@@ -67,7 +67,7 @@ class Calibration:
 
 @dataclass(frozen=True, slots=True)
 class StepTimes:
-    """Seconds of a steady step, and those in which trajectories are in flight, few are, and the trainer computes."""
+    """The mean steady-state step time, and the seconds spent in rollout, its long tail and training."""
 
     step_s: float
     generation_s: float
@@ -77,16 +77,23 @@ class StepTimes:
 
 
 def resolved_of(document: Document) -> Resolved:
-    """Validate an experiment for the simulator. Raises UserError."""
+    """Validate and resolve an experiment config for the simulator.
+
+    Raises:
+        UserError: If the config is invalid.
+    """
     return resolve(document, {"sim": SimConfig})
 
 
 class _WindowClosed(Exception):
-    """Ends a simulation when its steps have been measured."""
+    """Raised to stop a simulation once enough steps have been measured."""
 
 
 class _Window:
-    """Adds up times from train step `first` to `last`. Synchronous steps, from 0, begin with their first turn."""
+    """A simulation observer that accumulates stage times from train step `first` to `last`.
+
+    If `first` is 0, steps are synchronous, and each begins when its first turn is submitted.
+    """
 
     def __init__(self, first: int, last: int, batch_size: int) -> None:
         self._first, self._last, self._tail = first, last, _TAIL_SHARE * batch_size
@@ -128,17 +135,23 @@ class _Window:
             self._before_s = now_s
 
     def times(self) -> StepTimes | None:
-        """Return the means of a step, or None if the run ended before the window."""
+        """Return the mean times per step, or None if the run ended before step `last`."""
         if self._num_steps < self._last:
             return None
         return StepTimes(*(each / (self._last - self._first) for each in self._sums))
 
 
 class StepTimer:
-    """Simulates setups of one job. work: the turns simulated so far. on_work: is told of each simulation's.
+    """Measures and caches the simulated step times of one job's candidate setups.
 
-    computed_share: of the tokens, where the trainer skips groups of equal rewards. starts_s: see `DrawnSource`.
-    unexplained_s: what a log's step takes beyond the simulated one. No simulation includes it.
+    Args:
+        on_work: Called with the number of turns of each simulation.
+        computed_share: The fraction of tokens trained on, if equal-reward groups are skipped.
+        starts_s: Each trajectory's environment start latency.
+
+    Attributes:
+        work: The total turns simulated.
+        unexplained_s: The logged minus the simulated step time. No simulation includes it.
     """
 
     def __init__(
@@ -164,13 +177,13 @@ class StepTimer:
         self._known: dict[tuple[str, Calibration, int], StepTimes] = {}
 
     def coarse(self) -> "StepTimer":
-        """Return a timer that repeats small batches less often, to rank setups whose times are not shown."""
+        """Return a cheaper timer that simulates fewer steps of small batches, only for ranking setups."""
         other = self.brief()
         other._sample, other._known = _FEWEST_TRAJECTORIES, {}
         return other
 
     def brief(self) -> "StepTimer":
-        """Return a timer that ranks asynchronous setups by a few steps. It shares the times of synchronous ones."""
+        """Return a cheaper timer that simulates few asynchronous steps, sharing cached synchronous times."""
         other = copy(self)
         other._most_steps = _BRIEF_STEPS
         return other
@@ -179,13 +192,17 @@ class StepTimer:
         return hash_tree(document.tree), self.calibration, self._most_steps if experiment.batches_ahead else 0
 
     def resolved(self, document: Document) -> Resolved:
-        """Return `resolved_of` a document, which a search asks for several times. Raises UserError."""
+        """Resolve an experiment config, cached because a search repeats the call.
+
+        Raises:
+            UserError: If the config is invalid.
+        """
         if (key := hash_tree(document.tree)) not in self._resolved:
             self._resolved[key] = resolved_of(document)
         return self._resolved[key]
 
     def expected_work(self, document: Document, experiment: ExperimentConfig) -> int:
-        """Return the turns that `times` would simulate."""
+        """Estimate the number of turns that `times` would simulate, which is 0 if the result is cached."""
         if self._key(document, experiment) in self._known:
             return 0
         _, batch_size = self._thinned(experiment)
@@ -193,14 +210,19 @@ class StepTimer:
         return round(num_batches * batch_size * self._turns)
 
     def times(self, document: Document) -> StepTimes:
-        """Return the times of a steady step. Raises UserError."""
+        """Return a config's simulated steady-state step times, with caching.
+
+        Raises:
+            UserError: If the config is invalid, its staleness is unbounded or over 64, or the simulation
+                stalls.
+        """
         key = self._key(document, self.resolved(document).experiment)
         if key not in self._known:
             self._known[key] = self._simulate(document)
         return self._known[key]
 
     def _thinned(self, experiment: ExperimentConfig) -> tuple[int, int]:
-        """Return the replicas and the batch size that are simulated."""
+        """Return the replica count and batch size to simulate, scaled down for large batches."""
         degrees, batch_size = experiment.heterogeneous_rollout.tp_list(), experiment.batch_size
         # With staleness, several batches are in flight together, so each needs fewer trajectories.
         thin = _FEWEST_TRAJECTORIES if experiment.batches_ahead else self._thin
@@ -217,14 +239,17 @@ class StepTimer:
         return count, max(1, round(num_groups * count / len(degrees))) * experiment.n_samples
 
     def _num_batches(self, experiment: ExperimentConfig) -> int:
-        """Return the number of different batches, after which the trajectories repeat."""
+        """Return the number of distinct batches to simulate before the trajectories repeat."""
         if experiment.batches_ahead:
             affordable = int(_STEADY_TURNS / self._turns / self._thinned(experiment)[1])
             return max(_BRIEF_STEPS, min(self._most_steps, affordable))
         return next((count for count in (6, 2) if count * experiment.batch_size <= self._sample), 1)
 
     def _window(self, experiment: ExperimentConfig) -> tuple[int, int]:
-        """Return the steps that fill the pipeline, and the last step: whole cycles of staleness and of batches."""
+        """Return the number of warm-up steps and the last step to measure.
+
+        The range covers whole staleness cycles and every distinct batch.
+        """
         bound, interval = math.ceil(experiment.batches_ahead), experiment.sync_interval
         cycle = math.ceil((bound + 1) / interval) * interval
         first = cycle if bound else 0
@@ -281,7 +306,7 @@ class StepTimer:
         experiment, settings = given.experiment, dict(_STEADY)
         if hasattr(given.policies["admission"].config, "beyond_last_step"):
             settings["policies.admission.beyond_last_step"] = True
-        # Drawn trajectories have no rewards.
+        # Sampled trajectories have no rewards.
         settings["cost.train.skip_equal_rewards"] = False
         settings["cost.train.time_factor"] = self._computed_share * experiment.cost.train.time_factor
         if self.calibration.rollout != 1.0:
@@ -294,7 +319,7 @@ class StepTimer:
 
 
 def can_be_thinned(experiment: ExperimentConfig) -> bool:
-    """Return whether all replicas have the same size and role, so that some can stand for all."""
+    """Return whether all rollout replicas are alike in TP size and role, so a subset can be simulated."""
     is_uniform = len(set(experiment.heterogeneous_rollout.tp_list())) == 1
     has_roles = experiment.colocate and (experiment.stream_training or experiment.dedicated_replicas)
     return is_uniform and not has_roles
@@ -309,7 +334,7 @@ def _with_share(document: Document, whole: Resolved, share: float) -> Document:
         needed = in_flight + ahead.evaluation_environments
         sizes["start_ahead.max_environments"] = needed + round(share * max(0, waiting))
     apply_overrides(document, sizes, "the advice")
-    # Only policies read this copy.
+    # Only the policies read this scaled-down config.
     if experiment.trainer.mini_batches > sizes["batch_size"] // experiment.n_samples:
         document = with_settings(document, {"trainer.mini_batches": 1})
         document.tree.pop("executor", None)
@@ -317,7 +342,7 @@ def _with_share(document: Document, whole: Resolved, share: float) -> Document:
 
 
 def _priced(world: World, num_replicas: int, share: float, calibration: Calibration) -> World:
-    """Return the world with its first replicas, and a calibrated trainer that sees the whole batch."""
+    """Keep only `num_replicas` simulated replicas, with calibrated training times for the full batch."""
     step_s, part_s, shared_s = world.train_step_s, world.train_part_s, world.train_shared_s
 
     def whole_step_s(num_tokens: int, num_trajectories: int) -> float:
@@ -345,7 +370,10 @@ def _priced(world: World, num_replicas: int, share: float, calibration: Calibrat
 
 
 class BudgetedTrials:
-    """Runs a search's trials until `budget` turns are spent. The first setup that can be thinned always runs."""
+    """Evaluates a search's candidate setups until `budget` simulated turns are spent.
+
+    The first setup that can be simulated on a subset of its replicas always runs.
+    """
 
     def __init__(self, timer: StepTimer, document: Document, budget: float) -> None:
         self._timer, self._document = timer, document
@@ -354,7 +382,7 @@ class BudgetedTrials:
         self.num_skipped = 0
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """Return each trial's step time as the time of one unit of work."""
+        """Measure each trial's step time, reported as the makespan of one trained token."""
         return [self._measure(with_settings(self._document, trial.settings)) for trial in trials]
 
     def _measure(self, document: Document) -> Measurement:

@@ -1,4 +1,4 @@
-"""The two kinds of job that get advice: one in a framework's terms, and a Libra experiment."""
+"""Adapters that let `libra advise` search an external framework's job or a Libra experiment."""
 
 import math
 from collections.abc import Callable
@@ -34,34 +34,47 @@ HEADER: Final = "# Written by `libra advise`"
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 _BEYOND: Final = "beyond_last_step"
 Render = Callable[[Path], str | None]
-"""Returns the text of a setup's file, for a place in this folder."""
+"""A function that returns the text of a setup's config file or script, given its output folder."""
 
 
 class Study(Protocol):
-    """A job whose setups can be searched. suffix: of the files that it writes."""
+    """The interface through which `libra advise` searches a job's setups.
+
+    `suffix` is the extension of the output files.
+    """
 
     framework: str
     suffix: str
 
     def given(self) -> Document:
-        """Return the experiment of the setup as given. Raises UserError."""
+        """Return the experiment config of the user's original setup.
+
+        Raises:
+            UserError: If that setup is invalid.
+        """
         ...
 
     def modes(self, staleness: float) -> list[Mode]:
-        """Return the modes to search at this staleness bound."""
+        """Return the modes (colocated or disaggregated) to search at this staleness bound."""
         ...
 
     def space(self, mode: Mode, num_gpus: int) -> Any:
-        """Return a search space with the `document` that its settings apply to. Raises UserError."""
+        """Return the search space for a mode and GPU count.
+
+        Its `document` is the base config that its settings apply to.
+
+        Raises:
+            UserError: If no setup fits.
+        """
         ...
 
     def describe(self, space: Any, setup: Any) -> tuple[list[str], Render]:
-        """Return the changes in the user's own terms, and what writes the changed file."""
+        """Return a setup's changes in the user's config syntax, and a function that renders its file."""
         ...
 
 
 class FrameworkStudy:
-    """A job of one of the frameworks."""
+    """The setup search for a job of an external RL framework, such as verl or slime."""
 
     def __init__(self, source: Source, pricing: Pricing, timer: StepTimer, *, has_run: bool = False) -> None:
         self.framework = source.framework.NAME
@@ -70,20 +83,24 @@ class FrameworkStudy:
         self._source, self.pricing, self._timer = source, pricing, timer
 
     def shares(self, wanted: Deployment, steps_s: tuple[float, float]) -> dict[str, float]:
-        """Return each change's part of the gain. steps_s: as given, and as wanted."""
+        """Return each change's effect on step time in percent, given the original and new step times."""
         return shares_of(wanted, self.pricing, self._timer, steps_s, self.trainers)
 
     def stages_s(self) -> dict[str, float]:
-        """Return the seconds of each stage of the trainer as given. Raises UserError."""
+        """Return the predicted seconds per training stage in the user's setup.
+
+        Raises:
+            UserError: If the trainer layout is invalid.
+        """
         given = self.pricing.job.deployment
         return self.pricing.stages.seconds(self.trainers.layout(given.trainer, given.train_gpus))
 
     def given(self) -> Document:
-        """See `Study`."""
+        """Return the user's original setup as a Libra experiment config."""
         return Document(self.pricing.experiment(self.pricing.job), source="the job")
 
     def modes(self, staleness: float) -> list[Mode]:
-        """See `Study`. The job's own mode takes the place of the framework's usual one."""
+        """Return the framework's modes at this staleness. The job's own mode replaces the matching default."""
         source, own = self._source, self.pricing.job.deployment.mode
         offered = source.framework.modes(source.settings.changed({}), self.pricing.job, staleness)
         if own.staleness != staleness:
@@ -93,23 +110,23 @@ class FrameworkStudy:
         )
 
     def space(self, mode: Mode, num_gpus: int, *, any_memory: bool = False) -> FrameworkSpace:
-        """See `Study` and `FrameworkSpace`."""
+        """Return the search space of deployments for a mode and GPU count."""
         source, place = self._source, (mode, num_gpus)
         return FrameworkSpace(
             source.framework, source.settings, self.pricing, self.trainers, self._timer, place, any_memory
         )
 
     def describe(self, space: FrameworkSpace | None, setup: Deployment) -> tuple[list[str], Render]:
-        """See `Study`."""
+        """Return a setup's changed flags, and a function that renders the modified file."""
         source = self._source
         changes = source.written.differences(self.trainers.changed(source.framework, source.settings, setup))
         render = cache(lambda folder: rewritten(source, changes, folder))
-        # Only YAML depends on its folder, and a script is slow to check.
+        # Only YAML output depends on the folder. Scripts share one cache entry, as they are slow to check.
         return shown(source, changes), lambda folder: render(folder if self.suffix == ".yaml" else Path())
 
 
 class _PlacedSpace(Space):
-    """The setups of an experiment with one placement; `colocate` None for both."""
+    """A search space limited to colocated or to disaggregated setups, unless `colocate` is None."""
 
     def __init__(self, document: Document, colocate: bool | None, keep: tuple[str, ...]) -> None:
         super().__init__(document, keep=keep)
@@ -121,7 +138,13 @@ class _PlacedSpace(Space):
 
 @dataclass(slots=True)
 class LibraStudy:
-    """A Libra experiment. original: as it is written to files. document: as it is simulated. keep: see `Space`."""
+    """The setup search for a Libra experiment.
+
+    Attributes:
+        original: The config that output files are based on.
+        document: The config that is simulated.
+        keep: The parts that the search must not change (see `Space`).
+    """
 
     original: Document
     document: Document
@@ -130,15 +153,15 @@ class LibraStudy:
     suffix: str = ".yaml"
 
     def given(self) -> Document:
-        """See `Study`."""
+        """Return the experiment config of the user's original setup."""
         return self.document
 
     def modes(self, staleness: float) -> list[Mode]:
-        """See `Study`."""
+        """Return the colocated and the disaggregated mode at this staleness bound."""
         return [Mode(True, staleness), Mode(False, staleness)]
 
     def space(self, mode: Mode, num_gpus: int, *, any_placement: bool = False) -> Space:
-        """See `Study`."""
+        """Return the search space for a mode and GPU count. `any_placement` ignores `mode.colocate`."""
         experiment, document = resolved_of(self.document).experiment, self.document
         settings: dict[str, Any] = {**_limits(experiment, mode.staleness), "total_steps": 1000}
         if experiment.sync_interval > mode.staleness + 1 or (mode.colocate and experiment.sync_interval > 1):
@@ -150,7 +173,7 @@ class LibraStudy:
         return _PlacedSpace(document, None if any_placement else mode.colocate, self.keep)
 
     def describe(self, space: Space, setup: Setup) -> tuple[list[str], Render]:
-        """See `Study`."""
+        """Return a setup's changes as `key=value` strings, and a function that renders its YAML file."""
         given = space.given.experiment
         own: dict[str, Any] = _limits(given, given.batches_ahead) | {"sync_interval": given.sync_interval}
         settings: dict[str, Any] = own | {
@@ -164,13 +187,16 @@ class LibraStudy:
             if value != value_at(before, key := ".".join(path))
         ]
         body = planned_experiment(self.original, setup.plan, settings).partition("\n")[2]
-        # A path that begins with a script's variable is not relative.
+        # A path that starts with a shell variable is not relative.
         body = body.replace(f"{Path.cwd()}/$", "$")
         return changes, lambda folder: f"{HEADER}: {setup}.\n{body}"
 
 
 def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
-    """Return the experiment's limits with so many batches ahead. An age limit of its own is never lowered."""
+    """Return the staleness settings that let rollout run `ahead` batches ahead of training.
+
+    A separately configured sample age limit is never lowered.
+    """
     if experiment.max_batches_ahead is None:
         return {AGE: int(ahead)}
     is_raised = ahead > experiment.max_batches_ahead
@@ -178,7 +204,7 @@ def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
 
 
 def _with_chosen_sizes(resolved: Resolved) -> Document:
-    """Return all settings of an experiment, with the trainer's open sizes as they were chosen."""
+    """Return an experiment's full config, with automatic trainer sizes replaced by their chosen values."""
     tree = resolved.tree()
     tree["executor"] = {"weight_sync": {"mode": resolved.experiment.cost.sync.mode}}
     with suppress(UserError):
@@ -189,7 +215,10 @@ def _with_chosen_sizes(resolved: Resolved) -> Document:
 
 
 def static(document: Document) -> tuple[Document, list[str]]:
-    """Return the experiment without replanning, loans or faults, which a few steps cannot show, and their names."""
+    """Return the config without replanning, elastic GPU lending or faults, and a list of what was removed.
+
+    A simulation of a few steps cannot show their effects.
+    """
     switches = {
         f"{PLANNER}.enabled": "replanning",
         f"{PLANNER}.elastic_hybrid_planning_enabled": "the elastic pool",
@@ -204,7 +233,11 @@ def static(document: Document) -> tuple[Document, list[str]]:
 
 
 def on_gpus(document: Document, num_gpus: int) -> Document:
-    """Return the experiment on a cluster of this size, with nodes as before. Raises UserError."""
+    """Return the config resized to `num_gpus`, normally with the same node size.
+
+    Raises:
+        UserError: If the GPUs do not divide into whole nodes.
+    """
     per_node = value_at(document, "cluster.gpus_per_node")
     per_node = per_node if type(per_node) is int and per_node > 0 else 8
     is_part = value_at(document, "cluster.num_nodes") in (None, 1) and num_gpus > per_node
@@ -213,9 +246,12 @@ def on_gpus(document: Document, num_gpus: int) -> Document:
 
 
 def with_start(document: Document, *, replace_own: bool = False) -> Document:
-    """Return the complete job, with the planner's setup if the experiment gives no trainer or replicas.
+    """Return a completed config, in which the planner fills in a missing trainer or rollout layout.
 
-    replace_own: leave out the split that it gives. Raises UserError.
+    `replace_own` discards the config's own layouts first.
+
+    Raises:
+        UserError: If the config cannot be completed.
     """
     started = ready_for_plan(document)
     if replace_own:
@@ -236,7 +272,11 @@ def with_start(document: Document, *, replace_own: bool = False) -> Document:
 def executor_job(
     job: Job, pricing: Pricing, name: str, workload: dict[str, Any]
 ) -> tuple[Document, list[str]]:
-    """Return a framework's job as one for Libra's executor, and what it still needs. Raises UserError."""
+    """Translate a framework's job into a config for Libra's executor, with caveats.
+
+    Raises:
+        UserError: If the job cannot be run or modelled on the executor.
+    """
     model, lora, learning = pricing.model, pricing.model.lora, job.learning
     if job.not_in_executor:
         raise UserError(job.not_in_executor)
@@ -295,7 +335,7 @@ def executor_job(
             },
         },
     }
-    if job.n_samples == 1 and grpo["advantage"] == "reinforce_pp":  # it needs no group
+    if job.n_samples == 1 and grpo["advantage"] == "reinforce_pp":  # REINFORCE++ needs no group.
         tree["policies"] = {"training": {"min_group_size": 1}}
     if "$" in job.model + data[0]:
         needs.append("its paths still hold the script's variables")

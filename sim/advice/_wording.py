@@ -1,4 +1,4 @@
-"""The sentences and the diagnosis that the printed advice and its report share."""
+"""Text formatting shared by the console output and the HTML report of `libra advise`."""
 
 from typing import TYPE_CHECKING, Any, Final
 
@@ -9,11 +9,11 @@ if TYPE_CHECKING:
 
 NOT_ADVISED: Final = "but is not advised, since"
 _MINOR_PERCENT: Final = 2.0
-"""A change with a smaller share of the step is not named in the summary, and is not compared with pairs."""
+"""Changes with a smaller effect on step time are not named in the summary or compared with published runs."""
 
 
 def summary_of(advice: "Advice") -> str:
-    """Return one sentence with the change, what it saves, and how sure that is."""
+    """Return a one-sentence summary of the recommended change, its savings and their uncertainty."""
     given, best = advice.options[0], advice.options[advice.advised]
     if not best.fits:
         return "No setup is advised, as none at this staleness is expected to fit; give more --gpus or another --gpu."
@@ -34,7 +34,7 @@ def summary_of(advice: "Advice") -> str:
 
 
 def _money(option: "Option", given: "Option") -> str:
-    """Return what an option costs if it is `given`, and otherwise what it saves."""
+    """Format the cost of `option` if it is `given`, and otherwise its savings over `given`."""
     name, unit = ("gpu_hours", "GPU-hours") if given.cost is None else ("cost", "in cost")
     whole = getattr(given, name)
     return (
@@ -55,7 +55,7 @@ def _confidence(given: "Option", best: "Option", major: list[str]) -> str:
 
 
 def change_text(option: "Option", rival: "Option") -> str:
-    """Return the change of the step from that of another option, with its range."""
+    """Format an option's percent change in step time from the baseline `rival`, with its interval."""
     if not (option.step_s and rival.step_s and option.ratio_range):
         return ""
     low, high = (f"{100 * (ratio - 1):+.0f}" for ratio in option.ratio_range)
@@ -64,7 +64,7 @@ def change_text(option: "Option", rival: "Option") -> str:
 
 
 def gains_text(option: "Option") -> str:
-    """Return each change's simulated share of the step, and what published pairs of runs measured for its kind."""
+    """Format each change's simulated effect on step time, next to published measurements of that change."""
     parts: list[str] = []
     for name, percent in option.shares.items():
         count, least, most = pairs_of(name)
@@ -77,7 +77,7 @@ def gains_text(option: "Option") -> str:
 
 
 def legend_of(advice: "Advice") -> str:
-    """Return the note under the table of setups."""
+    """Return the legend for the table of setups."""
     has_executor = advice.options[-1].framework != advice.job["framework"] and advice.advised > 0
     return (
         "Simulated, with 80% ranges. * is the advice. ~ is within the error."
@@ -86,7 +86,7 @@ def legend_of(advice: "Advice") -> str:
 
 
 def diagnosis_table(fit: dict[str, Any]) -> list[list[str]]:
-    """Return a log's stages as rows of text, after a row of headings."""
+    """Return a text table, header first, of each stage's logged, expected and unexplained seconds."""
     rows = [["stage", "logged s", "expected s", "unexplained s"]]
     for row in fit["diagnosis"]:
         times = (row["logged_s"], row["expected_s"] or None, max(0.0, round(row["unexplained_s"], 1)) or None)
@@ -96,7 +96,7 @@ def diagnosis_table(fit: dict[str, Any]) -> list[list[str]]:
 
 
 def number(value: float | None) -> str:
-    """Return a figure with the digits that its size deserves; nothing for None."""
+    """Format a number with fewer decimals the larger it is, or return "" for None."""
     if value is None:
         return ""
     return f"{value:,.0f}" if value >= 20 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"

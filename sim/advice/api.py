@@ -1,4 +1,4 @@
-"""`sim.advise`, the Python form of `libra advise`."""
+"""The Python interface to `libra advise`."""
 
 import json
 from collections.abc import Mapping
@@ -34,16 +34,26 @@ def advise(
     mean_turns: float | None = None,
     framework_version: str | None = None,
 ) -> "Advice":
-    """Find faster setups of a training job, with their hours, cost and changed flags. Raises UserError.
+    """Find faster setups for a training job, with their predicted hours, cost and changed flags.
 
-    file: a launch script or YAML file of verl, EasyR1, slime, NeMo RL or TRL, a Python file with TRL's trainer, a log
-    with the job's configuration, the record of a verl job, a Libra experiment, or an example's name; it is read
-    and never executed. Without one, `model` and `gpus` describe the job. Response lengths come from
-    `mean_response_tokens`, from `workload` (a preset or a trace) or from `log`, whose stage times also calibrate the
-    costs. price: of one GPU-hour. max_staleness: the largest bound to compare, by default 2. set: a script's
-    variables or the framework's keys. out: a folder for the changed files and the report; without it none is written.
-    acceptance: a file of `libra acceptance`, with which setups for Libra's executor may speculate.
-    mean_turns: of the model in a trajectory. framework_version: such as `0.4.1`, where the files do not tell it.
+    Response lengths come from `mean_response_tokens`, `workload` or `log`.
+
+    Args:
+        file: A launch script or YAML file for verl, EasyR1, slime, NeMo RL or TRL, a Python file with a TRL
+            trainer, a log with the job's config, a verl job's record, a Libra experiment, or an example's
+            name. It is never executed. If omitted, `model` and `gpus` describe the job.
+        workload: A preset or a trace.
+        log: A training log, whose stage times also calibrate the costs.
+        price: The cost of one GPU-hour.
+        max_staleness: The largest staleness bound to compare, by default 2.
+        set: Overrides for script variables or framework keys.
+        out: The folder for the modified files and the report. If omitted, nothing is written.
+        acceptance: A file from `libra acceptance`, which lets Libra's executor use speculative decoding.
+        mean_turns: The mean number of model turns per trajectory.
+        framework_version: A version such as `0.4.1`, if the files do not reveal it.
+
+    Raises:
+        UserError: If an input is invalid or no setup can run.
     """
     sets = {str(key): _as_text(value) for key, value in (set or {}).items()}
     request = Request(
@@ -64,7 +74,8 @@ def advise(
         None if framework_version is None else str(framework_version),
     )
     inputs = read_inputs(request)
-    from sim.advice._advising import advice_for  # after the checks, because the simulator is slow to load
+    # Imported after validation, because the simulator is slow to load.
+    from sim.advice._advising import advice_for
 
     advice = advice_for(inputs, progress=progress)
     if out is not None:

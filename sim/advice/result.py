@@ -1,4 +1,4 @@
-"""What `sim.advise` returns, and its forms as text and as JSON."""
+"""The result of `sim.advise`, and its text and JSON output."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -20,15 +20,23 @@ _LABEL: Final = 14
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One setup of the job, with its simulated times. They are None if it cannot run, and `problem` says why.
+    """One candidate setup of a training job, with its simulated time and cost.
 
-    changes: from the user's file, in its framework's words. step_range_s: the 80 % range of the step.
-    error_percent: its longer side. ratio_range: that of the step over the given one. verdict: against the setup as
-    given. file: the name under which `Advice.write` saves it. shares: of the advice, what each change adds to the
-    step, in per cent of the given one. ranges: for each of those that measured pairs cover, their number and the
-    80 % range of the share. fits: false if it is estimated to run out of memory. Libra's executor is compared with
-    the advice instead. rollout_tp: the GPUs of each replica. attention_dp: the sizes that have data-parallel
-    attention, each with its ranks.
+    The baseline is the user's setup or, for Libra's executor, the recommended one. Intervals cover 80 %.
+
+    Attributes:
+        rollout_tp: The GPU count of each rollout replica.
+        error_percent: The longer side of `step_range_s`, relative to `step_s`.
+        verdict: Whether it is faster or slower than the baseline, or too close to call.
+        changes: The edits to the user's file, in the framework's syntax.
+        file: The name under which `Advice.write` saves it.
+        problem: Why it cannot run. Its times are then None.
+        shares: For the recommended option, each change's effect in percent of the original step time.
+        ranges: For changes with published before/after runs, their count and the effect's interval.
+        fits: False if it is estimated to run out of memory.
+        step_range_s: The interval of the step time.
+        ratio_range: The interval of the step time divided by the baseline's.
+        attention_dp: The replica sizes that use data-parallel attention, each with its rank count.
     """
 
     name: str
@@ -59,12 +67,18 @@ class Option:
 
 @dataclass(slots=True)
 class Advice:
-    """The job as it was understood, and its setups: the one as given first, and that for Libra's executor last.
+    """The result of `sim.advise`: the parsed job, its candidate setups and the recommendation.
 
-    advised: the index of the fastest option within the job's own staleness bound. scaling: setups on other numbers of
-    GPUs. settings: those that were read. calibration: the fit to the user's log. folder: where files were written.
-    not_understood: the keys of the file that may affect speed, and that nothing here knows. reweighting: a faster
-    trainer that is left out because it changes the loss. If the advised option does not fit, nothing does.
+    Attributes:
+        options: The setups, with the user's first and any for Libra's executor last.
+        advised: The index of the fastest option within the job's staleness bound, ignoring small gains. If it
+            does not fit, none does.
+        scaling: Setups at other GPU counts.
+        settings: The framework settings that were read.
+        calibration: The fit to the user's log.
+        folder: Where the files were written.
+        not_understood: Unrecognized keys that may affect speed.
+        reweighting: A note on a faster trainer that is excluded because it changes the loss.
     """
 
     job: dict[str, Any]
@@ -83,7 +97,7 @@ class Advice:
     reweighting: str = ""
 
     def to_json(self) -> str:
-        """Return everything as JSON."""
+        """Serialize the advice as JSON."""
         content = {
             VERSION_KEY: OUTPUT_VERSION,
             "job": self.job,
@@ -103,19 +117,26 @@ class Advice:
         return json.dumps(content, indent=2, allow_nan=False) + "\n"
 
     def write(self, folder: str | Path) -> None:
-        """Write each option's file and `report.html`. Only an earlier advice is replaced. Raises UserError."""
-        from sim.advice._report import write_advice  # here, because it imports this module
+        """Write each option's file and `report.html`, overwriting only earlier advice.
+
+        Raises:
+            UserError: If `folder` is a file, or an input file or a run's report would be overwritten.
+        """
+        from sim.advice._report import write_advice  # Imported here to avoid an import cycle.
 
         write_advice(self, folder_of("folder", folder), self._files, self._inputs)
 
     def report(self, out: str | Path | None = None) -> Path:
-        """Call `write`, by default on its folder or on `runs/advice-report`, and return the path of the page."""
+        """Write the advice files and return the path of `report.html`.
+
+        `out` defaults to `folder`, or else to `runs/advice-report`.
+        """
         folder = report_folder(out, self.folder, "advice")
         self.write(folder)
         return folder / "report.html"
 
     def table(self) -> list[list[str]]:
-        """Return the options as rows of text, after a row of headings."""
+        """Return the options as a table of strings, with the header row first."""
         has_cost = self.job["price"] is not None
         rows = [["setup", "staleness", "trainer", "rollout", "bottleneck", "step s", "hours", "GPU-h"]]
         rows[0] += ["cost"] * has_cost + ["time"]
@@ -139,7 +160,7 @@ class Advice:
         return rows
 
     def understood(self) -> dict[str, str]:
-        """Return what was read, left out, assumed and fitted, by heading."""
+        """Return paragraphs, by heading, on the parsed job, omissions, assumptions and calibration."""
         job, placement = self.job, "colocated" if self.job["colocate"] else "split"
         limit = f" (limit {job['max_new_tokens']:,})" if job["max_new_tokens"] else ""
         texts = {
@@ -179,7 +200,7 @@ class Advice:
         return text
 
     def choices(self) -> Iterator[tuple[str, Option]]:
-        """Yield the options whose changes are printed, each after its heading."""
+        """Yield (heading, option) for the recommended change and any faster option with higher staleness."""
         advised = self.options[self.advised]
         own = [each for each in self.options[1:] if each.framework == self.job["framework"] and each.step_s]
         if self.advised:
@@ -190,7 +211,7 @@ class Advice:
             yield "Choice", next(each for each in staler if (each.step_s or 0.0) <= 1.03 * fastest_s)
 
     def __str__(self) -> str:
-        """Return the answer as `libra advise` prints it."""
+        """Format the advice as `libra advise` prints it."""
         lines = [*wrap(summary_of(self), _WIDTH), ""]
         if self.calibration:
             lines += [*columns_of_text(diagnosis_table(self.calibration), left=1), ""]

@@ -1,11 +1,11 @@
-"""Decision replay: a recorded run's events, fed to a fresh controller, must give the recorded actions.
+"""Checks that a recorded run's events, fed to a fresh controller, reproduce the recorded actions.
 
-It holds for simulated and for real runs, because a policy has nothing but events, view and its seeded
-generator to go by. Where it does not hold, something leaked into a decision (time, set order, an outside
-state) or the record was changed; either way the first sequence number that differs is named.
+This holds for simulated and real runs, because policies depend only on events, the cluster view and a seeded
+random generator. A mismatch means that something else affected a decision (time, set order, external state)
+or that the record was modified.
 
-A policy with foresight also has the workload to go by: it is opened again as the simulation opened it (configuration
-and seed, tool faults included), and checked against every recorded arrival.
+Oracle policies (`foresight`) also read the workload. It is reopened with the original config, seed and tool
+faults, and checked against every recorded arrival.
 """
 
 import os
@@ -45,17 +45,24 @@ from sim.runner.attempts import attempts_of
 
 
 class Recorded(Protocol):
-    """A `RunResult` or `SweepResult`."""
+    """A result that has a record on disk, such as a `RunResult` or `SweepResult`."""
 
     @property
     def directory(self) -> Path: ...
 
 
 def replay(directory: Path | str | Recorded, *, trust_code: bool = False) -> ReplayResult:
-    """Replay a run, or every run of a sweep. Raises UserError when one cannot be read or was not recorded in full.
+    """Replay a recorded run, or every run of a sweep, and check that the policies act identically.
 
-    Whatever else a record leads to, be it changed by hand or made by another policy, is a difference.
-    trust_code: use the classes from a notebook or script that the run has saved, which executes code from its folder.
+    The result gives the sequence number of the first mismatch. An edited record or a different policy counts
+    as a mismatch, not as an error.
+
+    Args:
+        trust_code: Load the notebook or script classes saved with the run. This executes code from its
+            folder.
+
+    Raises:
+        UserError: If a run is unreadable or was not fully recorded.
     """
     path = Path(directory) if isinstance(directory, (str, os.PathLike)) else directory.directory
     if not path.is_dir() or (path / "manifest.json").is_file():
@@ -73,7 +80,7 @@ def _replay_any(directory: Path, trust_code: bool) -> ReplayResult:
 
 
 def _needs_trust(kind: str, run: Run) -> bool:
-    """Return whether a policy's code is a pickle, or a file that came with the run's folder."""
+    """Return whether a policy's code is a pickle or a file inside the run directory."""
     source = kind.rpartition(":")[0]
     return is_saved(kind) or (
         is_file(source) and Path(source).resolve().is_relative_to(run.directory.resolve())
@@ -122,7 +129,7 @@ def _replay_run(directory: Path, trust_code: bool) -> ReplayResult:
         raise
     except PolicyError as error:
         return ReplayResult(0, 0, str(error))
-    except Exception as error:  # a manifest or a table that says something no program wrote
+    except Exception as error:  # The manifest or a table has invalid content.
         raise UserError(f"{directory}: damaged ({_one_line(error)}); run it again") from error
     num_events = num_actions = 0
     steps = run.steps()
@@ -140,7 +147,7 @@ def _replay_run(directory: Path, trust_code: bool) -> ReplayResult:
             world.before(recorded)
         try:
             difference = _difference(recorded, controller.handle(recorded.now_s, recorded.event))
-        except Exception as error:  # of a policy, an invariant, or an event that fits nothing
+        except Exception as error:  # A policy error, an invariant violation or an invalid event.
             difference = _one_line(error)
         if difference:
             return ReplayResult(
@@ -155,7 +162,7 @@ def _replay_run(directory: Path, trust_code: bool) -> ReplayResult:
 
 
 def _controller_of(run: Run, resolved: Resolved, given: dict[str, object]) -> Controller:
-    """Return a fresh controller, whose policies have the state that a resumed run began with."""
+    """Build a fresh controller, restoring the policies' initial state if the run was resumed."""
     controller = resolved.build_controller(given)
     if STATE_FILE in run.manifest["files"]:
         path = run.directory / STATE_FILE
@@ -164,7 +171,7 @@ def _controller_of(run: Run, resolved: Resolved, given: dict[str, object]) -> Co
 
 
 def _foreseen(run: Run, resolved: Resolved) -> EpisodeReplay:
-    """What the run's policies could foresee. Raises UserError where the workload is gone."""
+    """Rebuild the future workload data that oracle policies saw. Raises UserError if it is missing."""
     experiment, config = resolved.experiment, resolved.private["sim"]
     try:
         workload = workload_of(experiment, Path(run.host.get("workload_folder") or run.directory))
@@ -183,7 +190,7 @@ def _foreseen(run: Run, resolved: Resolved) -> EpisodeReplay:
 
 
 def _difference(recorded: Step, replayed: Step) -> str:
-    """What differs between two steps, the first action that does by its number; empty if nothing."""
+    """Describe the first difference between two controller steps, or return "" if they match."""
     if (recorded.seq, recorded.first_action_id) != (replayed.seq, replayed.first_action_id):
         return (
             f"numbering differs: recorded as seq {recorded.seq} from action {recorded.first_action_id} on, "
@@ -197,7 +204,10 @@ def _difference(recorded: Step, replayed: Step) -> str:
 
 
 def _is_reworded(was: Any, becomes: Any) -> bool:
-    """Whether two actions differ only by the earlier wording of reasons: no "(predicted)", and a GPU's number."""
+    """Return whether two actions differ only in how an earlier release worded their `reason`.
+
+    Older reasons lack "(predicted)", and name a GPU instead of a replica.
+    """
     if type(was) is not type(becomes) or not isinstance(getattr(was, "reason", None), str):
         return False
     old = re.sub(r"the rank on GPU \d+ failed", "a rank failed", was.reason)
@@ -213,17 +223,17 @@ def _one_line(error: Exception) -> str:
 
 
 def runs_below(directory: Path) -> list[Path]:
-    """The run itself, all recorded attempts at a real run, or all finished cells of a sweep or a comparison.
+    """Return the run records in a directory: one run, a real run's attempts, or a sweep's runs.
 
-    Raises UserError when it is none of them.
+    For a sweep or comparison, only finished runs count. Raises UserError if there are no records.
     """
     if (directory / "manifest.json").is_file():
         return [directory]
     attempts = attempts_of(directory)
-    if attempts:  # and, of a real fleet, those of its pipelines
+    if attempts:  # A real fleet also has attempts for each of its pipelines.
         pipelines = directory.glob("pipelines/*/attempts/[!.]*/manifest.json")
         return [*attempts, *sorted(path.parent for path in pipelines)]
-    cells = ("cells/[!.]*", "[!.]*,seed=*")  # of a sweep; of a comparison by `sim fleet`
+    cells = ("cells/[!.]*", "[!.]*,seed=*")  # The runs of a sweep, and of a `sim fleet` comparison.
     found = sorted(path.parent for cell in cells for path in directory.glob(f"{cell}/manifest.json"))
     if not found:
         raise UserError(
@@ -233,7 +243,7 @@ def runs_below(directory: Path) -> list[Path]:
 
 
 class _CallableModule(ModuleType):
-    """`sim.replay` was released as this module, and users call it as they call `sim.run`."""
+    """A module type that makes `sim.replay`, which was released as a module, callable like `sim.run`."""
 
     __call__ = staticmethod(replay)
 

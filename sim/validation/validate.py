@@ -1,12 +1,11 @@
-"""World replay: a recorded run's exogenous columns, simulated under its own configuration, against what it recorded.
+"""Validates the simulator by simulating a recorded run and comparing the metrics of both.
 
-Only what the world gave goes in: prompts, lengths, tool and start latencies, rewards (`RecordedSource`), and the
-replicas as they reported themselves (`ReplicaReady`). All the rest, from routing to the makespan, is simulated, with
-costs that `libra.cost.run_costs` fits to a record. All figures, of both worlds, are computed by the same code.
+Only the config and external inputs come from the record: prompts, lengths, tool and start latencies, rewards
+(`RecordedSource`) and replica settings (`ReplicaReady`). Everything else is simulated, with costs that
+`libra.cost.run_costs` fits to a record. The same code computes both sets of metrics.
 
-What it leaves out: replicas are those of the start and live to the end (losses, restarts and changes of the plan are
-named in a note), publications and loads take their mean, and times of the driver between a completion and the next
-action are none.
+The initial replicas run throughout; losses, restarts and plan changes only produce a note. Publishing and
+loading weights take their mean time, and driver overhead is zero.
 """
 
 import json
@@ -52,7 +51,7 @@ SCHEMA_VERSION: Final = OUTPUT_VERSION
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """The comparison of one run. notes: what a reader of the errors has to know, one line each."""
+    """A comparison of a recorded run with its simulation. `notes` holds one-line caveats on the errors."""
 
     run: Path
     fitted_to: Path
@@ -62,11 +61,11 @@ class Validation:
 
     @property
     def makespan_error_percent(self) -> float:
-        """Signed, the first of the figures."""
+        """The signed error of the simulated makespan, in percent."""
         return self.figures[0].error_percent
 
     def content(self) -> dict[str, Any]:
-        """Plain data for `validation.json`; what is not known is null."""
+        """Return the data for `validation.json`, with None for unknown values."""
         figures = [{**asdict(figure), "error_percent": figure.error_percent} for figure in self.figures]
         return {
             "schema_version": SCHEMA_VERSION,
@@ -87,11 +86,17 @@ def validate(
     provenance: Provenance | None = None,
     calibrations: Sequence[Path] = (),
 ) -> Validation:
-    """Simulate a recorded run on costs fitted to `fit` (by default to the run itself) and compare.
+    """Simulate a recorded run with fitted costs, and compare the result with the record.
 
-    Both may be run directories or the folders of real runs (their last attempts). With `out`, `validation.json` and
-    the run directory `simulated` are written there. `calibrations`, files, one per TP degree, give the
-    engines' steps; what remains is fitted. Raises UserError.
+    For a real run, the last attempt is used.
+
+    Args:
+        fit: The run to fit the costs to, by default the same run.
+        out: Where to write `validation.json` and the run directory `simulated`.
+        calibrations: One file per TP size, which supplies engine step times in place of fitted ones.
+
+    Raises:
+        UserError: If a record is unreadable or modified, or lacks the data for the fit.
     """
     run = open_verified(directory)
     earlier = run if fit is None else open_verified(fit)
@@ -122,7 +127,7 @@ def validate(
 
 
 def open_verified(directory: Path) -> Run:
-    """The record, or the last attempt of a real run. Raises UserError if its files were changed."""
+    """Open a run record, or a real run's last attempt. Raises UserError if its files were modified."""
     run = Run.open(last_attempt(directory))
     changed = run.verify()
     if changed:
@@ -131,7 +136,7 @@ def open_verified(directory: Path) -> Run:
 
 
 def fitted(run: Run) -> RunCosts:
-    """Costs fitted to a run's record. Raises UserError that names the run."""
+    """Fit rollout, weight sync and training costs to a run's record. Raises UserError naming the run."""
     experiment, trainer = experiment_of(run).experiment, None
     if experiment.training:
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
@@ -144,18 +149,18 @@ def fitted(run: Run) -> RunCosts:
 
 
 def calibration_id(costs: RunCosts) -> str:
-    """Names the coefficients: equal costs have equal names."""
+    """Return an identifier that is a hash of the fitted cost coefficients."""
     return f"calibrate-{hash_tree(asdict(costs))[:16]}"
 
 
 def experiment_of(run: Run) -> Resolved:
-    """The run's own configuration, its record in place of its workload, ending after as many train steps."""
+    """Return a config that re-simulates a run for as many steps, with its record as the workload."""
     tree = as_recorded(run.config, run.policies)
     own: Mapping[str, Any] = tree.pop("executor", None) or tree.get("sim") or {}
     tree["workload"] = {"kind": "run", "path": str(run.directory.resolve()), "regroup": False}
     tree["total_steps"] = max(1, len(run.train_steps))
-    tree.get("cost", {}).pop("fitted_sizes", None)  # of an earlier fit, which this run's replaces
-    # No faults: what they did to tools is in the record, and what they did to replicas is not played again.
+    tree.get("cost", {}).pop("fitted_sizes", None)  # From an earlier fit, which the new one replaces.
+    # No fault injection: tool faults are already in the record, and replica faults are not replayed.
     tree["sim"] = {key: own[key] for key in ("metrics_period_s", "tool_timeout_s") if key in own}
     return resolve(
         Document(tree, {}, run.directory, str(run.directory / "manifest.json"), stored=True),
@@ -166,7 +171,13 @@ def experiment_of(run: Run) -> Resolved:
 def recorded_world(
     run: Run, resolved: Resolved, costs: RunCosts, source: Path, calibrations: Sequence[Path] = ()
 ) -> World:
-    """The cluster as the record shows it, with fitted costs. `source`: of the costs. Raises UserError."""
+    """Build a simulated cluster with the recorded run's replicas and workload, and the fitted costs.
+
+    `source` is the run that the costs were fitted to.
+
+    Raises:
+        UserError: If no replica became ready, or the costs lack the trainer or a TP size.
+    """
     train = costs.train
     if resolved.experiment.training and train is None:
         raise UserError(f"{source}: has no train step to fit the trainer's costs to; give another --fit")
@@ -191,7 +202,10 @@ def recorded_world(
 
 
 def _colocated(world: World, source: Run) -> World:
-    """The world with a colocated trainer, and the mean sleep and wake times of `source`. Raises UserError."""
+    """Return `world` with colocation on, using the mean replica sleep and wake times of `source`.
+
+    Raises UserError if no replica of `source` slept and woke.
+    """
     sleep_s, wake_s = (action_durations(source, name) for name in ("SleepReplica", "WakeReplica"))
     if not len(sleep_s) or not len(wake_s):
         raise UserError(
@@ -203,7 +217,7 @@ def _colocated(world: World, source: Run) -> World:
 
 
 def action_durations(run: Run, name: str) -> Any:
-    """Seconds from each action of type `name` to the event that reported its success, as a pandas Series."""
+    """Return a pandas Series of the seconds that each successful action of type `name` took."""
     actions, events = run.actions, run.events
     asked = actions[actions["type"] == name].set_index("action_id")["t_s"]
     ended = events[events["closes"].isin(asked.index.tolist()) & (events["type"] != "ActionFailed")]
@@ -218,7 +232,7 @@ def _plans(
     engine = resolved.experiment.heterogeneous_rollout.engine
     events: Frame = run.events
     ready = events[events["type"] == "ReplicaReady"].drop_duplicates("replica_id")
-    ready = ready[ready["closes"] < 0]  # those that somebody started are of a later plan
+    ready = ready[ready["closes"] < 0]  # Replicas started by an action belong to a later plan.
     plans: list[ReplicaPlan] = []
     for row in ready.sort_values("replica_id").itertuples():
         tp = int(row.tp)
@@ -268,7 +282,7 @@ def _cost(step: StepFit, resolved: Resolved, kv_capacity_tokens: int, source: Pa
         graph_host_s=0.0,
         eager_host_s=0.0,
         kv_capacity_tokens=kv_capacity_tokens,
-        async_scheduling=False,  # what a turn waits for is in the fitted step
+        async_scheduling=False,  # The fitted step time already includes a turn's waits.
         source=f"fitted to {source}",
         resubmission_s=step.resubmission_s,
     )

@@ -1,1 +1,1 @@
-"""Finds a job's model and trainers, and fits their prices to its log."""
+"""Identifies a job's model, searches its trainer configs, and calibrates their costs to its log."""

@@ -1,6 +1,6 @@
-"""Compares the stages of a user's log with the simulated ones, and fits the costs that explain them.
+"""Calibrates the cost model by comparing a training log's stage times with simulated ones.
 
-Each cost is fitted to its innermost timer. Time that no cost explains stays the same in every setup.
+Each cost is fitted to the most specific logged timer. Unexplained time is assumed to be equal in every setup.
 """
 
 from collections.abc import Callable
@@ -16,17 +16,17 @@ from sim.advice._steps import Calibration, StepTimer, StepTimes
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study
 
 MOST_FACTOR: Final = 2.0
-"""A cost explains at most this multiple of a stage's expected time."""
+"""The largest factor by which calibration may scale a stage's predicted time."""
 _LEAST_FACTOR: Final = 0.05
 _NUM_ROUNDS: Final = 3
 _TRAINING: Final = {"log-probs": ("log-probs", "reference"), "critic": ("critic",), "update": ("update",)}
-"""The trainer's stages that each row of a diagnosis holds."""
+"""The training stages that each row of the diagnosis table combines."""
 _ROLLOUT: Final = ("decoding", "generation", "rest of generation", "tools")
 
 
 @dataclass(frozen=True, slots=True)
 class _Row:
-    """Seconds of a stage. logged_s: None without a timer. fitted_s: what the costs explain of it."""
+    """One stage's time as logged (None if absent), as predicted before calibration, and as fitted."""
 
     stage: str
     logged_s: float | None
@@ -39,9 +39,12 @@ class _Row:
 
 
 def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None = None) -> dict[str, Any]:
-    """Fit the timer and the study to a log with times, and return the fit with its diagnosis.
+    """Calibrate `timer` and `study` in place to a log's timings, and return the fit and its diagnosis.
 
-    study: that of `given`, whose stages are then fitted one by one. Raises UserError.
+    If `study` is the framework job behind `given`, training stages are fitted separately.
+
+    Raises:
+        UserError: If the setup cannot run, or the logged times are implausibly short for this job.
     """
     study = study or LibraStudy(given, given)
     before, is_serial = timer.times(given), not timer.resolved(given).experiment.batches_ahead
@@ -93,9 +96,11 @@ def _training_rows(stages: dict[str, float], log: Log, *, by_stage: bool) -> lis
 def _rollout_rows(
     log: Log, expected_s: float, others_s: tuple[float, float], tools_s: float, sync_in_generation: bool
 ) -> tuple[list[_Row], float | None]:
-    """Return the rows of a synchronous rollout, and the time that decoding is fitted to.
+    """Return the diagnosis rows of a synchronous rollout, and the target decode time for the fit.
 
-    expected_s: of decoding. others_s: expected for the rest of generation, and for the weight sync.
+    Args:
+        expected_s: The predicted decode time.
+        others_s: The predicted times of the rest of generation and of the weight sync.
     """
     (rest_s, sync_s), logged_sync_s = others_s, _total(log.sync_s, log.reshard_s)
     if sync_in_generation and logged_sync_s is None:
@@ -124,7 +129,7 @@ def _rollout_rows(
 def _within_step(
     log: Log, training: list[_Row], rollout: list[_Row], decoding_s: float | None, expected_s: float
 ) -> tuple[list[_Row], float]:
-    """Shorten decoding and training where they have no timer and the step has no room for them."""
+    """Scale down decode and training times that the log lacks, so that they fit in the logged step time."""
     untimed_s = expected_s * (decoding_s is None) + training[0].expected_s * (not log.training_s)
     others_s = sum(each.logged_s or each.fitted_s for each in (*training, *rollout)) - untimed_s
     factor = 1.0
@@ -138,7 +143,7 @@ def _within_step(
 def _fit_training(
     study: Study, timer: StepTimer, stages: dict[str, float], rows: list[_Row], log: Log
 ) -> None:
-    """Give the timer the trainer's factor, and a framework's stages their factors relative to that."""
+    """Set the timer's overall training-time multiplier, and per-stage multipliers relative to it."""
     factors = dict.fromkeys(stages, 1.0)
     for row in (each for each in rows if each.expected_s):
         names = _TRAINING.get(row.stage) or [name for each in _TRAINING.values() for name in each]
@@ -150,7 +155,7 @@ def _fit_training(
 
 
 def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[StepTimes], float]) -> None:
-    """Scale the engines' times until the ratio of a logged time to the simulated one is 1."""
+    """Adjust the rollout time multiplier until `ratio_of`, logged over simulated time, approaches 1."""
     for _ in range(_NUM_ROUNDS):
         if abs((ratio := ratio_of(timer.times(study.given()))) - 1) > 0.002:
             factor = _checked(min(ratio * timer.calibration.rollout, MOST_FACTOR), "rollout", log)
@@ -158,7 +163,7 @@ def _fit_engines(study: Study, timer: StepTimer, log: Log, ratio_of: Callable[[S
 
 
 def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes) -> list[_Row]:
-    """Fit the engines of an asynchronous job, whose log mostly has only the trainer's wait for them."""
+    """Calibrate rollout for an asynchronous job, whose log often shows only the trainer's wait time."""
     experiment, sync = timer.resolved(study.given()).experiment, _Row("weight sync", log.sync_s, 0.0, 0.0)
     if log.rollout_s and not experiment.partial_rollout:
         fitted_s = _explained(log.rollout_s, before.generation_s)
@@ -166,7 +171,8 @@ def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes)
         return [_Row("generation", log.rollout_s, before.generation_s, fitted_s), sync]
 
     def ratio_of(times: StepTimes) -> float:
-        target_s = min(times.step_s, log.step_s or times.step_s)  # without a wait, slower engines are a guess
+        # Without a logged wait, there is no evidence for slowing the engines down.
+        target_s = min(times.step_s, log.step_s or times.step_s)
         if log.generation_s is not None:
             target_s = times.training_s + log.generation_s
         serial_s = times.training_s * experiment.colocate
@@ -190,7 +196,7 @@ def _checked(factor: float, name: str, log: Log) -> float:
 def _described(
     log: Log, timer: StepTimer, rows: list[_Row], before: StepTimes, after: StepTimes
 ) -> dict[str, Any]:
-    """Return `Advice.calibration`."""
+    """Build the calibration summary that is stored in `Advice.calibration`."""
     step_s = after.step_s + timer.unexplained_s
     parts = {"generation_s": _ROLLOUT, "training_s": (*_TRAINING, "training")}
     totals = {

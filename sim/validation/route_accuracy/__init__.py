@@ -1,5 +1,5 @@
-"""How well can the rest of a trajectory be told at a tool return? See docs/studies/routing.md.
+"""Measures how well a trajectory's remaining length can be predicted when a tool call returns.
 
-Every number is by leave-one-trajectory-out: whoever answers has seen all other trajectories complete, and of the
-one asked about only what had happened until the return.
+All results are leave-one-trajectory-out: the predictor sees all other trajectories in full, and the tested
+one only up to that tool return. See docs/studies/routing.md.
 """

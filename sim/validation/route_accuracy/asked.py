@@ -1,4 +1,4 @@
-"""The trajectories of a workload and the questions asked of them: one at every tool return."""
+"""Test data for remaining-length predictors, with one test case per tool return of a trajectory."""
 
 import re
 from collections.abc import Sequence
@@ -22,7 +22,12 @@ _NO_TASK = "no task column"
 
 @dataclass(frozen=True)
 class Asked:
-    """chunk: of each trajectory, by position. num_cut: trajectories that end at the context cap (presets only)."""
+    """The trajectories on which remaining-length predictors are evaluated.
+
+    Attributes:
+        chunk: The index of each trajectory's workload chunk.
+        num_cut: How many were truncated at the context limit (presets only).
+    """
 
     trajectories: tuple[CompletedTrajectory, ...]
     chunk: tuple[int, ...]
@@ -30,7 +35,7 @@ class Asked:
     notes: tuple[str, ...] = ()
 
     def by_prompt(self) -> dict[PromptId, list[int]]:
-        """Positions of the trajectories of each prompt, in order of first appearance."""
+        """Return the trajectory indices of each prompt, in order of first appearance."""
         found: dict[PromptId, list[int]] = {}
         for position, each in enumerate(self.trajectories):
             found.setdefault(each.prompt_id, []).append(position)
@@ -39,9 +44,14 @@ class Asked:
 
 @dataclass(frozen=True)
 class Rows:
-    """One row a tool return, trajectory by trajectory. rest: tokens still to come. turn: returns so far, from 1.
+    """Features and targets for length prediction, with one row per tool return, in trajectory order.
 
-    payload: 0, 1 or 2 by the limits asked for. ok: the call succeeded.
+    Attributes:
+        who: The trajectory index.
+        turn: The number of tool returns so far, from 1.
+        ok: Whether the call succeeded.
+        payload: The tool result's size class (0, 1 or 2).
+        rest: The remaining output tokens.
     """
 
     who: Ints
@@ -54,9 +64,13 @@ class Rows:
 
 
 def read_trace(path: Path, prompt_from: str | None) -> Asked:
-    """A trace or a run, as `python -m sim check` takes it.
+    """Load trajectories from any trace or run that `python -m sim check` accepts.
 
-    prompt_from: pattern whose first group names the prompt of a trajectory, found in its name. Raises `UserError`.
+    Args:
+        prompt_from: A regex whose first group extracts the prompt from a trajectory's name.
+
+    Raises:
+        UserError: If the input is invalid, has no tool returns, or has only one trajectory per prompt.
     """
     opened = open_trace(path)
     chunks = drain(opened.source)
@@ -75,7 +89,7 @@ def read_trace(path: Path, prompt_from: str | None) -> Asked:
 
 
 def make_preset(workload: PresetWorkload, *, seed: int, n_samples: int) -> Asked:
-    """The trajectories of a preset."""
+    """Generate the trajectories of a synthetic workload preset."""
     chunks = drain(SyntheticSource(workload, seed=seed, n_samples=n_samples))
     cap = workload.max_context_tokens or load_preset(workload.preset).max_context_tokens
     ends = [chunk.first_turn[1:] - 1 for chunk in chunks]
@@ -87,7 +101,11 @@ def make_preset(workload: PresetWorkload, *, seed: int, n_samples: int) -> Asked
 
 
 def rows_of(asked: Asked, payload_limits: tuple[float, float]) -> Rows:
-    """The questions. payload_limits: tokens up to which a payload is small, medium."""
+    """Build a table with the features and the remaining output tokens at every tool return.
+
+    Args:
+        payload_limits: The maximum tokens of a small and of a medium tool result.
+    """
     tools: dict[str, int] = {}
     table = [
         (

@@ -1,24 +1,23 @@
-"""The best that any predictor can do on a synthetic workload: the posterior under the generator's own formulas.
+"""The Bayes-optimal predictor of a trajectory's remaining length on a synthetic workload.
 
-Of a trajectory at a tool return are known its own prefix and the complete trajectories of the other samples of its
-prompt.
-The generator (`libra.workloads.synthetic`) makes of two latents, of turns and of output, the number of turns N and
-the output tokens T; samples of a prompt share a part of the latents. The posterior is found in two stages.
+At a tool return, it knows the trajectory's prefix and the complete trajectories of the prompt's other
+samples. The generator (`libra.workloads.synthetic`) derives the turn count N and the output tokens T from two
+latents, which samples of a prompt partly share. The posterior is computed in two stages.
 
-1. *The others.* Their N and T say all that they know of the shared latents (outcomes and splits depend on N, T and
-   draws of their own). Given the shared latents theirs are normal, cut to the interval that rounds to the N and T
-   seen; so Gibbs sampling alternates between them (`_shared_latents`). Each draw of the shared latents gives
-   draws of the trajectory's own (N, T): the particles.
-2. *The own prefix* weighs the particles. The generator splits T by log-normal weights whose medians and sigmas depend
-   on the tool. With o_j tokens in the k turns so far, r = T - sum o_j left, and l the logarithm of weight per token,
-   the density of the prefix given (N, T) is (T / r) E[h_(N-k)(l + log r)], where h_n is the density of the log of the
-   sum of the weights of the n turns that follow and l is normal with the precision sum 1 / sigma_j^2 and the mean
-   weighted by it of log median_j - log o_j. (Change of variables from weights to tokens: the Jacobian is
-   (S / T)^k with S the sum of all weights, and cancels against the log-normal densities.) Each outcome so far adds
-   the likelihood of failing or not at its remaining tokens, by the generator's log odds.
+1. *The other samples.* Their N and T are sufficient statistics for the shared latents (outcomes and splits
+   depend only on N, T and independent draws). Given the shared latents, their own latents are normal,
+   truncated to the interval that rounds to the observed N and T. Gibbs sampling alternates between the two
+   (`_shared_latents`). Each draw of the shared latents yields particles: draws of this trajectory's (N, T).
+2. *The prefix* weights the particles. The generator splits T by log-normal weights whose medians and sigmas
+   depend on the tool. Let o_j be the tokens of the k turns so far, r = T - sum o_j the remainder, and l the
+   log weight per token. The density of the prefix given (N, T) is (T / r) E[h_(N-k)(l + log r)], where h_n is
+   the density of the log of the summed weights of the n remaining turns. Here l is normal, with precision sum
+   1 / sigma_j^2 and the precision-weighted mean of log median_j - log o_j. (The Jacobian from weights to
+   tokens is (S / T)^k, with S the sum of all weights, and cancels against the log-normal densities.) Each
+   tool outcome so far contributes its likelihood given the remaining tokens, from the generator's log odds.
 
-Approximations: h_n from `_NUM_SUMS` draws; that T is the sum of rounded parts (a token a turn at most); that nothing
-was cut at the context cap (`Asked.num_cut` counts those that were).
+Approximations: h_n is estimated from `_NUM_SUMS` draws. Rounding (at most one token per turn) and truncation
+at the context limit (counted by `Asked.num_cut`) are ignored.
 """
 
 import math
@@ -34,23 +33,24 @@ from libra.workloads.preset import Distribution, Preset
 from libra.workloads.table import Floats, Ints
 
 FAR: Final = 8.0
-"""Standard deviations that stand for infinity: 1 draw in 10^15 lies beyond."""
+"""The number of standard deviations treated as infinity. One draw in 10^15 lies beyond it."""
 NUM_PARTICLES: Final = 4096
 _NUM_SWEEPS_FIRST: Final = 30
-"""Gibbs sweeps before the first draw is kept; the shared latents forget their start within a few."""
+"""The number of Gibbs burn-in sweeps. The chain mixes within a few."""
 _NUM_SHARED: Final = 128
-"""Draws of the shared latents that are kept, one a sweep."""
+"""The number of Gibbs samples kept after burn-in, one per sweep."""
 _NUM_SUMS: Final = 20_000
 _STEP: Final = 0.04
-"""Grid of h_n in the logarithm; far below the least sigma of a weight, 0.22."""
+"""The grid spacing of the densities in `Sums`, in log space. It is far below the smallest sigma, 0.22."""
 _SMALLEST_SPREAD: Final = 0.02
 
 
 @dataclass(frozen=True)
 class Generator:
-    """What the posterior knows of a preset workload.
+    """The parameters of the synthetic workload generator that the Bayes-optimal predictor needs.
 
-    mean_log_rest, var_log_rest: over the turns of the chunk, which the generator's outcomes refer to.
+    `mean_log_rest` and `var_log_rest` describe the log remaining tokens over a chunk's turns. Tool failure
+    odds depend on them.
     """
 
     preset: Preset
@@ -61,9 +61,14 @@ class Generator:
 
 
 class Sums:
-    """Density h_n of the log of the sum of the weights of the last n turns, on one grid for all n.
+    """Precomputed densities of the log of the total length weight of a trajectory's last n turns.
 
-    density: [max_turns + 1, grid]; row n. start: log of the first grid point.
+    The synthetic workload generator splits a trajectory's output tokens among its turns in proportion to
+    random log-normal weights. All n share one grid.
+
+    Attributes:
+        density: A [max_turns + 1, grid] array, indexed by n.
+        start: The first grid point, in log space.
     """
 
     def __init__(self, preset: Preset, max_turns: int, rng: np.random.Generator) -> None:
@@ -85,7 +90,7 @@ class Sums:
             self.density[n] = np.bincount(index, minlength=size) / (_NUM_SUMS * _STEP)
 
     def smoothed(self, spread: float) -> Floats:
-        """`density` folded with a normal density of standard deviation `spread`, on a grid widened by `pad`."""
+        """Return `density` convolved with a Gaussian of standard deviation `spread`, on a padded grid."""
         half = self.pad(spread)
         offsets = _STEP * np.arange(-half, half + 1)
         kernel = np.exp(-0.5 * (offsets / max(spread, _SMALLEST_SPREAD)) ** 2)
@@ -98,19 +103,19 @@ class Sums:
         return np.maximum(folded[:, :size], 0.0)
 
     def pad(self, spread: float) -> int:
-        """Grid points that smoothing adds on either side."""
+        """Return the number of grid points that `smoothed` adds on each side."""
         return math.ceil(5 * max(spread, _SMALLEST_SPREAD) / _STEP)
 
 
 def _rank(distribution: Distribution, value: Floats) -> Floats:
-    """Standard normal value of the rank of `value`; what is clipped lies far out."""
+    """Return the z-score of each value's quantile in `distribution`, or +/-`FAR` if it is clipped."""
     points = np.array(distribution.points)
     z = np.interp(np.log(np.maximum(value, 1e-9)), points[:, 1], points[:, 0])
     return np.where(value <= distribution.minimum, -FAR, np.where(value >= distribution.maximum, FAR, z))
 
 
 def _interval(distribution: Distribution, value: Ints) -> tuple[Floats, Floats]:
-    """Ranks that round to `value` (at least 1)."""
+    """Return the range of z-scores that round to each integer in `value` (at least 1)."""
     exact = value.astype(np.float64)
     low = np.where(value <= 1, -FAR, _rank(distribution, exact - 0.5))
     return low, _rank(distribution, exact + 0.5)
@@ -119,9 +124,13 @@ def _interval(distribution: Distribution, value: Ints) -> tuple[Floats, Floats]:
 def particles(
     generator: Generator, others: Sequence[tuple[Ints, Ints]], rng: np.random.Generator
 ) -> tuple[Ints, Ints]:
-    """Draws of the own (N, T) of trajectories given those of the other samples: two arrays [trajectories, particles].
+    """Sample each trajectory's turn count and output tokens, given the other samples of its prompt.
 
-    others: for each trajectory the N and the T of the other samples, all of one length.
+    Args:
+        others: Per trajectory, the other samples' turn counts and output tokens, all of equal length.
+
+    Returns:
+        Two arrays of shape [trajectories, particles].
     """
     preset, rho = generator.preset, generator.group_correlation
     c = preset.turns_output_correlation
@@ -142,7 +151,7 @@ def particles(
 def _shared_latents(
     generator: Generator, others: Sequence[tuple[Ints, Ints]], rng: np.random.Generator
 ) -> tuple[Floats, Floats]:
-    """Draws [trajectories, _NUM_SHARED] of the latents of turns and of output that a prompt shares."""
+    """Gibbs-sample a prompt's shared turn-count and length latents, as [trajectories, _NUM_SHARED]."""
     preset, rho = generator.preset, generator.group_correlation
     c = preset.turns_output_correlation
     independent = math.sqrt(1 - c * c)
@@ -175,7 +184,7 @@ def _shared_latents(
 
 
 class Posterior:
-    """Weighs the particles of one trajectory by its prefix, return by return."""
+    """A particle posterior over one trajectory's remaining length, reweighted at each tool return."""
 
     def __init__(self, generator: Generator, sums: Sums, turns: Ints, output: Ints) -> None:
         self._generator = generator
@@ -188,9 +197,13 @@ class Posterior:
         self._tools = {tool.name: tool for tool in generator.preset.tools}
 
     def after(self, tool: str, status: ToolStatus, tokens: int, so_far: int, k: int) -> tuple[Floats, Floats]:
-        """Remaining tokens of the particles and their weights (sum 1) after the k-th return.
+        """Condition on the k-th tool return, and return the particles' remaining tokens and weights.
 
-        tokens: of the turn that called `tool`; so_far: of all turns.
+        The weights sum to 1.
+
+        Args:
+            tokens: The output tokens of the turn that called `tool`.
+            so_far: The output tokens of all turns so far.
         """
         spec = self._tools[tool]
         precision = 1 / spec.output_sigma**2
@@ -213,12 +226,12 @@ class Posterior:
         total = float(weight.sum())
         if total > 0:
             return rest, weight / total
-        if possible.any():  # no particle is near: those that are possible at all
+        if possible.any():  # All weights are zero, so weight the feasible particles equally.
             return rest, possible / possible.sum()
         return np.ones(2), np.full(2, 0.5)
 
     def _outcome(self, bad: float, status: ToolStatus, log_rest: Floats) -> Floats | float:
-        """Log likelihood of the outcome; `synthetic_turns._statuses` has the formula."""
+        """Return the log likelihood of a tool call's status, following `synthetic_turns._statuses`."""
         generator = self._generator
         if not generator.failure_lengthens or not generator.var_log_rest or bad in (0.0, 1.0):
             return 0.0
@@ -229,9 +242,9 @@ class Posterior:
 
 
 def between(rng: np.random.Generator, mean: Floats, sigma: float, low: Floats, high: Floats) -> Floats:
-    """Draw from N(mean, sigma^2) truncated to [low, high], once for each entry of these equally shaped arrays.
+    """Sample elementwise from N(mean, sigma^2) truncated to [low, high]. The arrays have equal shapes.
 
-    An interval that lies more than `FAR` standard deviations out gives its limit nearer to the mean.
+    An interval more than `FAR` standard deviations away yields its bound nearer to the mean.
     """
     below, above = ndtr((low - mean) / sigma), ndtr((high - mean) / sigma)
     z = np.clip(ndtri(below + (above - below) * rng.random(mean.shape)), -FAR, FAR)

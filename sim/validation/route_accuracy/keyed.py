@@ -1,7 +1,4 @@
-"""What tables by key say: the rests of all other trajectories' returns under the same key.
-
-The guess is the bucket of their mean; where no other trajectory has the key, that of all other trajectories.
-"""
+"""Lookup-table baselines that predict a trajectory's remaining length from a few features."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -21,13 +18,13 @@ KEYS: Final[dict[str, tuple[str, ...]]] = {
     "prompt id + outcome + payload": ("prompt", "ok", "payload"),
     "prompt id + turn + outcome + payload": ("prompt", "turn", "ok", "payload"),
 }
-"""Columns of `Rows` by name of the predictor."""
+"""The `Rows` columns that each baseline predictor uses as its lookup key, by predictor name."""
 _UPPER: Final = 90.0
-"""Percentile of C-MLFQ's second opinion."""
+"""The upper percentile that C-MLFQ compares with the mean remaining length."""
 
 
 def majority(rows: Rows, edges: tuple[float, ...]) -> Answers:
-    """The bucket that is most frequent among the other trajectories' returns, the smallest on a tie."""
+    """Predict the most frequent remaining-length bucket of the other trajectories; the lowest on a tie."""
     truth = bucket_of(rows.rest, edges)
     size = len(edges) + 1
     num = int(rows.who.max()) + 1
@@ -37,7 +34,10 @@ def majority(rows: Rows, edges: tuple[float, ...]) -> Answers:
 
 
 def keyed(rows: Rows, edges: tuple[float, ...], columns: Sequence[str]) -> Answers:
-    """By the values of `columns`."""
+    """Predict each row's length bucket from the mean of other trajectories' rows with equal `columns`.
+
+    If there is no such row, use all other trajectories.
+    """
     key = np.column_stack([getattr(rows, column) for column in columns])
     _, group = np.unique(key, axis=0, return_inverse=True)
     mean, upper = np.empty(len(group)), np.empty(len(group))
@@ -61,6 +61,6 @@ def _mean_and_upper(rest: Floats) -> tuple[float, float]:
 
 
 def _by_value(values: Ints) -> list[Ints]:
-    """Positions of each distinct value."""
+    """Return the indices of `values`, grouped by value."""
     order = np.argsort(values, kind="stable")
     return np.split(order, np.flatnonzero(np.diff(values[order])) + 1)

@@ -1,9 +1,8 @@
-"""What `RestPredictor` says, by leave-one-trajectory-out.
+"""Leave-one-trajectory-out evaluation of `RestPredictor`, the learned remaining-length predictor.
 
-For each trajectory a predictor learns all trajectories of other prompts in the order of the file, is brought up to
-date, learns the other samples of its prompt one by one as it would in a run, and is asked. That is exact: nothing
-is unlearned or approximated. The first part is shared by the samples of a prompt, so the work is one pass per prompt;
-the state after it is copied for each sample.
+For each trajectory, a predictor is fully fitted to all other prompts in file order, and then learns the
+prompt's other samples one by one, as in a run. This is exact: nothing is unlearned or approximated. The first
+stage runs once per prompt, and its state is copied for each sample.
 """
 
 import pickle
@@ -26,7 +25,11 @@ def learned(
     signals: SignalConfig,
     on_prompt: Callable[[], object] = lambda: None,
 ) -> Answers:
-    """The bucket with the largest probability; those of the expected rest and its P90. on_prompt: progress."""
+    """Predict the remaining-length bucket at each tool return with `RestPredictor`, leave-one-out.
+
+    Returns the most probable bucket, and the buckets of the mean and the P90. `on_prompt` is a progress
+    callback.
+    """
     num = sum(len(each.returns) for each in asked.trajectories)
     starts = np.cumsum([0, *(len(each.returns) for each in asked.trajectories)]).tolist()
     guess = np.empty(num, dtype=np.int64)

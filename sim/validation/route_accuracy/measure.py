@@ -1,4 +1,4 @@
-"""The two measurements: a table of predictors on a trace, and one point of the curve against the optimum."""
+"""Compares remaining-length predictors with each other on a trace, and with the Bayes optimum."""
 
 import math
 from dataclasses import asdict, dataclass, replace
@@ -17,24 +17,27 @@ from sim.validation.route_accuracy.optimal import optimal
 from sim.validation.route_accuracy.scores import Score, bucket_of, clustered_error, score, terciles
 
 SWITCHES: Final = ("prompt_id", "turn", "progress", "tool", "outcome", "payload")
-"""Of `PredictorConfig`; each is measured switched off."""
+"""The `PredictorConfig` feature flags that the ablation turns off, one at a time."""
 
 
 class Bar(Protocol):
-    """Progress: how many prompts there are to do, and that one is done."""
+    """A tqdm-style progress bar that counts prompts."""
 
     def reset(self, total: float | None = None) -> None:
-        """Start again with so many."""
+        """Restart the progress bar with a new total."""
         ...
 
     def update(self, n: float | None = 1) -> bool | None:
-        """So many more are done."""
+        """Advance the progress bar by `n`."""
         ...
 
 
 @dataclass(frozen=True)
 class Table:
-    """scores: by name of the predictor. shares: of the questions in each bucket."""
+    """The scores of all remaining-length predictors on one trace, by predictor name.
+
+    `shares` is the fraction of test cases in each length bucket.
+    """
 
     edges: tuple[float, ...]
     shares: list[float]
@@ -42,16 +45,22 @@ class Table:
     scores: dict[str, Score]
 
     def content(self) -> dict[str, Any]:
-        """For a JSON file."""
+        """Return the table as JSON-serializable data."""
         scores = {name: _plain(asdict(each)) for name, each in self.scores.items()}
         return {"edges": self.edges, "shares": self.shares, "num_asked": self.num_asked, "scores": scores}
 
 
 @dataclass(frozen=True)
 class Curve:
-    """One coupling. Hit rates: shares. bayes_expects: what the optimum expects of itself. bayes_unsure: where two
-    halves of its particles differ. gap: ours less the optimum, on the same questions; gap_error: its standard error,
-    with prompts as units. num_cut: trajectories cut at the context cap."""
+    """The accuracy (0 to 1) of length predictors at one value of within-group correlation (`coupling`).
+
+    Attributes:
+        bayes_expects: The accuracy that the Bayes-optimal predictor expects of itself.
+        bayes_unsure: The fraction of cases on which two halves of its particles disagree.
+        gap: `ours` minus `bayes`, on the same cases.
+        gap_error: The gap's standard error, clustered by prompt.
+        num_cut: The number of trajectories truncated at the context limit.
+    """
 
     coupling: float
     failure_lengthens: float
@@ -69,14 +78,14 @@ class Curve:
     num_cut: int
 
     def content(self) -> dict[str, Any]:
-        """For a JSON file."""
+        """Return the fields as JSON-serializable data."""
         return _plain(asdict(self))
 
 
 def table_of(
     asked: Asked, edges: tuple[float, ...] | None, payload_limits: tuple[float, float], bar: Bar
 ) -> Table:
-    """All predictors on `asked`. edges: `None` for terciles."""
+    """Score all remaining-length predictors on the trajectories. Bucket `edges` default to terciles."""
     rows = rows_of(asked, payload_limits)
     edges = edges or terciles(rows.rest)
     truth = bucket_of(rows.rest, edges)
@@ -103,7 +112,10 @@ def curve_point(
     seed: int,
     bar: Bar,
 ) -> Curve:
-    """Ours and the optimum on the trajectories of `workload`. edges: `None` for terciles."""
+    """Compare Libra's length predictor with baselines and the Bayes optimum on a synthetic workload.
+
+    Bucket `edges` default to terciles.
+    """
     preset = load_preset(workload.preset)
     rows = rows_of(asked, payload_limits)
     edges = edges or terciles(rows.rest)
@@ -134,7 +146,7 @@ def curve_point(
 
 
 def _plain(figures: dict[str, Any]) -> dict[str, Any]:
-    """JSON has no nan."""
+    """Replace non-finite floats, which JSON lacks, with None."""
     return {
         name: None if isinstance(value, float) and not math.isfinite(value) else value
         for name, value in figures.items()

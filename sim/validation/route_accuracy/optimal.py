@@ -1,4 +1,4 @@
-"""What the posterior of `sim.validation.route_accuracy.bayes` says, by leave-one-trajectory-out."""
+"""Leave-one-trajectory-out evaluation of the Bayes-optimal length predictor in `bayes`."""
 
 import math
 from collections.abc import Callable
@@ -17,10 +17,13 @@ from sim.validation.route_accuracy.scores import bucket_of
 
 @dataclass(frozen=True)
 class BayesAnswers:
-    """By question: the most probable bucket, its probability, and whether two halves of the particles differ on it.
+    """The Bayes-optimal prediction of the remaining-length bucket at each tool return.
 
-    Where the method is right the mean of `certainty` is the share of hits, up to chance. `split` bounds the
-    Monte Carlo error: only there could more particles change the answer.
+    Attributes:
+        guess: The most probable bucket.
+        certainty: Its probability. If the method is correct, the mean matches the accuracy, up to noise.
+        split: Whether two halves of the particles disagree. Only then could more particles change the guess,
+            so this bounds the Monte Carlo error.
     """
 
     guess: Ints
@@ -36,9 +39,12 @@ def optimal(
     seed: int,
     on_prompt: Callable[[], object] = lambda: None,
 ) -> BayesAnswers:
-    """Answers of the posterior. `asked` are the trajectories of `workload`, with as many samples of each prompt.
+    """Predict the remaining-length bucket at each tool return from the Bayesian posterior.
 
-    workload: without drift, scale, tail or cap of its own, one epoch; a coupling below 1. seed: of the Monte Carlo.
+    Args:
+        asked: The trajectories of `workload`, with equally many samples per prompt.
+        workload: Must have one epoch, a group correlation below 1, and no custom drift, scale, tail or cap.
+        seed: The Monte Carlo seed.
     """
     preset = load_preset(workload.preset)
     sums = Sums(preset, int(preset.turns.maximum), stream(seed, "route_accuracy.sums"))
@@ -71,7 +77,10 @@ def optimal(
 
 
 def _generators(asked: Asked, workload: PresetWorkload) -> list[Generator]:
-    """One a chunk: outcomes refer to the log rests of their chunk."""
+    """Return the synthetic workload generator's parameters for each chunk of trajectories.
+
+    They differ because tool failure odds depend on the chunk's distribution of log remaining lengths.
+    """
     preset = load_preset(workload.preset)
     rho, lengthens = workload.group_correlation, workload.failure_lengthens
     logs: list[list[float]] = [[] for _ in range(max(asked.chunk) + 1)]

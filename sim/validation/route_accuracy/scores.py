@@ -1,9 +1,4 @@
-"""Answers to all questions, and how good they are.
-
-Three figures, as `route-accuracy` prints them: *hit*, the share of questions whose bucket was told
-right; *agree*, the share where the expected rest and its P90 lie in one bucket, the condition under which C-MLFQ
-moves a trajectory; and the hits among those.
-"""
+"""Scores predictions of a trajectory's remaining-length bucket, as `route-accuracy` prints them."""
 
 import math
 from dataclasses import dataclass
@@ -15,7 +10,11 @@ from libra.workloads.table import Floats, Ints
 
 @dataclass(frozen=True)
 class Answers:
-    """Buckets by question: `guess`; those of the expected rest and of its P90 (`None`: only a bucket is told)."""
+    """The predicted remaining-length bucket (`guess`) at each tool return.
+
+    `mean` and `p90` are the buckets of the predicted mean and P90, or None if the predictor gives only a
+    bucket.
+    """
 
     guess: Ints
     mean: Ints | None
@@ -24,7 +23,15 @@ class Answers:
 
 @dataclass(frozen=True)
 class Score:
-    """Shares, nan where there is none. hit_error: standard error of `hit`, with prompts as the independent units."""
+    """The accuracy of a remaining-length predictor, as fractions that are NaN if undefined.
+
+    Attributes:
+        hit: How often the predicted bucket is correct.
+        hit_error: The standard error of `hit`, clustered by prompt.
+        agree: How often the predicted mean and P90 share a bucket, which C-MLFQ requires to move a
+            trajectory.
+        hit_agreed: The accuracy in those cases.
+    """
 
     hit: float
     hit_error: float
@@ -33,12 +40,12 @@ class Score:
 
 
 def bucket_of(tokens: Floats, edges: tuple[float, ...]) -> Ints:
-    """Bucket 0 up to and including edges[0], and so on."""
+    """Return the bucket index of each token count. `edges` are inclusive upper bounds."""
     return np.searchsorted(np.array(edges), tokens, side="left").astype(np.int64)
 
 
 def score(answers: Answers, truth: Ints, prompt: Ints) -> Score:
-    """Of all questions; at least one. prompt: of each question."""
+    """Score one or more bucket predictions against `truth`. `prompt` holds the prompt ID of each."""
     right = answers.guess == truth
     agree = hit_agreed = math.nan
     if answers.mean is not None and answers.p90 is not None:
@@ -49,12 +56,12 @@ def score(answers: Answers, truth: Ints, prompt: Ints) -> Score:
 
 
 def clustered_error(values: Floats, prompt: Ints) -> float:
-    """Standard error of the mean of `values` where those of one prompt depend on each other."""
+    """Return the standard error of the mean of `values`, clustered by prompt."""
     _, index = np.unique(prompt, return_inverse=True)
     return float(np.sqrt((np.bincount(index, values - values.mean()) ** 2).sum()) / len(values))
 
 
 def terciles(rest: Floats) -> tuple[float, ...]:
-    """Edges of three buckets with a third of the questions each, to two digits; fewer where they coincide."""
+    """Return the terciles of the remaining lengths, to two significant digits and deduplicated."""
     edges = [float(f"{np.quantile(rest, share):.2g}") for share in (1 / 3, 2 / 3)]
     return tuple(sorted(set(edges)))

@@ -1,6 +1,6 @@
-"""Recorded traces of one real engine, and their replay on a simulated one.
+"""Replays request traces from one real inference engine on a simulated engine.
 
-`records` reads what was recorded, `client` plays its exogenous part (prompts, output lengths, waits of the client)
-against an engine of `sim.model.engine`, `scores` compares what came out. No policy and no controller take part: a
-trace of one engine tests the engine model and its costs alone. `sim.validation.validate` compares whole runs.
+`records` reads a trace, `client` submits its prompts, output lengths and client waits to a `sim.model.engine`
+engine, and `scores` compares the results. No policy or controller is involved, so this tests only the engine
+model and its costs. `sim.validation.validate` compares whole runs.
 """

@@ -1,9 +1,9 @@
-"""The client of a trace, simulated: it submits what was recorded to one engine and notes when tokens came.
+"""A simulated client that submits a recorded trace to one engine and measures token latencies.
 
-Closed loop: `concurrency` trajectories at once, in their order. The first ones start at their recorded times (a
-client needs time to submit a hundred prompts), the others when one before them has ended and waited. A trajectory's
-prompts extend one another, so its turns share one chain of the prefix cache and nothing else does. Open loop: every
-request at its recorded time.
+A closed loop runs `concurrency` trajectories at once, in order. The first ones start at their recorded times,
+because submitting many prompts takes time. Each later one starts after an earlier one's last turn and wait.
+Only turns of the same trajectory share a cached prefix. An open loop submits every request at its recorded
+time.
 """
 
 from collections import deque
@@ -21,9 +21,9 @@ from sim.validation.traces.records import Trace
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """What came out, arrays over the trace's turns: nan where the engine refused a turn or it never ran.
+    """The simulated timings of each turn of a trace, with NaN for turns that were rejected or never ran.
 
-    counters: of the engine, at the end.
+    `counters` holds the engine's final counters.
     """
 
     submit_s: Floats
@@ -34,12 +34,12 @@ class Played:
 
     @property
     def end_s(self) -> Floats:
-        """When each turn ended."""
+        """The time at which each turn finished."""
         return self.submit_s + self.latency_s
 
 
 def play(trace: Trace, spec: EngineSpec, cost: CostTable, concurrency: int) -> Played:
-    """Simulate the trace; `concurrency` has no effect on an open loop."""
+    """Replay a trace on a simulated engine. `concurrency` is ignored for an open-loop trace."""
     return _Client(trace, spec, cost, concurrency).run()
 
 

@@ -1,10 +1,10 @@
-"""What takes a simulation to fit: coefficients that show only in how requests meet on an engine.
+"""Fits, by simulation, the engine cost coefficients that depend on how requests interact.
 
-`libra.cost.serving.fit` reads step times off points. Here the engine model is run on what was measured (mixed steps,
-one development trace, a log of requests) and the few coefficients that it leaves open are moved until the outcome
-agrees.
-Whole figures are compared, not single turns: after some seconds a closed loop is as sensitive to a microsecond as the
-weather is to a butterfly, and the sum over its turns is not.
+`libra.cost.serving.fit` fits step times to isolated measurements. This module tunes the remaining
+coefficients until the engine model matches measured mixed steps, a development trace or a request log.
+
+It compares aggregate metrics, because after a few seconds the individual turns of a closed loop are
+chaotically sensitive to timing.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,7 +29,10 @@ from sim.validation.traces.records import Trace
 from sim.validation.traces.scores import score
 
 HOST_SEQ_STEPS_S: Final = (2e-5, 1e-5, 5e-6)
-"""host_per_seq_s is looked for on a grid of the first step up to `HOST_SEQ_MOST_S`, then between its points."""
+"""The step sizes of the grid search for `host_per_seq_s`.
+
+The first spans 0 to `HOST_SEQ_MOST_S`, and the others refine the best point.
+"""
 HOST_SEQ_MOST_S: Final = 4e-4
 
 TRACE_FIGURES: Final = {
@@ -41,11 +44,11 @@ TRACE_FIGURES: Final = {
     "mean_ttft_s": 0.5,
     "p50_ttft_s": 0.5,
 }
-"""Figures that a development trace is fitted by, with the weight of their errors."""
+"""The metrics that `fit_trace` matches, with the weight of each one's error."""
 
 KV_TRIES: Final = (0.9, 1.0, 1.1)
 BUSY_TRIES: Final = (0.5, 1.0, 1.5, 2.0, 3.0)
-"""Factors of the start that `fit_trace` looks at."""
+"""The multipliers on the initial `admission_per_seq_s` that `fit_trace` tries first."""
 
 REQUEST_COEFFICIENTS: Final = (
     "decode_base_s",
@@ -60,7 +63,7 @@ MIN_REQUESTS: Final = 20
 
 
 def engine_spec(settings: EngineSettings) -> EngineSpec:
-    """The simulated engine with the settings of a calibration."""
+    """Convert a calibration's engine settings to the spec of a simulated engine."""
     return EngineSpec(
         max_num_seqs=settings.max_num_seqs,
         max_num_batched_tokens=settings.max_num_batched_tokens,
@@ -72,7 +75,7 @@ def engine_spec(settings: EngineSettings) -> EngineSpec:
 
 
 def replay(trace: Trace, cost: ReplicaCost, settings: EngineSettings, concurrency: int) -> Played:
-    """Simulate a trace on an engine with these settings. Raises UserError for a turn that the engine would refuse."""
+    """Replay a trace on a simulated engine. Raises UserError if a turn is too long for the engine."""
     spec = engine_spec(settings)
     longest = spec.longest_request
     tokens = trace.prompt_tokens + trace.output_tokens
@@ -89,7 +92,11 @@ def replay(trace: Trace, cost: ReplicaCost, settings: EngineSettings, concurrenc
 def fit_host(
     rows: Sequence[tuple[int, int, int, float]], cost: ReplicaCost, settings: EngineSettings
 ) -> tuple[ReplicaCost, float]:
-    """host_per_seq_s from mixed steps (batch, context, prefill tokens, s), and the mean absolute error it leaves."""
+    """Fit the per-sequence host overhead (`host_per_seq_s`) to measured mixed prefill/decode steps.
+
+    Each row is (batch size, context tokens, prefill tokens, seconds). Returns the cost and its mean absolute
+    relative error.
+    """
     for _, context, tokens, _ in rows:
         if max(context, tokens) + 1 >= settings.max_model_len:
             raise UserError(
@@ -97,7 +104,7 @@ def fit_host(
                 "give the engine's own (--max-model-len)"
             )
     spec = engine_spec(settings)
-    # Windows measure an engine that has just been filled: its KV blocks are not dispersed yet.
+    # The measurements use a freshly filled engine, whose KV blocks are not yet fragmented.
     fresh = replace(cost, dispersed_kv_factor=1.0)
 
     def errors(per_seq_s: float) -> Floats:
@@ -120,15 +127,16 @@ def fit_host(
 
 @dataclass(frozen=True, slots=True)
 class TraceFit:
-    """A cost fitted to a trace and the signed errors that remain, by figure."""
+    """An engine cost model fitted to a trace, with its signed residual errors by metric."""
 
     cost: ReplicaCost
     errors: dict[str, float]
 
 
 def fit_trace(trace: Trace, cost: ReplicaCost, settings: EngineSettings, concurrency: int) -> TraceFit:
-    """dispersed_kv_factor and admission_per_seq_s from one development trace: what no point on a fresh engine
-    shows.
+    """Fit `dispersed_kv_factor` and `admission_per_seq_s` by simulating a recorded trace.
+
+    Isolated measurements on a fresh engine reveal neither.
     """
     names = ("dispersed_kv_factor", "admission_per_seq_s")
 
@@ -141,7 +149,7 @@ def fit_trace(trace: Trace, cost: ReplicaCost, settings: EngineSettings, concurr
         seen = errors(factors)
         return sum((weight * seen[name]) ** 2 for name, weight in TRACE_FIGURES.items())
 
-    # The loss is rough: look around first, then descend from the best.
+    # The loss is not smooth, so search a grid first and then descend from its best point.
     first = min(((kv, busy) for kv in KV_TRIES for busy in BUSY_TRIES), key=lambda at: loss(np.array(at)))
     simplex = [first, (first[0] * 1.05, first[1]), (first[0], first[1] * 1.25)]
     found: Any = minimize(
@@ -157,9 +165,9 @@ def fit_requests(
     settings: EngineSettings,
     use: Callable[[int], bool] = lambda index: True,
 ) -> TraceFit:
-    """Step times from a log of requests whose steps nobody measured, those of index `use(index)`.
+    """Fit engine step-time coefficients to the latencies in a request log that has no step timings.
 
-    All requests are simulated, since all of them load the engine; the latencies of the used ones are compared.
+    All requests are simulated, since all load the engine, but only the indices that `use` selects are fitted.
     Raises UserError for fewer than `MIN_REQUESTS`.
     """
     chosen = np.array([use(index) for index in range(len(trace.submit_s))])

@@ -1,4 +1,4 @@
-"""The measurement of mixed steps, simulated: a batch decodes while single prefills follow one another."""
+"""Simulates the mixed-step benchmark, in which a batch decodes while prefills run back to back."""
 
 from libra.core.ids import FailureKind
 from sim.model.clock import Clock, to_seconds, to_ticks
@@ -6,14 +6,15 @@ from sim.model.engine import make_engine
 from sim.model.engine.base import CostTable, EngineSpec, Request
 
 WINDOW_S = 0.45
-"""As long as the measured windows are (the table's notes)."""
+"""The length of the measurement window in seconds, as in the real benchmark (see its table's notes)."""
 
 
 def mixed_step_s(
     spec: EngineSpec, cost: CostTable, batch: int, context_tokens: int, prefill_tokens: int
 ) -> float:
-    """Mean step time (s) while `batch` requests decode at `context_tokens` and prefills of `prefill_tokens` follow
-    one another; without prefills where `prefill_tokens` is 0.
+    """Simulate the mean engine step time while `batch` requests decode and prefills run back to back.
+
+    The result is in seconds. No prefills run if `prefill_tokens` is 0.
     """
     return _Bench(spec, cost, batch, context_tokens, prefill_tokens).run()
 
@@ -29,7 +30,7 @@ class _Bench:
         for chain in range(batch):
             self._warm(chain, context_tokens)
         self._clock.env.run()
-        # Long enough that none ends within the window, whatever its steps take.
+        # Make the outputs long enough that no request finishes within the window, however fast the steps are.
         for chain in range(batch):
             output = min(10_000, spec.max_model_len - context_tokens)
             self._engine.submit(Request(chain, context_tokens, output, ((chain, 0),)))
@@ -45,11 +46,11 @@ class _Bench:
         steps, busy_t = counters.num_steps, counters.busy_t
         env.run(until=self._clock.now + to_ticks(WINDOW_S))
         self._engine.settle()
-        # Of whole steps: a window over the steps in it would be off by up to one in twenty.
+        # Use the time of whole steps. Dividing the window by its step count would be off by up to 5 %.
         return to_seconds(counters.busy_t - busy_t) / (counters.num_steps - steps)
 
     def _warm(self, chain: int, context_tokens: int) -> None:
-        """Leave the context in the prefix cache, as the measurement did."""
+        """Load the context into the prefix cache, as the real benchmark did."""
         self._engine.submit(Request(-1, context_tokens, 1, ((chain, 0),)))
 
     def _prefill(self) -> None:

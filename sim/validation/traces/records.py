@@ -1,7 +1,7 @@
-"""Readers of recorded traces: multi-turn trajectories in a closed loop, and single requests in an open one.
+"""Reads recorded engine traces: closed-loop multi-turn trajectories and open-loop request logs.
 
-Both give the same `Trace`, whose turns are sorted by trajectory (in the order of first submission) and turn. A trace
-with holes, or with times that run backwards, is refused: its waits would be made up.
+Both become a `Trace`, sorted by each trajectory's first submission and then by turn. Traces with missing
+turns or out-of-order times are rejected, because their waits cannot be derived.
 """
 
 from collections.abc import Sequence
@@ -18,17 +18,20 @@ from libra.workloads.table import Floats, Ints
 
 REQUEST_COLUMNS = ("prompt_tokens", "output_tokens", "queued_s", "first_token_s", "last_token_s")
 _CLOCK_SLACK_S = 0.001
-"""Times are recorded to five decimals by different tasks of a client: backwards by less than this is rounding."""
+"""The tolerance for out-of-order timestamps, which different client tasks round to five decimals."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """Turns of one engine; arrays of one entry a turn.
+    """The recorded requests of one inference engine, as arrays with one entry per turn.
 
-    first_turn [n + 1]: where each of the n trajectories begins. cached_tokens: found in the prefix cache, -1 where
-    not recorded. ttft_s and latency_s count from `submit_s` to the first token and to the last. wait_s: what the
-    client waited after the turn before it went on (its tool, and its own delay). open_loop: trajectories are
-    submitted at their `submit_s` whatever the engine does; else as soon as one of the client's slots is free.
+    Attributes:
+        first_turn: The offset of each trajectory's first turn, followed by the total count.
+        cached_tokens: Prefix cache hits, or -1 if not recorded.
+        ttft_s: The time from `submit_s` to the first token.
+        latency_s: The time from `submit_s` to the last token.
+        wait_s: The tool latency and client delay after the turn.
+        open_loop: Whether trajectories start at `submit_s`, rather than when a client slot is free.
     """
 
     path: Path
@@ -44,20 +47,23 @@ class Trace:
 
     @property
     def num_trajectories(self) -> int:
-        """Number of trajectories."""
+        """The number of trajectories."""
         return len(self.first_turn) - 1
 
     @property
     def end_s(self) -> Floats:
-        """When each turn ended."""
+        """The time at which each turn finished."""
         return self.submit_s + self.latency_s
 
 
 def read_turn_trace(path: Path) -> Trace:
-    """Multi-turn trajectories with the columns `TRACE_COLUMNS`. Raises UserError.
+    """Read a table of multi-turn trajectories with the columns `TRACE_COLUMNS`.
 
-    The wait after a turn is the time from its end to the next submission: tool and client as they were. After a
-    trajectory's last turn it is the tool's latency and the median of what the client added elsewhere.
+    A turn's wait is the gap until the trajectory's next submission. After the last turn, it is the tool
+    latency plus the median client delay of the other turns.
+
+    Raises:
+        UserError: If a column or turn is missing, or times are out of order.
     """
     table = read_table(path, TRACE_COLUMNS)
     table.require(*TRACE_COLUMNS)
@@ -94,9 +100,13 @@ def read_turn_trace(path: Path) -> Trace:
 
 
 def read_request_log(path: Path, gpu: str, model: str, tp: int) -> Trace:
-    """Single requests with the columns `REQUEST_COLUMNS`; those of one engine where the log holds several.
+    """Read a log of single-turn requests with the columns `REQUEST_COLUMNS`.
 
-    Optional columns `hw`, `model` and `tp` say whose a row is. `queued_s` is the submission. Raises UserError.
+    If the columns `hw`, `model` or `tp` exist, only matching rows are kept. `queued_s` is the submission
+    time.
+
+    Raises:
+        UserError: If a column is missing, no row matches, or times are out of order.
     """
     table = read_table(path, REQUEST_COLUMNS)
     table.require(*REQUEST_COLUMNS)
@@ -132,7 +142,7 @@ def read_request_log(path: Path, gpu: str, model: str, tp: int) -> Trace:
 
 
 def _order(table: Table, names: Sequence[str], turn: Ints, submit_s: Floats) -> tuple[Ints, Ints]:
-    """Rows by (first submission of their trajectory, turn), and where trajectories begin."""
+    """Return the row order by trajectory start time and turn, and each trajectory's first offset."""
     starts: dict[str, float] = {}
     for name, at in zip(names, submit_s.tolist(), strict=True):
         starts[name] = min(at, starts.get(name, at))
@@ -156,7 +166,7 @@ def _order(table: Table, names: Sequence[str], turn: Ints, submit_s: Floats) -> 
 
 
 def _after(table: Table, name: str, earlier: Floats, earlier_name: str) -> Floats:
-    """A column of times that are not before those of another."""
+    """Read the time column `name`, and raise an error if any value precedes that in `earlier`."""
     values = table.floats(name, required=True)
     wrong = values < earlier - 1e-9
     if wrong.any():

@@ -1,8 +1,7 @@
-"""Measured against simulated: the figures of a trace, and signed errors as fractions (simulated / measured - 1).
+"""Compares the measured latency and throughput of an engine trace with the simulated ones.
 
-With a deadline (a trace that was cut) turns and tokens count that ended by it in either world. Where the simulated
-engine is the faster one all recorded turns end in time and the counts are equal, so the makespan, the end of the last
-recorded turn, stands beside them; throughput is the tokens over the time that they took, which does not saturate.
+For a truncated trace, the turns and tokens finished by a deadline are counted too. These counts saturate if
+the simulated engine is faster, so the makespan and throughput, which do not, are also reported.
 """
 
 from collections.abc import Mapping
@@ -22,7 +21,7 @@ ERROR_KEYS: Final = (
     "mean_ttft_s",
     "mean_tpot_s",
 )
-"""Figures whose signed errors `validate --json` promises."""
+"""The metrics whose signed errors `validate --json` always reports."""
 
 UNITS: Final[Mapping[str, str]] = {
     "makespan_s": "s",
@@ -41,13 +40,13 @@ UNITS: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """Figures of both worlds by name (nan where one does not apply)."""
+    """The measured and simulated metrics of a trace, by name, with NaN for those that do not apply."""
 
     measured: Mapping[str, float]
     simulated: Mapping[str, float]
 
     def error(self, name: str) -> float:
-        """Signed, a fraction; nan where the figure does not apply."""
+        """Return a metric's relative error (simulated / measured - 1), or NaN if it does not apply."""
         measured, simulated = self.measured.get(name, np.nan), self.simulated.get(name, np.nan)
         if measured == simulated:
             return 0.0
@@ -55,7 +54,7 @@ class Score:
 
 
 def score(trace: Trace, played: Played, deadline_s: float | None = None) -> Score:
-    """Figures over all turns that ran in both worlds (all of them, unless the engine refused some)."""
+    """Compute the measured and simulated metrics over all turns that the simulated engine completed."""
     ran = np.isfinite(played.latency_s)
     hits = trace.cached_tokens[ran]
     measured = _figures(trace, trace.submit_s, trace.ttft_s, trace.latency_s, ran, deadline_s)
