@@ -1,6 +1,6 @@
-"""Results for notebooks and the command line: runs and sweeps as frames, tables and figures.
+"""Run and sweep results as data frames, tables and plots, for notebooks and the command line.
 
-The result classes load matplotlib, so they are imported when first used.
+The result classes are imported on first use, because they load matplotlib.
 """
 
 from importlib import import_module
@@ -23,9 +23,10 @@ def __getattr__(name: str) -> Any:
 
 
 def open_result(directory: Path | str) -> "RunResult | SweepResult":
-    """The run or sweep in a directory; of a real run's folder the last attempt.
+    """Open the run or sweep in a directory. For a training job, open its latest attempt.
 
-    Raises UserError for a directory that holds neither.
+    Raises:
+        UserError: If the directory contains neither a run nor a sweep.
     """
     from sim.results._data.sweep_files import is_sweep, result_folder
     from sim.results.run import RunResult

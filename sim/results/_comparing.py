@@ -1,4 +1,4 @@
-"""Sets single runs side by side, and says where they differ in setup, length or data."""
+"""Compares individual runs side by side, and reports differences in their setup, length or data."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,7 +42,10 @@ _MORE: Final = "more: details() or .loc[metric] in Python, --details in a comman
 
 
 class Comparison(pd.DataFrame):
-    """A frame of all metrics, which prints as the leading ones, its `warnings`, and the difference with its cause."""
+    """A data frame that compares all metrics across runs.
+
+    Printing it shows only the main metrics, its `warnings`, and the throughput difference with its cause.
+    """
 
     _metadata: ClassVar[list[str]] = ["warnings", "_conclusions", "_runs", "_jobs"]  # pyright: ignore[reportIncompatibleVariableOverride]
     warnings: list[str]
@@ -53,7 +56,7 @@ class Comparison(pd.DataFrame):
     def plot_steps(
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
     ) -> Figure:
-        """Each run's replicas, trainer and stragglers over time, on shared scales."""
+        """Plot each run's replica load, trainer activity and stragglers over time, on shared scales."""
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
     def report(self, out: str | Path | None = None) -> Path:
@@ -65,7 +68,7 @@ class Comparison(pd.DataFrame):
         return _parts.write_page(folder, html, files)
 
     def details(self) -> str:
-        """Every metric as text."""
+        """Return the full table of metrics as text."""
         return self.to_string()
 
     def _rows(self) -> list[list[str]]:
@@ -92,7 +95,7 @@ class Comparison(pd.DataFrame):
 
 
 def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
-    """Return a row for each metric, a column for each run, and the differences from the run `base` in percent."""
+    """Build a table of metrics by run, with each run's difference from the run `base` in percent."""
     order = leading_first(runs.values())
     columns = {name: pd.Series(run.summary, dtype="float64").reindex(order) for name, run in runs.items()}
     others = [name for name in runs if name != base]
@@ -119,7 +122,7 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
 
 
 def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[str, str]) -> list[str]:
-    """Return the difference in throughput and, if both runs did the same work, its cause."""
+    """Return sentences on the throughput difference and, if both runs did the same work, its cause."""
     first, second = run_metrics(runs[base]), run_metrics(runs[name])
     trains = all(each.get("trained_tokens_per_s", nan) > 0 for each in (first, second))
     metric = "trained_tokens_per_s" if trains else "output_tokens_per_s"
@@ -134,7 +137,7 @@ def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[s
 
 
 def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
-    """Yield each of setup, length and data in which a run differs from the baseline, with the figures."""
+    """Yield (category, description) for each of setup, length and data in which `run` differs from `base`."""
     found = {
         "setup": _unequal(_setup(base), _setup(run)),
         "length": _unequal(_length(base), _length(run)),
@@ -144,7 +147,10 @@ def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
 
 
 def _unequal(base: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
-    """Records of earlier releases lack some settings, so only those that both have count."""
+    """Describe the settings that differ between two runs.
+
+    Only settings that both have are compared, because records from earlier releases lack some.
+    """
     return [f"{key} {own[key]} against {base[key]}" for key in own if key in base and own[key] != base[key]]
 
 
@@ -187,13 +193,13 @@ def _workload(run: Run) -> Mapping[str, Any]:
 
 
 def _has_toy_tasks(run: Run) -> bool:
-    """Whether a real run had an environment that generates its tasks for want of a data set."""
+    """Return whether a real training job ran on generated toy tasks because no dataset was configured."""
     kinds = [row.workload for row in VARIABLES.values() if row.keys == _DATA_PATH]
     is_real = run.manifest.get("world") == "executor"
     return is_real and setting(run, f"{TASKS}.kind") in kinds and not setting(run, _DATA_PATH)
 
 
 def _response_tokens(run: Run, length: str) -> float:
-    """Return the mean length of the trained samples, or of all without a trainer."""
+    """Return the mean response length of the trained samples, or of all samples if none were trained."""
     trained = Work.of(run).metrics.get(length, nan)
     return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)

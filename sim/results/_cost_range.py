@@ -1,13 +1,16 @@
-"""The range of a gain across the uncertain costs.
+"""Propagates cost model uncertainty into a range for the simulated gain of a variant over its baseline.
 
-Each cost was raised once by its error bar in each arm, on the same few seeds. That gives the cost's effect on the
-logarithm of the gain. The errors of different costs count as independent, so their effects add in quadrature:
+The sweep reruns each variant on the same few seeds, with one cost at a time raised by its error bar. That
+gives the cost's effect on the log of the gain. Errors of different costs are treated as independent, so their
+effects add in quadrature:
 
-    spread = sqrt(sum of effect^2),  and the ratio of the arms lies between ratio / e^spread and ratio * e^spread.
+    spread = sqrt(sum of effect^2)
+    range = [ratio / e^spread, ratio * e^spread]
 
-A cost that both arms share has one effect, the difference of its effects on each. Other costs have one for each arm.
-Engines of different TP sizes share most of their error. A policy's gain has a further error of its own, which is
-its least spread, because the simulator also errs in ways that no cost describes.
+A cost that both variants share contributes one effect, the difference between its effects on each. Other
+costs contribute one per variant. Engines of different TP sizes share most of their error. A gain from a
+scheduling policy has an extra error term, which sets its minimum spread, because the simulator also has
+errors that no cost describes.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,13 +28,19 @@ ONLY_SEEDS: Final = (
 )
 
 _LAYOUT_FACTOR: Final = 1.10
-"""How far the training of one layout may be off beside that of another, as single ranks were on an H200."""
+"""The error factor of one parallel layout's training time relative to another's, as seen for single ranks on
+an H200.
+"""
 _OWN_TP_ERROR: Final = 0.55
-"""The fraction of an engine's error bar that other TP sizes do not share. It is chosen on published ratios."""
+"""The fraction of an inference engine's error bar that is specific to its TP size, chosen to fit published ratios."""
 _POLICY_FACTOR: Final = 1.15
-"""How far a policy's gain may be off. It is the largest error of the five methods in `benchmarks.ranking`."""
+"""The error factor of a scheduling policy's simulated gain: the largest error among the five methods in
+`benchmarks.ranking`.
+"""
 _SMALL_GAIN_ERROR: Final = 0.75
-"""The error of a smaller gain, as a fraction of its logarithm. It is chosen on six published gains."""
+"""The error of a small simulated policy gain, as a fraction of the gain's logarithm, chosen to fit six
+published gains.
+"""
 _POLICIES: Final = (
     "policies",
     "heterogeneous_rollout.scheduling",
@@ -45,25 +54,32 @@ _POLICIES: Final = (
     "max_batches_ahead",
 )
 _MOST_BARS: Final = 3.0
-"""A cost at which the gain would vanish is named only within so many of its error bars."""
+"""The cost at which a gain would vanish is reported only if it is within this many error bars."""
 _NEGLIGIBLE: Final = 0.005
 
 
 class Effect(NamedTuple):
-    """logs: for each seed, the logarithm of a metric with the cost raised, over the metric without."""
+    """The sensitivity of a metric to one uncertain cost in the simulator.
+
+    Attributes:
+        logs: For each seed, log(metric with the cost raised / original metric).
+    """
 
     cost: UncertainCost
     logs: tuple[float, ...]
 
     @property
     def square(self) -> float:
-        """The square of the mean effect, less what the scatter between seeds adds to that square."""
+        """The squared mean effect, corrected for the bias from variance between seeds, and at least 0."""
         scatter = variance(self.logs) / len(self.logs) if len(self.logs) > 1 else 0.0
         return max(0.0, fmean(self.logs) ** 2 - scatter)
 
 
 def effect_of(cost: UncertainCost, before: Sequence[float], after: Sequence[float]) -> Effect | None:
-    """Return the effect from a metric's values on each seed, or None unless all of them are positive."""
+    """Return a metric's per-seed log ratios after and before raising a cost, as an `Effect`.
+
+    Return None unless all values are finite and positive.
+    """
     if not all(isfinite(each) and each > 0 for each in (*before, *after)):
         return None
     return Effect(cost, tuple(log(moved / given) for given, moved in zip(before, after, strict=True)))
@@ -71,13 +87,13 @@ def effect_of(cost: UncertainCost, before: Sequence[float], after: Sequence[floa
 
 @dataclass(frozen=True, slots=True)
 class CostRange:
-    """A gain and its range.
+    """A variant's simulated gain over its baseline, with the range implied by cost model uncertainty.
 
     Attributes:
-        log_gain: The logarithm of the arms' ratio.
+        log_gain: The logarithm of the ratio of variant to baseline.
         spread: The distance from `log_gain` to each end of the range.
         largest: The effect that contributes most to the spread.
-        policy_spread: The part of the spread that is the error of a policy's gain, and not of a cost.
+        policy_spread: The part of the spread that comes from simulating a policy change, not from a cost.
     """
 
     log_gain: float
@@ -89,11 +105,11 @@ class CostRange:
     def of(
         cls, ratio: float, baseline: Sequence[Effect], arm: Sequence[Effect], *, of_policy: bool = False
     ) -> "CostRange":
-        """Combine the effects of the costs on two arms.
+        """Compute the gain's range from the cost sensitivities of the baseline and the variant (`arm`).
 
         Args:
-            ratio: The arm's mean over the baseline's.
-            of_policy: Whether the arms differ in their scheduling; see `differ_in_policy`.
+            ratio: The variant's mean divided by the baseline's.
+            of_policy: Whether the two differ in their scheduling. See `differ_in_policy`.
         """
         effects = _effects_on_gain(baseline, arm)
         own = min(log(_POLICY_FACTOR), _SMALL_GAIN_ERROR * abs(log(ratio))) if of_policy else 0.0
@@ -102,31 +118,31 @@ class CostRange:
 
     @property
     def low_percent(self) -> float:
-        """The lower end of the gain."""
+        """The lower end of the gain's range, in percent."""
         return 100 * expm1(self.log_gain - self.spread)
 
     @property
     def high_percent(self) -> float:
-        """The upper end of the gain."""
+        """The upper end of the gain's range, in percent."""
         return 100 * expm1(self.log_gain + self.spread)
 
     @property
     def margin_percent(self) -> float:
-        """The size that a difference of this sign needs for its range to leave out 0."""
+        """The magnitude in percent that a gain of this sign must exceed for its range to exclude 0."""
         return 100 * abs(expm1(self.spread if self.log_gain > 0 else -self.spread))
 
     def content(self) -> dict[str, float | str]:
-        """Return the range as a file has it."""
+        """Return the range, its most influential cost and how to measure that cost, as a serializable dict."""
         ends = {"low_percent": self.low_percent, "high_percent": self.high_percent}
         return {**ends, "cost": self.largest.cost.name, "measure": self.largest.cost.measure}
 
     def ends(self) -> str:
-        """Return `-1.0 to +64.2 %`."""
+        """Format the range, as in `-1.0 to +64.2 %`."""
         return f"{self.low_percent:+z.1f} to {self.high_percent:+z.1f} %"
 
     def __str__(self) -> str:
         text = f"Across the uncertain costs, the difference is {self.ends()}."
-        # Measuring a cost is no use if the policy's own error is far larger.
+        # Do not suggest measuring a cost if the policy's own error is far larger.
         if self.spread < hypot(self.policy_spread, max(_NEGLIGIBLE, self.policy_spread / 3)):
             return text
         cost, subject = self.largest.cost, "Of the costs, it" if self.policy_spread >= _NEGLIGIBLE else "It"
@@ -139,7 +155,7 @@ class CostRange:
 
 
 def differ_in_policy(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Return whether two resolved configurations differ in a policy, a mechanism or a limit on the work in flight."""
+    """Return whether two resolved configs differ in a scheduling policy, feature or limit on in-flight work."""
     return any(
         value_at(Document(dict(first)), key) != value_at(Document(dict(second)), key) for key in _POLICIES
     )
@@ -170,7 +186,7 @@ def _with_shared_error(family: Sequence[Effect]) -> Sequence[Effect]:
 
 
 def _fraction_of(effect: Effect, fraction: float) -> Effect:
-    """Return the effect of raising the cost by only a fraction of its error bar."""
+    """Scale an effect as if its cost were raised by only a fraction of its error bar."""
     return _times(Effect(replace(effect.cost, factor=effect.cost.factor**fraction), effect.logs), fraction)
 
 
@@ -179,7 +195,7 @@ def _times(effect: Effect, factor: float) -> Effect:
 
 
 def _of_layouts(effects: Sequence[Effect]) -> Iterator[Effect]:
-    """Yield the part of training's error that belongs to each layout, if the arms have different ones."""
+    """Yield each parallel layout's own part of the training time error, if the variants' layouts differ."""
     by_layout: Mapping[str, Effect] = {each.cost.layout: each for each in effects if each.cost.layout}
     if len(by_layout) < 2:
         return

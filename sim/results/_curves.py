@@ -1,4 +1,4 @@
-"""Arranges the arms of a sweep as curves over one of their settings."""
+"""Arranges a sweep's variants into curves of a metric against one numeric setting."""
 
 from collections.abc import Mapping
 from math import isfinite, nan
@@ -19,7 +19,7 @@ from sim.results.stats import Interval, interval_over_seeds
 
 
 def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
-    """Return the setting that has this column, name or key. Raises UserError."""
+    """Look up a swept setting by its column, name or config key, raising `UserError` if none matches."""
     for column, setting in columns.items():
         if isinstance(cast(object, given), str) and given in (column, setting.name, setting.key):
             return setting
@@ -28,7 +28,7 @@ def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
 
 
 def means(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interval]:
-    """Return each arm's mean over its seeds, in the unit that is shown."""
+    """Return each variant's mean and confidence interval over seeds, in the metric's display unit."""
     found: dict[CellKey, Interval] = {}
     for point in sweep.file.points():
         values = sweep.at(point)[metric].dropna().to_numpy(np.float64)
@@ -38,7 +38,7 @@ def means(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interva
 
 
 def changes(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interval]:
-    """Return each arm's paired difference from its baseline in percent, and 0 for the baselines."""
+    """Return each variant's paired difference from its baseline in percent, with 0 for the baselines."""
     found: dict[CellKey, Interval] = {}
     for row in sweep.differences(metric):
         if row.axis == sweep.axis and isfinite(row.relative_percent):
@@ -54,7 +54,10 @@ def curves_of(
     others: Mapping[str, Setting],
     values: Mapping[CellKey, Interval],
 ) -> Curves:
-    """Join the arms that differ only along the setting's axis. An arm without the setting is a level line."""
+    """Group the variants that differ only along the setting's sweep axis into curves.
+
+    A variant without the setting becomes a horizontal line.
+    """
     places = {arm: place for arm, place in setting.values.items() if isfinite(place) and arm in values}
     along = _axis_of(places, len(sweep.axes))
     members: dict[str, list[CellKey]] = {}
@@ -74,7 +77,7 @@ def curves_of(
 
 
 def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
-    """Return the position of the axis along which the setting takes the most values."""
+    """Return the index of the sweep axis along which the setting takes the most distinct values."""
 
     def most_values(position: int) -> int:
         found: dict[CellKey, set[float]] = {}
@@ -88,7 +91,10 @@ def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
 def _policy_of(
     sweep: JudgedSweep[RecordedRun], arm: CellKey, setting: Setting, others: Mapping[str, Setting]
 ) -> list[str]:
-    """Return the policy that has the setting, with its other settings that vary; nothing for a job's setting."""
+    """Return a curve label that names the setting's policy and that policy's other swept settings.
+
+    The label is a one-item list, which is empty if the setting does not belong to a policy.
+    """
     if setting.role is None or not (runs := sweep.runs(dict(zip(sweep.axes, arm, strict=True)))):
         return []
     words = [policy_name(setting.role, runs[0].record.config)]

@@ -1,4 +1,4 @@
-"""A sweep's arms against their baseline. Every comparison says how many seeds it lacks."""
+"""Compares a sweep's variants with their baseline. Each comparison reports its missing seeds."""
 
 from copy import copy
 from dataclasses import replace
@@ -32,7 +32,7 @@ from sim.sweeps._moved_costs import Moved, read_moved
 
 
 class JudgedSweep(SweepData[RunT]):
-    """A sweep with its verdicts."""
+    """A sweep's results, with statistical comparisons of each variant against the baseline."""
 
     def __init__(self, directory: Path | str) -> None:
         super().__init__(directory)
@@ -40,7 +40,11 @@ class JudgedSweep(SweepData[RunT]):
         self._asked_about: dict[str, str] = {}
 
     def differences(self, metric: str | None = None) -> list[PairedDifference]:
-        """Arms against the baseline, one axis of the baseline after the other. Raises UserError."""
+        """Return each variant's seed-paired difference from the baseline, for each baseline axis in turn.
+
+        Raises:
+            UserError: If the metric is unknown.
+        """
         chosen = self._metric(metric)
         if chosen not in self._differences:
             rows: list[PairedDifference] = []
@@ -73,7 +77,7 @@ class JudgedSweep(SweepData[RunT]):
         return any(policy_section(role, base) != policy_section(role, arm) for role in own_roles(arm))
 
     def _about(self, point: Arm | None) -> Self:
-        """Return the same sweep, whose explanations are about this arm."""
+        """Return a copy of the sweep whose explanations focus on the variant `point`, or `self` for None."""
         if point is None:
             return self
         about = copy(self)
@@ -89,7 +93,7 @@ class JudgedSweep(SweepData[RunT]):
         return [(mine.metrics, theirs.metrics) for mine, theirs in self._pairs(first, second)]
 
     def _pairs(self, first: Arm, second: Arm) -> list[tuple[Work, Work]]:
-        """The work of two arms on each seed that both have finished."""
+        """Return the work done by two variants, paired for each seed that both have finished."""
         mine, theirs = (self._work.get(self._arm_key(point), {}) for point in (first, second))
         return [(work, theirs[seed]) for seed, work in mine.items() if seed in theirs]
 
@@ -98,17 +102,17 @@ class JudgedSweep(SweepData[RunT]):
         return {arm: {seed: Work.of(run) for seed, run in runs.items()} for arm, runs in self._arms.items()}
 
     def seeds_are_copies(self, first: Arm, second: Arm) -> bool:
-        """Whether every seed gave the same run in both arms, as on a trace that is played in file order."""
+        """Return whether both variants gave identical results on every seed, as with a trace in file order."""
         return seeds_are_copies(self._paired_metrics(first, second))
 
     def trains_on_other_data(self, first: Arm, second: Arm) -> bool:
-        """Whether two arms differ in the lengths of their trained samples, or in the prompts that they discard."""
+        """Return whether two variants differ in trained sample length, discard rate or data source mix."""
         return bool(self._data_difference(first, second))
 
     def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
-        """The difference in `metric` between two arms that the uncertain costs could account for.
+        """Return the difference in `metric` between two variants that cost model error could explain.
 
-        It is 0 if the sweep has no range for them (`sweep.cost_range`).
+        The result is in percent, and is 0 if the sweep did not estimate that error (`sweep.cost_range`).
         """
         across = self._cost_range(first, second, self._metric(metric))
         return across.margin_percent if across else 0.0
@@ -123,16 +127,18 @@ class JudgedSweep(SweepData[RunT]):
         return read_moved(self.directory)
 
     def unequal_work(self, first: Arm, second: Arm, metric: str) -> str:
-        """Why two arms cannot be ranked by `metric`; empty if they can."""
+        """Return why two variants did too different work to be ranked by `metric`, or "" if they can be."""
         return unequal_work(self._pairs(first, second), self._metric(metric))
 
     def comparison(self, metric: str | None = None) -> Frame:
-        """The paired comparison (`sim.results.stats.paired_difference`) of one metric, by default the sweep's own.
+        """Return a table that compares each variant with the baseline on `metric`, paired by seed.
 
-        A row per arm: the axes, `against`, means over the pairs with the unit in the column's name, the
-        difference and its 95 % interval in %, verdict, pairs and seeds left out, and how the interval was made.
-        With a trainer, two more columns have the differences in the training data. The last two have the range across
-        the uncertain costs, if the sweep has one.
+        The default is the sweep's main metric. See `sim.results.stats.paired_difference` for the statistics.
+
+        Each row has the axes, the baseline (`against`), the paired means with their unit in the column name,
+        the difference with its 95 % interval in percent, the verdict, the numbers of pairs and omitted seeds,
+        and the interval method. With a trainer, two more columns show differences in the training data. If
+        the sweep estimated the range from cost model error, the last two columns give it.
         """
         chosen = self._metric(metric)
         shown = label(chosen)

@@ -1,4 +1,4 @@
-"""Reads the range of a comparison from a sweep's runs with raised costs."""
+"""Derives the uncertainty range of a comparison from a sweep's reruns with raised cost estimates."""
 
 from collections.abc import Mapping, Sequence
 from math import nan
@@ -12,7 +12,12 @@ from sim.sweeps._moved_costs import Moved, key_of
 def range_of_pairs(
     pairs: Sequence[tuple[Run, Run]], moved: Mapping[str, Sequence[Moved]], metric: str
 ) -> CostRange | None:
-    """Return the range of a metric, if both arms have such runs. pairs: baseline and arm, seed by seed."""
+    """Return a variant's gain in `metric` with its range under cost model error, or None if unavailable.
+
+    Args:
+        pairs: The (baseline, variant) runs for each seed.
+        moved: The results of reruns with one cost raised, by run key. Both sides need them.
+    """
     known = [pair for pair in pairs if all(key_of(run) in moved for run in pair)] if moved else []
     if not known:
         return None
@@ -27,7 +32,7 @@ def range_of_pairs(
 
 
 def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:
-    """Return the effect of each cost on one arm, or none at all if one of them is unknown."""
+    """Return the sensitivity of one variant's metric to each uncertain cost, or [] if any is unknown."""
     by_seed = [{each.cost: each.metrics.get(metric, nan) for each in moved[key_of(run)]} for run in runs]
     before = [run.summary.get(metric, nan) for run in runs]
     effects: list[Effect] = []

@@ -1,4 +1,4 @@
-"""Finds the arm or the metric of a sweep that a caller names."""
+"""Resolves user-supplied names to a sweep's variants and metrics."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -11,11 +11,13 @@ from libra.core.errors import UserError
 from libra.record.results._arguments import refuse
 
 Arm: TypeAlias = Mapping[str, Any] | str | int | float | type | tuple[Any, Any]
-"""Points by axis, or the point of one axis: its name or value, a policy's class, or `(class, settings)`."""
+"""A selector for a sweep variant: a mapping from axes to values, or a value on one axis. A value is given as
+itself, by name, as a policy class, or as `(class, settings)`.
+"""
 
 
 def name_of(point: Any) -> str | None:
-    """Return what a sweep calls a value or a policy, or None for what cannot be a point."""
+    """Return the name that a sweep uses for an axis value or policy, or None if its type is unsupported."""
     if isinstance(point, type):
         return point.__name__
     if isinstance(point, tuple) and len(pair := cast(tuple[Any, ...], point)) == 2:
@@ -31,7 +33,11 @@ def name_of(point: Any) -> str | None:
 
 
 def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
-    """Return the points that an `Arm` names, by axis. None names no point. Raises UserError."""
+    """Resolve a variant selector (`Arm`) to a mapping from sweep axes to value names. None gives {}.
+
+    Raises:
+        UserError: If the selector matches no value, or several.
+    """
     if arm is None:
         return {}
     if isinstance(arm, Mapping):
@@ -44,7 +50,7 @@ def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
         refuse("point", arm, f"several points fit, so give {' or '.join(map(str, found))}")
     if found:
         return found[0]
-    if isinstance(arm, str) and "=" in arm:  # as in the names of cells and in warnings
+    if isinstance(arm, str) and "=" in arm:  # The `axis=value` form, as in cell names and warnings.
         parts = (part.strip().partition("=") for part in arm.split(","))
         return points_of({axis: name for axis, _, name in parts}, axes)
     if isinstance(arm, str | PurePath) and PurePath(arm).suffix in (".png", ".pdf", ".svg"):
@@ -60,7 +66,7 @@ def _point_on(axis: str, point: Any, axes: Mapping[str, Sequence[str]]) -> str:
 
 
 def _matches(point: Any, names: Sequence[str]) -> list[str]:
-    """Return the point of exactly this name, or else those of this policy with any settings."""
+    """Return the name that matches `point` exactly, or else all names of that policy with any settings."""
     name = name_of(point)
     if name is None:
         return []
@@ -69,7 +75,7 @@ def _matches(point: Any, names: Sequence[str]) -> list[str]:
 
 
 def meant_metric(name: str, known: Sequence[str]) -> str:
-    """Return the fix for a name that is none of the known metrics."""
+    """Return a "did you mean" hint for an unknown metric name."""
     listed = "the result's .metrics has all names, and `libra list metrics` explains them"
     word = "tokens_per_s" if "throughput" in name.lower() else name.lower()
     similar = [each for each in known if word in each] or get_close_matches(word, known, n=1)

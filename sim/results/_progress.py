@@ -1,4 +1,4 @@
-"""Shows the progress of long calls on a terminal or in a notebook, and never in a log."""
+"""Progress bars for long calls, shown in terminals and notebooks but never in logs."""
 
 import sys
 from collections.abc import Callable, Generator
@@ -10,12 +10,15 @@ _RUN_BAR: Final = "simulated {n:,.0f} s [{elapsed}]"
 
 
 def is_watched() -> bool:
-    """Whether standard error is a terminal or a notebook's cell."""
+    """Return whether stderr is a terminal or a notebook cell."""
     return sys.stderr.isatty() or type(sys.stderr).__module__.startswith("ipykernel.")
 
 
 def progress_bar(unit: str, **options: Any) -> Any:
-    """Return a tqdm bar that appears after a second, and is erased at its end. Its `write` always prints."""
+    """Return a tqdm bar that appears after one second and is erased when done.
+
+    Its `write` method prints even if the bar is hidden.
+    """
     from libra.system._progress_bar import Bar
 
     shown: dict[str, Any] = {
@@ -29,7 +32,7 @@ def progress_bar(unit: str, **options: Any) -> Any:
 
 @contextmanager
 def simulated_time() -> Generator[Callable[[float], None] | None]:
-    """Yield what shows the simulated time of one run, or None if nobody watches."""
+    """Yield a callback that displays a run's simulated time, or None if stderr is not interactive."""
     if not is_watched():
         yield None
         return

@@ -1,4 +1,4 @@
-"""Chooses the folder of a report that is asked for in Python."""
+"""Chooses the output folder for a report requested through the Python API."""
 
 from pathlib import Path
 from urllib.parse import quote
@@ -8,7 +8,7 @@ from libra.record.results._snapshots import temporary_folders as temporary_folde
 
 
 def report_folder(out: str | Path | None, own: Path | None, name: str) -> Path:
-    """Return `out`, or else the result's own folder if it has a lasting one, or else `runs/NAME-report`."""
+    """Return the report's folder: `out`, or else `own` unless it is temporary, or else `runs/NAME-report`."""
     if out is not None:
         if (folder := folder_of("out", out)).suffix in (".html", ".pdf", ".png", ".svg"):
             refuse("out", out, "give a folder, which gets report.html and its figures")

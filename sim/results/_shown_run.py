@@ -1,4 +1,4 @@
-"""One run as text, with its costs, warnings and bottleneck."""
+"""Formats one run as text, including the source of its timings, its warnings and its bottleneck."""
 
 from collections.abc import Mapping
 from html import escape
@@ -24,11 +24,11 @@ from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
 
 
 class ShownRun(RecordedRun):
-    """All of a run that its report draws on."""
+    """A recorded run with the text summaries that its report needs."""
 
     @property
     def cell(self) -> str:
-        """`axis=point, ..., seed=n` of a sweep's cell, `seed=n` of a run by itself."""
+        """The run's label: `axis=point, ..., seed=n` within a sweep, or `seed=n` for a standalone run."""
         point: Mapping[str, str] = (self.manifest.get("cell") or {}).get("point", {})
         return ", ".join(
             f"{axis}={name}" for axis, name in {**point, "seed": self.manifest.get("seed")}.items()
@@ -36,26 +36,35 @@ class ShownRun(RecordedRun):
 
     @property
     def costs(self) -> str:
-        """Whether the run's times are measured, from a table or analytic, in one line."""
+        """A line that says whether the run's timings were measured, looked up in a table or modelled analytically."""
         return costs_line([self.record])
 
     @property
     def job_summary(self) -> str:
-        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        """A description of the job's main settings, marking those that Libra chose automatically.
+
+        It covers the batch size, group size, staleness bound, samples in flight and GPU placement.
+        """
         return "\n".join(job_statement([self.record]))
 
     @property
     def warnings(self) -> list[str]:
-        """What makes the numbers misleading: refused or dropped work, or prompts that ran out."""
+        """Warnings that the metrics may mislead, for example because work was dropped or prompts ran out.
+
+        They also cover rejected work, settings that never took effect and ignored model limits.
+        """
         return run_warnings(self.record)
 
     @property
     def bottleneck(self) -> Bottleneck | None:
-        """What limits the run and a setting to try; `str` gives the sentence."""
+        """The run's bottleneck and a setting to try. Use `str` to get it as a sentence."""
         return mean_bottleneck([self.record])
 
     def figures(self) -> Frame:
-        """Summary for people: columns metric, value (text with unit) and meaning; unknown figures left out."""
+        """Return a readable table of the summary metrics, omitting unknown values.
+
+        The columns are `metric`, `value` (text with its unit) and `meaning`.
+        """
         rows = []
         for metric, value in self.record.summary.items():
             if value == value:
@@ -65,7 +74,7 @@ class ShownRun(RecordedRun):
         return pd.DataFrame(rows, columns=["metric", "value", "meaning"])
 
     def table(self) -> str:
-        """The summary as text, for a terminal."""
+        """Return the summary metrics and warnings as text for a terminal."""
         rows = [[str(row.metric), str(row.value)] for row in self.figures().itertuples(index=False)]
         head = f"{self.name}, seed {self.manifest.get('seed')}: {ending_of(self.record)}"
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
@@ -73,7 +82,7 @@ class ShownRun(RecordedRun):
         return "\n".join([head, *wrapped(self._real_lines()), *lines, *wrapped(notes)])
 
     def _real_lines(self) -> list[str]:
-        """Say what a real run earned, and whether it was killed."""
+        """Return lines on a real training job's mean reward, and on whether it was killed or is still running."""
         if self.manifest.get("world") != "executor" or not self.is_full:
             return []
         notes = self.manifest.get("notes", [])
@@ -85,7 +94,7 @@ class ShownRun(RecordedRun):
         return lines
 
     def __str__(self) -> str:
-        """The job, its few main figures and its warnings."""
+        """Return a short summary of the job, its main metrics and its warnings."""
         return "\n".join([*wrapped(self._answer()), *main_metric_lines(self.record), *wrapped(self._notes())])
 
     def _answer(self) -> list[str]:

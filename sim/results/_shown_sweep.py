@@ -1,4 +1,4 @@
-"""A sweep as tables and plots. A cell that was cut off is in no plot over cells."""
+"""Tables and plots of a sweep. Simulations that were cut off are excluded from aggregate plots."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,36 +28,43 @@ ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
 
 
 class ShownSweep(ExplainedSweep[ShownRunT]):
-    """All of a sweep that its report draws on."""
+    """A sweep's results with the tables and plots that its report needs."""
 
     def _open_run(self, folder: Path) -> ShownRunT:
         return cast(ShownRunT, ShownRun(folder))
 
     def details(self, point: Arm | None = None) -> str:
-        """The comparison with further metrics, and regret, wins, GPU time, bottlenecks and training data.
+        """Return the full comparison of the sweep's variants as text.
 
-        A `*` marks a mean whose paired difference from the baseline has an interval without 0.
-        point: the arm to explain; by default the best of your own, or else the largest win.
+        It includes more metrics, regret, pairwise wins, GPU time, bottlenecks and training data. A `*` marks
+        a mean whose paired difference from the baseline has an interval that excludes 0.
+
+        Args:
+            point: The variant to explain. The default is the best one with a custom policy, or else the
+                largest win.
         """
         return _sweep_text.details(self._about(point))
 
     def table(self) -> str:
-        """The same as `details`."""
+        """Return the full comparison as text. This is an alias of `details`."""
         return self.details()
 
     def rows(self) -> list[list[str]]:
-        """Cells of the comparison, the head first; none where no cell has finished. n: seeds in the means."""
+        """Return the comparison table as rows of strings, header first, or [] if no simulation has finished.
+
+        The column `n` is the number of seeds in each mean.
+        """
         return sweep_rows(self)
 
     def footnotes(self) -> list[str]:
-        """What a reader of `details` has to know, line by line."""
+        """Return the footnotes of the comparison table in `details`, one per line."""
         return sweep_footnotes(self)
 
     def _colours(self, axis: str) -> dict[str, str]:
         return plots.colours_of(self.file.axes.get(axis, [self.name]))
 
     def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
-        """Each arm's paired difference from the baseline, with its interval and a dot for each seed."""
+        """Plot each variant's paired difference from the baseline, with its interval and a dot per seed."""
         chosen = self._metric(metric)
         rows = self.differences(chosen)
         seeds = []
@@ -74,9 +81,13 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
     def plot_curve(
         self, setting: str, metric: str | None = None, *, paired: bool = False, ax: Axes | None = None
     ) -> Figure:
-        """A metric against one of the `settings`, with 95 % intervals. An arm without that setting is a level line.
+        """Plot a metric against one of the sweep's `settings`, with 95 % confidence intervals.
 
-        paired: draw the difference from the baseline in percent, whose intervals are those of the verdicts.
+        A variant without that setting is drawn as a horizontal line.
+
+        Args:
+            paired: Plot the difference from the baseline in percent, with the intervals that the verdicts
+                use.
         """
         chosen, along = self._metric(metric), _curves.setting_named(setting, self._settings)
         values = _curves.changes(self, chosen) if paired else _curves.means(self, chosen)
@@ -92,9 +103,9 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         window_s: tuple[float, float] | None = None,
         ax: Axes | Sequence[Axes] | None = None,
     ) -> Figure:
-        """Two arms on one seed: each replica's load, the trainer's work, and each step's straggler with its moves.
+        """Plot replica load, trainer activity, stragglers and their migrations for two variants on one seed.
 
-        By default, these are the verdict's arm and its baseline.
+        The default is the variant featured in the sweep's conclusion, and its baseline.
         """
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
@@ -105,12 +116,15 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         return plot_steps({run.cell: run.record for run in runs}, window_s=window_s, ax=ax)
 
     def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
-        """`gpu_time` as stacked bars."""
+        """Plot each variant's GPU time by activity as a stacked bar."""
         frame = self.gpu_time(points)
         return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
 
     def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
-        """Bars of a metric, by default the sweep's own, with intervals over seeds (`sim.results.plots.plot_bars`)."""
+        """Plot a bar chart of a metric, by default the sweep's main one, with intervals over seeds.
+
+        See `sim.results.plots.plot_bars`.
+        """
         chosen = self._metric(metric)
         shown = label(chosen)
         frame = self.frame if self.axis else self.frame.assign(sweep=self.name)
@@ -127,7 +141,11 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         )
 
     def plot_regret(self, *, ax: Axes | None = None) -> Figure:
-        """Bars of the makespan: the lower bound, the oracle, the policies. Raises UserError without a policy axis."""
+        """Plot a bar chart of makespan for the lower bound, the oracle router and each routing policy.
+
+        Raises:
+            UserError: If no sweep axis changes the router.
+        """
         axis = policy_axis(self)
         if not axis:
             raise UserError(f"{self.directory}: no axis changes the router, so there is no regret to plot")
@@ -145,10 +163,13 @@ class ShownSweep(ExplainedSweep[ShownRunT]):
         )
 
     def plot_latency_cdf(self, *, ax: Axes | None = None, **others: str) -> Figure:
-        """Turn latency of each point of the compared axis, all seeds together, at one point of the other axes.
+        """Plot the CDF of turn latency for each value of the compared sweep axis, pooling all seeds.
 
-        `others`: axis=point; axes left out stand at the baseline, else at their first point. Cells recorded as
-        summaries have no turns, and cells that were cut off do not count; a point with none but those is left out.
+        Runs that were cut off or recorded only as summaries are excluded, as are values with no other runs.
+
+        Args:
+            **others: The values of the other axes, as `axis=point`. Each defaults to its baseline, or else
+                its first value.
         """
         chosen = self.complete_point(others)
         at = {axis: chosen[axis] for axis in self.other_axes}

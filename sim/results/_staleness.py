@@ -1,4 +1,4 @@
-"""The result of `sim.sweep_staleness`: throughput against the age of the trained samples."""
+"""The result of `sim.sweep_staleness`, which compares throughput with the staleness of trained samples."""
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -40,14 +40,23 @@ _LEGEND: Final = (
 
 
 class Limits(NamedTuple):
-    """The batches that start ahead, and the age limit or `NO_AGE_LIMIT`."""
+    """A pair of limits on how asynchronous training may be.
+
+    Attributes:
+        ahead: The number of batches that rollout may start ahead of training.
+        age: The staleness bound in train steps, or `NO_AGE_LIMIT`.
+    """
 
     ahead: float
     age: int
 
 
 class StalenessResult:
-    """One job under several pairs of limits. `sweep` has its cells, their intervals and the report."""
+    """The throughput and staleness of one job under several pairs of run-ahead and staleness limits.
+
+    Attributes:
+        sweep: The underlying sweep, with the individual runs, confidence intervals and report.
+    """
 
     def __init__(self, sweep: SweepResult, limits: Mapping[str, Limits]) -> None:
         self.sweep = sweep
@@ -55,10 +64,12 @@ class StalenessResult:
 
     @cached_property
     def frame(self) -> Frame:
-        """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
+        """A table of throughput and staleness, with one row for each pair of limits.
 
-        No staleness bound is inf. untrained: of the workload's first prompts, as many as the steps took, the share
-        that was dropped or passed over. is_efficient: no other row has both a higher throughput and a lower mean age.
+        Values are means over seeds, except that `staleness_max` is the maximum. An unlimited staleness bound
+        appears as inf. `untrained` is the fraction of the workload's first N prompts that were dropped or
+        skipped, with N the number of prompts trained on. `is_efficient` means that no other row has both
+        higher throughput and lower mean staleness.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])
@@ -86,7 +97,7 @@ class StalenessResult:
 
     @cached_property
     def warnings(self) -> list[str]:
-        """What the table does not show: cells that failed, limits that held work back, and prompts that ran out."""
+        """Warnings about failed simulations, limits that held back work, and prompts that ran out."""
         runs = self.sweep.runs({})
         lines = [f"{self.sweep.cell_name(cell.key)}: {cell.error}" for cell in self.sweep.failed]
         lines += [line for run in runs for line in run.manifest.get("warnings", [])]
@@ -97,7 +108,7 @@ class StalenessResult:
         return list(dict.fromkeys(lines))
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Plot the throughput against the mean age and against the oldest, with a line for each work ahead."""
+        """Plot throughput against mean and maximum staleness, with a line for each `max_batches_ahead`."""
         return plot_staleness(self.frame, ax)
 
     def _table(self) -> list[list[str]]:

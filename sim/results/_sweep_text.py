@@ -1,4 +1,4 @@
-"""A sweep as text and HTML: its short answer, and its details."""
+"""Formats a sweep's results as a short summary (text or HTML) or as detailed text."""
 
 from libra.record.results.run import RecordedRun
 from sim.results._explaining import explanation
@@ -13,25 +13,29 @@ from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 
 _MAIN_COLUMNS = 5
-"""After the axes: the metric, its difference, the interval, the verdict and the number of seeds."""
+"""The number of summary columns after the axes: metric, difference, interval, verdict and seed count."""
 
 
 def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
-    """Return one table, what qualifies it, and last the verdict with its cause. basis: the setup and its costs."""
+    """Return a sweep's short text summary: the main table, caveats, and the conclusion with its cause.
+
+    Args:
+        basis: A line that describes the simulated setup and its cost models.
+    """
     rows = _main_rows(sweep)
     table = fit_columns(rows, left=len(sweep.axes), keep=len(rows[0])) if rows else ["no cell has finished"]
     return _joined([_title(sweep), *table, *wrapped(_notes(sweep, basis))], wrapped(_conclusion(sweep)))
 
 
 def answer_html(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
-    """Return `answer` for a notebook."""
+    """Return a sweep's short summary as HTML for a notebook."""
     head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
     table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
     return table + paragraphs([*_notes(sweep, basis), " ".join(filter(None, _conclusion(sweep)))])
 
 
 def details(sweep: ExplainedSweep[RecordedRun]) -> str:
-    """Return every table and note."""
+    """Return all of a sweep's result tables and notes as text."""
     rows = sweep_rows(sweep)
     if not rows:
         return "\n".join([_title(sweep), "no cell has finished", *sweep_footnotes(sweep)])
@@ -76,7 +80,7 @@ def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
 
 
 def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return the verdict of the featured comparison, or else of the first, its cause, and what qualifies it."""
+    """Return the verdict, cause and caveats of the most notable comparison, or else of the first."""
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
     if row is None:
         return []
@@ -85,13 +89,16 @@ def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
 
 
 def cause_of(sweep: ExplainedSweep[RecordedRun], row: PairedDifference) -> str:
-    """Return the cause of a difference. It is empty if there is none, or if the seeds do not tell it from chance."""
+    """Explain what causes a variant's difference from its baseline.
+
+    Return "" if the two are equal, did unequal work, or differ by no more than the noise between seeds.
+    """
     is_chance = row.verdict == "undecided" and row.method != "none"
     return "" if is_chance or row.verdict in ("equal", "unequal work") else sweep.cause(*row.points)
 
 
 def _why(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return the featured comparison, its GPU time and the bottlenecks of its two arms."""
+    """Return lines on the most notable comparison, with the GPU time and bottlenecks of both variants."""
     row = explanation.featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
     moved = explanation.movers(sweep, row) if row else ""
@@ -105,7 +112,7 @@ def _why(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
 
 
 def _about_policies(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
-    """Return regret and wins."""
+    """Return the lines of the tables of routing regret and of pairwise wins between policies."""
     regret, found = regret_rows(sweep), duels(sweep)
     lines: list[str] = []
     if regret:

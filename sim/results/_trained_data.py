@@ -1,13 +1,14 @@
-"""Estimates the metrics of training data that the records of early releases lack."""
+"""Estimates the training data metrics that are missing from records of early releases."""
 
 from libra.record._summary.data_text import Metrics
 from sim.results._verdicts import DataDifference, discarded_share, distortion
 
-__all__ = ["DataDifference", "discarded_share", "distortion", "with_estimates"]  # released under this path
+# The imported names are re-exported for compatibility.
+__all__ = ["DataDifference", "discarded_share", "distortion", "with_estimates"]
 
 
 def with_estimates(metrics: Metrics, num_trained: float, n_samples: int) -> Metrics:
-    """Complete the summary of a released record, which has no metrics of its training data, from whole batches."""
+    """Add estimated training data metrics to an old record's summary that lacks them, assuming full batches."""
     if "num_trained" in metrics or not num_trained:
         return metrics
     return {

@@ -1,8 +1,12 @@
-"""Decides verdicts and distortion for sweeps, searches and the benchmark.
+"""Decides whether a variant beats its baseline, and how much it biases the training data.
 
-A comparison begins with the statistical verdict of `sim.results.stats`. Seeds that repeat one run count as one seed.
-Unequal work voids the verdict, a difference that the uncertain costs could undo is too close to call, and a gain
-or loss that comes with other training data says so.
+Sweeps, searches and the benchmark share these rules, which refine the statistical verdict of
+`sim.results.stats`:
+
+- Seeds that give identical runs count as one seed.
+- Variants that did unequal work are not ranked.
+- A difference that cost model error could explain is too close to call.
+- A gain or loss that comes with different training data is marked as such.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,26 +29,32 @@ from sim.results._data.unused import same_outcome
 from sim.results.stats import DECIDED, PairedDifference, Verdict
 
 LENGTH_TOLERANCE: Final = 0.03
-"""Arms whose trained lengths differ by less train on the same data."""
+"""The relative difference in mean trained sample length up to which two variants count as training on the
+same data.
+"""
 DISCARD_TOLERANCE: Final = 0.02
-"""The same for the share of prompts that they discard."""
+"""The difference in the fraction of discarded prompts up to which two variants count as training on the same data."""
 SHARE_TOLERANCE: Final = 0.03
-"""The same for a data source's share of the trained samples."""
+"""The difference in a data source's fraction of trained samples up to which two data mixes count as the same."""
 MARGIN_PERCENT: Final = 1.0
-"""Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""
+"""The smallest difference that justifies a policy. It is also roughly the accuracy of a calibrated cost model."""
 NEGLIGIBLE_PERCENT: Final = 0.05
-"""A smaller difference prints as 0.0 %. Its interval can still exclude zero."""
+"""The threshold below which a difference prints as 0.0 %, even though its interval may exclude zero."""
 
 Outcome: TypeAlias = Literal["won", "tied", "lost", "undecided"]
 
 
 @dataclass(frozen=True, slots=True)
 class DataDifference:
-    """An arm against its baseline, as means over seeds. It is true if they train on different data.
+    """How a variant's training data differs from the baseline's, averaged over seeds.
 
-    length: the relative difference of the trained samples' mean length. discarded, baseline_discarded: the shares
-    of prompts that were given up for good. source: the data source whose trained share differs most, with that
-    share in each.
+    An instance is truthy if any difference exceeds its tolerance.
+
+    Attributes:
+        length: The relative difference in mean trained sample length.
+        discarded: The fraction of prompts that the variant permanently discarded.
+        source: The data source whose fraction of the trained samples differs most.
+        share: That source's fraction in the variant.
     """
 
     length: float
@@ -56,7 +66,7 @@ class DataDifference:
 
     @classmethod
     def of(cls, pairs: Sequence[tuple[Metrics, Metrics]]) -> "DataDifference":
-        """Compare the metrics of baseline and arm, seed by seed. Runs that trained nothing are left out."""
+        """Compute the difference from per-seed (baseline, variant) metrics, skipping runs that trained nothing."""
         known = [pair for pair in pairs if all(each.get("trained_length_mean", nan) > 0 for each in pair)]
         if not known:
             return cls(nan, nan, nan)
@@ -78,11 +88,11 @@ class DataDifference:
         return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ or self._shares_differ
 
     def qualified(self, verdict: Verdict) -> Verdict:
-        """Return the verdict, which is not plainly better or worse if the data differ."""
+        """Append ", other data" to a "better" or "worse" verdict if the training data differs."""
         return cast(Verdict, f"{verdict}, other data") if self and verdict in ("better", "worse") else verdict
 
     def brief(self) -> str:
-        """Return the difference in a few words for a plot, or an empty string if the data are the same."""
+        """Return a short plot label for the difference in training data, or "" if it is within tolerance."""
         text = f"length {100 * self.length:+z.0f} %"
         if self._discards_differ:
             text += f", {percent(self.discarded)} of prompts discarded"
@@ -102,28 +112,39 @@ class DataDifference:
 
 
 def _most_shifted(arms: Sequence[Metrics], bases: Sequence[Metrics]) -> tuple[str, float, float]:
-    """Return the source whose trained share differs most, with its two shares."""
+    """Return the data source whose fraction of trained samples differs most, and its two fractions."""
     ours, theirs = trained_shares(arms), trained_shares(bases)
-    if not (ours and theirs):  # A run with one source does not name it.
+    if not (ours and theirs):  # A run with a single source does not record its name.
         return "", 0.0, 0.0
     shares = [(name, ours.get(name, 0.0), theirs.get(name, 0.0)) for name in sorted({*ours, *theirs})]
-    # Two sources shift by as much, and the one that loses is the news.
+    # If two sources shift equally, report the one that loses share.
     return max(shares, key=lambda each: (round(abs(each[1] - each[2]), 9), each[2] - each[1]))
 
 
 def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
-    """Whether there are several seeds, and all gave the same run in both arms. pairs: their metrics, seed by seed."""
+    """Return whether there are several seeds and each of two variants gave identical results on all.
+
+    Args:
+        pairs: The two variants' metrics for each seed.
+    """
     return len(pairs) > 1 and all(all(map(same_outcome, pairs[0], pair)) for pair in pairs[1:])
 
 
 def as_one_seed(row: PairedDifference) -> PairedDifference:
-    """Return a comparison whose seeds are copies as that of one seed, which has no interval and no verdict."""
+    """Treat a comparison whose seeds gave identical runs as a single sample.
+
+    The result has no confidence interval, and its verdict is "undecided" unless it was "equal".
+    """
     verdict = "equal" if row.verdict == "equal" else "undecided"
     return replace(row, low=nan, high=nan, low_percent=nan, high_percent=nan, method="none", verdict=verdict)
 
 
 def copies_warning(workload: Mapping[str, Any]) -> str:
-    """Return why copies give no verdict, and how to get real seeds. workload: that section of the configuration."""
+    """Return a warning that all seeds gave the same run, with advice on making them differ.
+
+    Args:
+        workload: The `workload` section of the config.
+    """
     played = played_workload(workload)
     fix = "use a workload with more, and more varied, prompts"
     if played.get("order") == "file":
@@ -141,10 +162,14 @@ def final_verdict(
     data: DataDifference | None = None,
     unequal_work: str = "",
 ) -> tuple[Verdict, str]:
-    """Return what a statistical verdict becomes, and the reason if the arms cannot be ranked.
+    """Adjust a statistical verdict for unequal work, cost model error and different training data.
 
-    margin_percent: the difference that the error of the costs could account for.
-    unequal_work: the answer of `sim.results.work.unequal_work`.
+    Args:
+        margin_percent: The difference that cost model error could explain.
+        unequal_work: The return value of `sim.results.work.unequal_work`.
+
+    Returns:
+        The verdict, and the reason why the variants cannot be ranked or "".
     """
     if unequal_work:
         return "unequal work", unequal_work
@@ -154,12 +179,12 @@ def final_verdict(
 
 
 def is_negligible(verdict: Verdict, change_percent: float) -> bool:
-    """Whether the seeds agree on a difference that is too small for a search to claim."""
+    """Return whether a difference is consistent across seeds but too small for a search to report as a gain."""
     return verdict != "undecided" and abs(change_percent) < NEGLIGIBLE_PERCENT
 
 
 def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: float) -> Outcome:
-    """Return how a final verdict counts in the matrix of wins (`sim.results.wins`)."""
+    """Classify a comparison as won, tied, lost or undecided for the win matrix (`sim.results.wins`)."""
     if verdict == "equal" or (abs(change_percent) < MARGIN_PERCENT and half_width_percent <= MARGIN_PERCENT):
         return "tied"
     if abs(change_percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):
@@ -168,13 +193,17 @@ def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: floa
 
 
 def discarded_share(runs: Sequence[Metrics]) -> float:
-    """Return the share of discarded prompts among those that were trained or discarded."""
+    """Return the discarded prompts as a fraction of all prompts that were trained on or discarded."""
     discarded = mean_of(runs, "num_discarded_prompts")
     return discarded / (discarded + mean_of(runs, "num_trained_prompts"))
 
 
 def distortion(metrics: Metrics) -> float:
-    """Return the largest of a run's length bias, discards and shift of a source, as multiples of their tolerances."""
+    """Return how biased a run's training data is, as a multiple of the tolerance.
+
+    This is the largest of the length bias, the discard rate and the shift in data source mix, each divided by
+    its tolerance.
+    """
     if not metrics.get("num_trained", nan) > 0:
         return nan
     started = by_source(metrics, "started_share")
@@ -187,14 +216,18 @@ def distortion(metrics: Metrics) -> float:
 
 
 def distorts_more(given: Metrics, found: Metrics) -> bool:
-    """Whether a run trains on other data than the given one, and is further from what the workload offered."""
+    """Return whether run `found` trains on different data than run `given`, and on more biased data.
+
+    Bias is measured against the samples that the workload offered.
+    """
     return bool(DataDifference.of([(given, found)])) and not distortion(found) <= distortion(given)
 
 
 def benchmark_distortion(length_bias: float, untrained: float) -> tuple[float, bool]:
-    """Return the benchmark's distortion, and whether the data count as undistorted.
+    """Return the benchmark's score for training data bias, and whether the data counts as unbiased.
 
-    untrained: the share of the samples that no step took. Every method gets the same samples and steps, so this share
-    has no tolerance.
+    Args:
+        untrained: The fraction of samples that no step trained on. It has no tolerance, because every method
+            gets the same samples and steps.
     """
     return abs(length_bias) + untrained, bool(abs(length_bias) <= LENGTH_TOLERANCE and untrained <= 0)

@@ -1,4 +1,4 @@
-"""Files that a verb writes: whole or not at all."""
+"""Atomic writing of the output files of CLI commands."""
 
 from pathlib import Path
 
@@ -7,7 +7,10 @@ from libra.system import atomic
 
 
 def check_writable(path: Path) -> None:
-    """Raise UserError, before anything is computed, where `write_whole` could not but fail."""
+    """Raise `UserError` if `path` is empty, is a directory or has no parent directory.
+
+    Call this before a computation, to fail early if `write_whole` would be certain to fail.
+    """
     if not path.name:
         raise UserError("an empty file name; name the file to write")
     if path.is_dir() or not path.parent.is_dir():
@@ -16,7 +19,7 @@ def check_writable(path: Path) -> None:
 
 
 def write_whole(path: Path, content: str | bytes) -> None:
-    """Write beside, then rename. Raises `UserError`."""
+    """Write a file atomically through a temporary file and a rename, raising `UserError` on failure."""
     check_writable(path)
     try:
         atomic.write_file(path, content)

@@ -1,6 +1,7 @@
-"""Words and numbers for people: metric names with units, verdicts as sentences.
+"""Formats metric names, units, numbers and comparison verdicts for display.
 
-Guarantees that a table, a figure and a sentence name and scale a metric alike: shares are shown in %.
+Tables, plots and sentences all use this module, so they name and scale each metric alike. Fractions are shown
+in percent.
 """
 
 import re
@@ -23,7 +24,9 @@ HEADLINE: Final = {
     "staleness_mean": "staleness",
     "step_s": "step s",
 }
-"""Metrics that a table shows beside its own, where the runs have them, with a head short enough for a terminal."""
+"""The metrics that a sweep's table shows beside its main metric if available, with headers short enough for a
+terminal.
+"""
 
 _NAMES: Final[dict[str, str]] = {
     "schedule_bound_s": "lower bound for the same batches",
@@ -68,12 +71,17 @@ _COUNTED: Final = {
     "trajectories_per_h": "trajectories/h",
     "train_tokens_per_s": "trained context tokens/s",
 }
-"""Rates, as what an arm makes more or fewer of."""
+"""The wording of rate metrics in sentences such as "makes 3 % more output tokens/s"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """name and unit as shown; a value times `scale` is in that unit. An empty unit is a count."""
+    """A metric's display name and unit.
+
+    Attributes:
+        unit: The display unit, which is empty for a count.
+        scale: The factor that converts a raw value to the display unit.
+    """
 
     name: str
     unit: str
@@ -81,12 +89,12 @@ class Label:
 
     @property
     def text(self) -> str:
-        """Name and unit, for an axis or a column."""
+        """The name and unit as a plot axis label or column header, such as `makespan [s]`."""
         return f"{self.name} [{self.unit}]" if self.unit else self.name
 
 
 def label(metric: str) -> Label:
-    """How a metric is shown. A metric that the registry does not know keeps its own name."""
+    """Return a metric's display name, unit and scale. An unregistered metric keeps its raw name."""
     known = METRICS.get(metric)
     if known is None:
         return Label(metric, "")
@@ -99,7 +107,7 @@ def label(metric: str) -> Label:
 
 
 def number(value: float) -> str:
-    """A figure to about four digits; a dash for one that is not known."""
+    """Format a number to about four digits, or as a dash if it is not finite."""
     if not isfinite(value):
         return "-"
     size = abs(value)
@@ -109,7 +117,7 @@ def number(value: float) -> str:
 
 
 def difference(row: PairedDifference) -> str:
-    """The mean difference: in %, or in the metric's unit against a baseline of 0."""
+    """Format a comparison's mean difference in percent, or in the metric's unit if the baseline is 0."""
     if row.num_pairs == 0:
         return "-"
     if isfinite(row.relative_percent):
@@ -119,7 +127,10 @@ def difference(row: PairedDifference) -> str:
 
 
 def interval(row: PairedDifference) -> str:
-    """The bounds in the unit of `difference`, `low .. high`, or `seeds agree` if they print the same."""
+    """Format a comparison's confidence interval as `low .. high`, in the unit that `difference` uses.
+
+    Return `seeds agree` if both bounds print the same.
+    """
     if row.method == "none":
         return "-"
     if isfinite(row.relative_percent):
@@ -131,7 +142,7 @@ def interval(row: PairedDifference) -> str:
 
 
 def sentence(row: PairedDifference) -> str:
-    """The comparison in plain words, with its interval and number of pairs."""
+    """Describe a comparison with the baseline in a sentence, with its interval and number of seeds."""
     where = _where(row.others)
     point, baseline = (named(row.axis, each) for each in (row.point, row.baseline_point))
     against = f"{baseline}{where}"
@@ -167,7 +178,7 @@ def _concluded(text: str, row: PairedDifference) -> str:
 
 
 def change_in_words(metric: str, amount: str, *, more: bool) -> str:
-    """What stands between the names of an arm and its baseline, such as `has 3 % lower makespan than`."""
+    """Return the phrase between a variant's name and its baseline's, such as `has 3 % lower makespan than`."""
     if metric in _COUNTED:
         return f"makes {amount} {'more' if more else 'fewer'} {_COUNTED[metric]} than"
     return f"has {amount} {'higher' if more else 'lower'} {label(metric).name} than"
@@ -179,7 +190,7 @@ def _unit(row: PairedDifference) -> str:
 
 
 def named(axis: str, point: str) -> str:
-    """Return a point's name, with its axis where it is a bare value such as 1 or true."""
+    """Return the label of a sweep axis value, prefixed with `axis=` if it is a number, boolean or null."""
     return f"{axis}={point}" if re.fullmatch(r"[-+.\de]*\d|true|false|null", point, re.IGNORECASE) else point
 
 

@@ -1,4 +1,4 @@
-"""The files of a sweep directory, under their released names."""
+"""Readers for a sweep directory's files, kept at this import path for compatibility."""
 
 from pathlib import Path
 
@@ -14,5 +14,5 @@ from sim.results.run import RunResult
 
 
 def finished_cells(directory: Path, file: SweepFile) -> dict[CellKey, RunResult]:
-    """The recorded cells, in grid order."""
+    """Return the result of each recorded simulation in a sweep, in grid order."""
     return sweep_files.finished_cells(directory, file, RunResult)

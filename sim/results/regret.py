@@ -1,10 +1,12 @@
-"""Regret: how far each policy of a sweep is from the clairvoyant one and from the makespan that none undercuts.
+"""Computes regret: how far each routing policy's makespan exceeds the oracle router's and a lower bound.
 
-Guarantees that seeds are compared pair by pair: a seed's regret is its makespan over that of the oracle (or over the
-least of the policies' lower bounds, which holds for all of them) under the same seed and the same points of the other
-axes, less 1, in %. The figure is the mean over seeds with the interval of `sim.results.stats.mean_interval`; a row
-for all points of the other axes takes the mean over them within each seed first. A seed that lacks one of the two
-makespans is left out, and n counts the others. Seeds that all give one figure have no interval.
+Regret is paired by seed. It is 100 * (makespan / reference - 1), with the reference taken from the same seed
+and the same values of the other sweep axes. The reference is the oracle's makespan, or the smallest of the
+policies' lower bounds, which holds for all of them.
+
+The reported value is the mean over seeds, with the interval of `sim.results.stats.mean_interval`. Rows that
+aggregate the other axes first average over them within each seed. Seeds that lack either makespan are
+omitted, and `n` counts the remaining ones. There is no interval if all seeds give the same value.
 """
 
 import json
@@ -25,19 +27,19 @@ from sim.results.stats import Floats, Interval, interval_over_seeds
 MAKESPAN: Final = "makespan_s"
 BOUND: Final = "schedule_bound_s"
 LOOSE_BOUND: Final = "makespan_bound_s"
-"""The only bound in records of earlier releases."""
+"""The metric for a looser lower bound on the makespan, the only bound in records from earlier releases."""
 ORACLE: Final = "oracle"
-"""Name of the clairvoyant router."""
+"""The `scheduler_type` of the oracle router, which knows the true trajectory lengths in advance."""
 ALL: Final = "(all)"
 REGRET_TITLE: Final = (
     "regret: makespan over the oracle's and over the lower bound, mean of the seeds' own ratios"
 )
 LOWER_BOUND: Final = "lower bound"
-"""How the bound is called among the policies of a plot."""
+"""The label of the makespan's lower bound when it is plotted beside the policies."""
 
 
 class Sweep(Protocol):
-    """What is needed of `sim.results.sweep.SweepResult`, which says what each is."""
+    """The subset of `sim.results.sweep.SweepResult` that policy comparisons need, documented there."""
 
     @property
     def file(self) -> SweepFile: ...
@@ -57,10 +59,14 @@ class Sweep(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Regret:
-    """One policy at one combination of the other axes (`(all)` for the mean over them).
+    """One routing policy's excess makespan over the oracle router and over the lower bound.
 
-    makespan_s: mean over seeds. to_oracle, to_bound: % above, with interval and number of seeds; None where the
-    sweep has no oracle or no bounds.
+    Attributes:
+        others: The values of the other sweep axes, or `(all)` for the mean over them.
+        point: The policy's name.
+        makespan_s: The mean over seeds.
+        to_oracle: The excess in percent with its interval, and the number of seeds. None without an oracle.
+        to_bound: The same for the lower bound. None without bounds.
     """
 
     others: Mapping[str, str]
@@ -71,9 +77,9 @@ class Regret:
 
 
 def policy_axis(sweep: Sweep) -> str:
-    """The axis along which the routing changes; empty where none does.
+    """Return the sweep axis that varies the routing policy, or "" if there is none.
 
-    Found in the cells' own configurations; records that have none are asked for an axis named `policy`.
+    The axis is detected from the runs' configs. If the records have none, an axis named `policy` is used.
     """
     chosen: tuple[int, str] | None = None
     for axis in sweep.axes:
@@ -82,7 +88,8 @@ def policy_axis(sweep: Sweep) -> str:
             if scheduling is not None:
                 found.setdefault(point[axis], set()).add(json.dumps(scheduling, sort_keys=True))
         if len({frozenset(one) for one in found.values()}) > 1:
-            mixed = max(map(len, found.values()))  # an axis that sets it has one of them at each point
+            # An axis that sets the routing has a single routing config at each of its values.
+            mixed = max(map(len, found.values()))
             if chosen is None or mixed < chosen[0]:
                 chosen = (mixed, axis)
     if chosen is not None:
@@ -92,7 +99,7 @@ def policy_axis(sweep: Sweep) -> str:
 
 
 def oracle_point(sweep: Sweep, axis: str) -> str:
-    """The point of the policy axis whose router is the oracle; empty where there is none."""
+    """Return the value of the policy axis that uses the oracle router, or "" if there is none."""
     for point, scheduling in sweep.scheduling:
         if isinstance(scheduling, dict) and cast(dict[str, Any], scheduling).get("scheduler_type") == ORACLE:
             return point[axis]
@@ -100,7 +107,11 @@ def oracle_point(sweep: Sweep, axis: str) -> str:
 
 
 def regrets(sweep: Sweep) -> list[Regret]:
-    """A row per policy and combination of the other axes, in the order of the grid; then those for all of them."""
+    """Return each routing policy's excess makespan over the oracle and over the lower bound.
+
+    There is a row per policy and combination of the other sweep axes, in grid order, followed by the means
+    over all combinations.
+    """
     axis = policy_axis(sweep)
     if not axis or MAKESPAN not in sweep.frame:
         return []
@@ -124,14 +135,14 @@ def regrets(sweep: Sweep) -> list[Regret]:
     if len(parts) > 1:
         everywhere = dict.fromkeys(others, ALL)
         for point, found in per_seed.items():
-            if len(found) == len(parts):  # a mean over other places would be another mean
+            if len(found) == len(parts):  # A mean over fewer combinations would not be comparable.
                 means = (np.mean([one[i] for one in found], axis=0) for i in range(3))
                 rows.append(_row(everywhere, point, *means))
     return rows
 
 
 def regret_rows(sweep: Sweep) -> list[list[str]]:
-    """Cells of the regret table, the head first; none where there is neither an oracle nor a bound."""
+    """Return the regret table as rows of strings, header first, or [] without an oracle or a lower bound."""
     found = regrets(sweep)
     axis = policy_axis(sweep)
     kinds = [
@@ -158,7 +169,7 @@ def regret_rows(sweep: Sweep) -> list[list[str]]:
 
 
 def regret_notes(sweep: Sweep) -> list[str]:
-    """What a reader of the table has to know, one line each; why there is none, where there is none."""
+    """Return the footnotes of the regret table, or lines that explain why there is no table."""
     axis = policy_axis(sweep)
     if not axis:
         return ["no regret: no axis of this sweep changes the router"]
@@ -186,11 +197,12 @@ def regret_notes(sweep: Sweep) -> list[str]:
 
 
 def makespan_frame(sweep: Sweep) -> Frame:
-    """Rows of `frame` for a plot of makespans: the bound as a point of its own, then the oracle, then the others."""
+    """Return per-seed makespans for plotting: the lower bound as a pseudo-policy, the oracle, then the others."""
     axis = policy_axis(sweep)
     frame = _with_bounds(sweep.frame[sweep.frame[MAKESPAN].notna()])
     keys = [*(name for name in sweep.axes if name != axis), "seed"]
-    least = frame.groupby(keys, sort=False)[BOUND].min().reset_index()  # it holds for every policy
+    # The smallest bound holds for every policy.
+    least = frame.groupby(keys, sort=False)[BOUND].min().reset_index()
     least = least.rename(columns={BOUND: MAKESPAN}).assign(**{axis: LOWER_BOUND}).dropna(subset=[MAKESPAN])
     is_oracle = frame[axis] == oracle_point(sweep, axis)
     parts = [least, frame[is_oracle], frame[~is_oracle]]
@@ -198,7 +210,7 @@ def makespan_frame(sweep: Sweep) -> Frame:
 
 
 def half_width(interval: Interval) -> float:
-    """Half of an interval's width, nan where there is none."""
+    """Return half of a confidence interval's width, or NaN if it has no bounds."""
     return (interval.high - interval.low) / 2
 
 
@@ -231,12 +243,12 @@ def _percent(values: Floats, reference: Floats) -> Floats:
 
 
 def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
-    """Makespans and bounds in the order of the seeds, nan where a cell has none."""
+    """Return the makespans and their lower bounds in the order of `seeds`, with NaN for missing values."""
     ordered = cells.set_index("seed").reindex(seeds)
     return ordered[MAKESPAN].to_numpy(dtype=np.float64), ordered[BOUND].to_numpy(dtype=np.float64)
 
 
 def _with_bounds(frame: Frame) -> Frame:
-    """Return the cells with the column `BOUND`, which holds `LOOSE_BOUND` where a record lacks it."""
+    """Return the frame with missing values of the `BOUND` column filled from `LOOSE_BOUND`."""
     bounds = frame.reindex(columns=[BOUND, LOOSE_BOUND])
     return frame.assign(**{BOUND: bounds[BOUND].fillna(bounds[LOOSE_BOUND])})

@@ -1,4 +1,4 @@
-"""What is remembered of replicas while a run is recorded: their lives, and how busy they were."""
+"""Tracks each rollout replica's lifecycle and busy time while a run is recorded."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,10 +10,12 @@ from libra.core.events import ReplicaLost, ReplicaReady, ReplicaStopped, TurnFai
 
 @dataclass(frozen=True, slots=True)
 class ReplicaUsage:
-    """A replica's own account of its time, in seconds, where the engine keeps one.
+    """A replica's time usage in seconds, as reported by its inference engine.
 
-    up_s: how long it was up. Events tell of a loss when it is noticed, so they count too much; nan: they have to do.
-    prefill_s: the part of busy_s that prefills added; nan where the engine does not know.
+    Attributes:
+        up_s: The uptime, or NaN to derive it from events. Events overestimate it, because they report a lost
+            replica only once the loss is detected.
+        prefill_s: The part of `busy_s` that prefills added, or NaN if unknown.
     """
 
     busy_s: float
@@ -24,11 +26,11 @@ class ReplicaUsage:
 
 
 class ReplicaLife:
-    """One replica, from its first ready to its last end.
+    """Time and token counters for one rollout replica, across all of its restarts.
 
-    A replica that was lost and did not come back ends with the run, as if its GPUs waited for it, or when somebody
-    has asked to stop it. One that was stopped ends with the stop, which frees them. What lies between two lives, or
-    after a loss, is `down_s`.
+    Tracking of a stopped replica ends at the stop, which frees its GPUs. A lost replica that never returns is
+    tracked until a stop is requested or the run ends, as if its GPUs were reserved for it. Time between
+    restarts or after a loss counts as `down_s`.
     """
 
     __slots__ = (
@@ -69,7 +71,7 @@ class ReplicaLife:
         self.lost_prefix_tokens = 0
 
     def again(self, ready: ReplicaReady, now_s: float) -> None:
-        """It is there, for the first time or back; its counters go on."""
+        """Mark the replica as ready after its first start or a restart, keeping its counters."""
         if self.end_s == self.end_s:
             self.down_s += now_s - self.end_s
         self.ready = ready
@@ -77,13 +79,13 @@ class ReplicaLife:
         self.lost = False
 
     def submitted(self, now_s: float) -> None:
-        """A turn was sent to it."""
+        """Record that a turn was submitted to the replica."""
         if self.num_running == 0:
             self.busy_since_s = now_s
         self.num_running += 1
 
     def turn_ended(self, now_s: float) -> None:
-        """A turn on it ended. One that is lost or removed has ended already, with all that ran on it."""
+        """Record the end of a turn, unless the replica's loss or removal has already ended it."""
         if not self.num_running:
             return
         self.num_running -= 1
@@ -91,38 +93,42 @@ class ReplicaLife:
             self.busy_s += now_s - self.busy_since_s
 
     def prefilled(self, event: TurnFinished | TurnFailed, known_tokens: int) -> None:
-        """A turn's prompt was computed; its trajectory had computed the first `known_tokens` of it before."""
+        """Count a turn's prefilled tokens, and how many of them were lost from the prefix cache.
+
+        Args:
+            known_tokens: The length of the prompt prefix that the trajectory had already computed.
+        """
         prompt, cached = event.prompt_tokens, event.cached_tokens
         self.prefill_tokens += prompt - cached
         if known_tokens > cached:
             self.lost_prefix_tokens += min(known_tokens, prompt) - cached
 
     def loaded(self, started_s: float, finished_s: float) -> None:
-        """It stood still for a weight load; that time is paused, not busy."""
+        """Record a weight load, counting its duration as paused time instead of busy time."""
         self.num_loads += 1
         self.paused_s += finished_s - started_s
         if self.num_running:
             self.busy_s -= max(0.0, finished_s - max(started_s, self.busy_since_s))
 
     def end(self, now_s: float, *, lost: bool = False) -> None:
-        """It is gone, or the run is over."""
+        """Close the replica's busy time because it stopped, was lost, or the run ended."""
         if self.num_running:
             self.busy_s += now_s - self.busy_since_s
             self.num_running = 0
-        if self.end_s == self.end_s:  # it was stopped, and is lost while on loan
+        if self.end_s == self.end_s:  # The replica was stopped, then lost while lent to the trainer.
             self.down_s += now_s - self.end_s
         self.end_s = now_s
         self.lost = lost
 
     def given_up(self, now_s: float) -> None:
-        """It was lost, and is not to come back: from now on it has no GPUs that it could be missed on."""
+        """Stop counting downtime for a lost replica that will not return and no longer owns GPUs."""
         if self.lost:
             self.down_s += now_s - self.end_s
             self.end_s = now_s
             self.lost = False
 
     def run_over(self, now_s: float) -> None:
-        """The run is over: what is up ends, and what was lost has been down until now."""
+        """Finalize the counters at the end of the run. A lost replica counts as down until then."""
         if self.end_s != self.end_s:
             self.end(now_s)
         elif self.lost:
@@ -131,40 +137,44 @@ class ReplicaLife:
 
 
 class Preempted(Protocol):
-    """Whoever counts preemptions: a replica, a trajectory."""
+    """An object with preemption counters, such as a replica or a trajectory."""
 
     num_preemptions: int
     recomputed_tokens: int
 
 
 def count_preempted(event: TurnFinished | TurnFailed, *where: Preempted) -> None:
-    """A turn has lost its KV cache so many times."""
+    """Add a turn's KV cache preemptions and recomputed tokens to each of the given counters."""
     for each in where:
         each.num_preemptions += event.num_preemptions
         each.recomputed_tokens += event.recomputed_tokens
 
 
 class ReplicaLives(dict[int, ReplicaLife]):
-    """All replicas of a run by id, in order of appearance."""
+    """The usage counters of all replicas in a run, by replica ID in order of first appearance."""
 
     def ready(self, event: ReplicaReady, now_s: float) -> None:
-        """A replica is there, for the first time or again."""
+        """Record that a replica became ready, after its first start or a restart."""
         self.setdefault(event.replica_id, ReplicaLife(event, now_s)).again(event, now_s)
 
     def gone(self, event: ReplicaStopped | ReplicaLost, now_s: float) -> None:
-        """A replica has stopped or was lost; one that never was there is nobody's business."""
+        """Record that a replica stopped or was lost, ignoring replicas that were never ready."""
         if event.replica_id in self:
             self[event.replica_id].end(now_s, lost=isinstance(event, ReplicaLost))
 
     def given_up(self, replica_id: int, now_s: float) -> None:
-        """Somebody has asked to stop a replica that was down."""
+        """Stop counting downtime for a lost replica, because a stop was requested for it."""
         if replica_id in self:
             self[replica_id].given_up(now_s)
 
     def run_over(
         self, now_s: float, usage: Mapping[int, ReplicaUsage]
     ) -> list[tuple[ReplicaLife, ReplicaUsage | None]]:
-        """End all lives. Returns replicas in order of appearance, with the engine's own account if any."""
+        """Finalize all replicas' counters at the end of the run.
+
+        Returns:
+            The replicas in order of appearance, each with its engine-reported usage or None.
+        """
         for replica in self.values():
             replica.run_over(now_s)
         return [(replica, usage.get(replica_id)) for replica_id, replica in self.items()]

@@ -1,7 +1,8 @@
-"""Tracks trajectories, their migrations and train steps until their rows are written.
+"""Tracks trajectories, their migrations and train steps until their table rows are written.
 
-A migration is a *copy* (a `MigrateTrajectory` action) or a *recompute*: a turn on another replica that finds less of
-its context cached there. A recompute is recorded in tokens, not seconds, and may follow a copy that moved nothing.
+A migration is either a *copy* of the KV cache (a `MigrateTrajectory` action) or a *recompute*, in which a
+turn runs on another replica that has less of its context cached. A recompute is recorded in tokens, not
+seconds, and may follow a copy that moved nothing.
 """
 
 from collections.abc import Iterable
@@ -18,14 +19,18 @@ from libra.core.ids import Place
 NO_VERSION = -1
 
 OpenTurn = tuple[int, int, int, int, int, str, float]
-"""A finished turn: number among those kept, seq, attempt, tp, prefix tokens (-1 unknown), tool name, finished_s."""
+"""A finished turn that awaits its tool result: (index among recorded turns, event sequence number, attempt,
+TP size, prefix tokens or -1 if unknown, tool name, finish time).
+"""
 
 FailedRow = tuple[TurnFailed, int, int, int, int, float]
-"""A failed attempt: event, seq, attempt, tp, prefix tokens (-1 unknown), ready_s."""
+"""A failed attempt at a turn: (event, event sequence number, attempt, TP size, prefix tokens or -1 if
+unknown, time at which the turn became ready).
+"""
 
 
 class DoneTurns:
-    """Turns whose rows are complete: bytes and texts only, which the garbage collector need not visit."""
+    """A buffer of completed turn rows, stored as bytes and strings that the garbage collector skips."""
 
     __slots__ = ("numbers", "tool_names", "tool_statuses")
 
@@ -43,7 +48,13 @@ class DoneTurns:
     def add(
         self, turn: OpenTurn, status: str | None, payload_tokens: int, latency_s: float, waited_s: float = 0.0
     ) -> None:
-        """Status of the tool's answer, its payload (-1 unknown), own latency (nan unknown) and wait for a slot."""
+        """Append a turn's row, completed with the result of its tool call.
+
+        Args:
+            payload_tokens: The length of the tool result, or -1 if unknown.
+            latency_s: The tool's own latency, or NaN if unknown.
+            waited_s: The time that the call waited for a free slot.
+        """
         number, seq, attempt, tp, prefix, name, _ = turn
         self.numbers.append(self.PACK(number, seq, attempt, tp, prefix, payload_tokens, latency_s, waited_s))
         self.tool_names.append(name)
@@ -54,7 +65,10 @@ class DoneTurns:
 
 
 class Life:
-    """One trajectory. Times in seconds since the start of the run, nan until known."""
+    """The timestamps and counters of one trajectory, accumulated for the run record.
+
+    Timestamps are in seconds since the start of the run, and NaN until known.
+    """
 
     __slots__ = (
         "after_action_tokens",
@@ -106,7 +120,8 @@ class Life:
         self.arrived = arrived
         self.arrival_s = arrival_s
         self.requested_s = nan
-        self.asked_s = nan  # when its start was asked for, which is after `requested_s` if it was prepared
+        # When the start was requested. This is later than `requested_s` if the sandbox was prewarmed.
+        self.asked_s = nan
         self.start_wait_s = 0.0
         self.life_s = self.turn_ended_s = nan
         self.starting_s = self.in_tools_s = self.in_reward_s = self.slot_wait_s = self.reward_wait_s = 0.0
@@ -134,26 +149,30 @@ class Life:
         self.attempt = 0
         self.prefix_tokens = NO_VERSION
         self.context_tokens = 0
-        self.served_by = NO_VERSION  # the replica whose cache has its context, `kv_tokens` of it
+        self.served_by = NO_VERSION  # The replica that caches `kv_tokens` of the context.
         self.kv_tokens = 0
         self.is_agent = False
         self.forked_tokens = self.after_action_tokens = 0
         self.open_turn: OpenTurn | None = None
 
     def hold(self, number: int, seq: int, tp: int, event: TurnFinished) -> None:
-        """A turn is finished, its tool has not answered."""
+        """Store a finished turn in `open_turn` until its tool result arrives."""
         known = self.prefix_tokens
         self.open_turn = (number, seq, self.attempt, tp, known, event.tool_name, event.finished_s)
 
     def rewarded(self, now_s: float, latency_s: float, waited_s: float) -> None:
-        """Its own reward, or its group's, has taken so long, of which it waited `waited_s` for a slot."""
-        if self.num_turns:  # One that failed before its first turn has no reward.
+        """Record the time taken to compute the reward of the trajectory or its group.
+
+        Args:
+            waited_s: The part of `latency_s` spent waiting for a free slot.
+        """
+        if self.num_turns:  # A trajectory that failed before its first turn has no reward.
             self.in_reward_s += latency_s - waited_s
         self.reward_wait_s += waited_s
         self.life_s = now_s - self.asked_s
 
     def generated(self, first: int, last: int, token_sum: int, output_tokens: int) -> None:
-        """Count a turn's tokens and the weight versions that made them."""
+        """Count a turn's output tokens and track the weight versions that generated them."""
         if output_tokens == 0:
             return
         if self.output_tokens == 0:
@@ -168,11 +187,14 @@ class Life:
 
     @property
     def version_token_mean(self) -> float:
-        """Token-weighted mean weight version; nan without tokens."""
+        """The mean weight version over all output tokens, or NaN if there are none."""
         return self.version_token_sum / self.output_tokens if self.output_tokens else nan
 
     def set_trained(self, version: int) -> None:
-        """The step that made `version` consumed it; the trainer was at `version - 1` then."""
+        """Mark the trajectory as trained by the step that produced weight version `version`.
+
+        Staleness is measured from `version - 1`, the trainer's version during that step.
+        """
         self.place = Place.TRAINED
         self.train_step = version
         base = version - 1
@@ -186,7 +208,7 @@ class Life:
 
 @dataclass(slots=True)
 class StepLife:
-    """One train step, and the publication and loads of the version that it made."""
+    """The timing and staleness of one train step, including the weight sync that follows it."""
 
     version: int
     num_groups: int
@@ -216,7 +238,12 @@ class StepLife:
         previous_end_s: float,
         resize_s: float,
     ) -> "StepLife":
-        """The step has ended; the one before it at `previous_end_s` (s). resize_s: see `TRAIN_STEPS`."""
+        """Build the entry for a finished train step.
+
+        Args:
+            previous_end_s: When the previous step ended.
+            resize_s: How long the trainer paused to change its layout. See `TRAIN_STEPS`.
+        """
         return cls(
             version=event.version,
             num_groups=num_groups,
@@ -230,7 +257,7 @@ class StepLife:
         )
 
     def consume(self, lives: Iterable[Life]) -> None:
-        """Take over the staleness of the trajectories that the step trained on."""
+        """Compute the step's minimum, token-weighted mean and maximum staleness from its trajectories."""
         dated = [(life.staleness, life.output_tokens) for life in lives if life.output_tokens]
         if dated:
             tokens = sum(count for _, count in dated)
@@ -239,7 +266,7 @@ class StepLife:
             self.staleness_max = max(high for (_, _, high), _ in dated)
 
     def loaded(self, started_s: float, finished_s: float) -> None:
-        """One replica serves this version."""
+        """Record that a replica has loaded the weights produced by this step."""
         if self.num_loads == 0:
             self.load_first_s, self.load_last_s = started_s, finished_s
         else:
@@ -252,18 +279,22 @@ _Row = dict[str, Any]
 
 
 class MigrationRows:
-    """`rows` wait to be taken. Memory: the copies under way."""
+    """Builds the table rows for trajectories that migrate between replicas.
+
+    Finished rows accumulate in `rows` until the caller takes them. The only other state is the KV cache
+    copies in flight.
+    """
 
     def __init__(self) -> None:
         self.rows: list[_Row] = []
         self._asked: dict[int, tuple[ac.MigrateTrajectory, Life, float]] = {}
 
     def ask(self, action_id: int, action: ac.MigrateTrajectory, life: Life, now_s: float) -> None:
-        """A copy was asked for."""
+        """Record that a KV cache copy was requested."""
         self._asked[action_id] = action, life, now_s
 
     def copied(self, event: ev.TrajectoryMigrated, now_s: float) -> None:
-        """It has ended well."""
+        """Add the row for a KV cache copy that succeeded."""
         action, life, asked_s = self._asked.pop(event.closes)
         if event.num_tokens:
             life.served_by = event.target
@@ -272,14 +303,18 @@ class MigrationRows:
         self.rows.append(row | {"started_s": event.started_s})
 
     def failed(self, event: ev.ActionFailed, now_s: float) -> None:
-        """Some action has failed; a copy perhaps."""
+        """Add a row if the failed action was a KV cache copy, and ignore any other action."""
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
             action, life, asked_s = asked
             self.rows.append(_row(action, "copy", life, event.kind.value, asked_s, now_s))
 
     def served(self, life: Life, event: ev.TurnFinished | ev.TurnFailed) -> None:
-        """A turn has ended. Where it has made tokens, its replica has computed or found its whole prompt."""
+        """Track which replica caches a trajectory after a turn, adding a recompute row if it changed.
+
+        Turns without output are ignored, because only output shows that the replica has the whole prompt
+        cached.
+        """
         if not event.output_tokens:
             return
         if life.served_by not in (event.replica_id, NO_VERSION):
@@ -309,7 +344,11 @@ class MigrationRows:
 def _row(
     action: ac.MigrateTrajectory, kind: str, life: Life, status: str, asked_s: float, now_s: float
 ) -> _Row:
-    """Visible is the time in which the trajectory was ready and waited for the copy; the rest is hidden."""
+    """Build the table row for a KV cache copy.
+
+    `visible_s` is the time for which the trajectory was ready but waited for the copy. `hidden_s` is the
+    remainder.
+    """
     visible_s = now_s - max(asked_s, life.ready_s) if life.place is Place.READY else 0.0
     return {
         "trajectory_id": action.trajectory_id,

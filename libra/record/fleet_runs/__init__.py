@@ -1,1 +1,1 @@
-"""What a simulated or real fleet leaves behind: its GPU timeline, its metrics and its record."""
+"""The GPU timeline, metrics and record of a simulated or real fleet (pipelines sharing a GPU pool)."""

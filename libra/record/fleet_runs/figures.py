@@ -1,4 +1,4 @@
-"""A fleet's run in figures, of each pipeline and of the pool."""
+"""Summary metrics of a fleet run, for each pipeline and for the shared GPU pool."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,14 +12,24 @@ from libra.record.fleet_runs.outcome import FleetRun, PipelineRun, Standing, Ste
 from libra.record.fleet_runs.timeline import Share, Use
 
 LEAST_OPEN: Final = 0.5
-"""Share of a window in which demand must have been open for the window to say something of fairness."""
+"""The minimum fraction of a time window in which a pipeline must have needed rollout GPUs for the window to
+count toward the fairness metric.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PipelineFigures:
-    """step_s: from the first demand to the last step's end, over steps. rollout_s, train_s: of a step, on average;
-    the latter without its wait. wait_s: for the trainer's GPUs, a step. unserved_s: with open demand and no rank, a
-    step. gpu_h: all GPU time that it had. share: of what was its due for rollout; worst_share: in the worst window.
+    """Summary metrics of one RL pipeline in a run on a shared GPU pool.
+
+    Attributes:
+        step_s: The time from the first rollout request to the last step's end, divided by the steps.
+        rollout_s: The mean rollout time per step.
+        train_s: The mean training time per step, excluding `wait_s`.
+        wait_s: The mean wait for trainer GPUs per step.
+        unserved_s: The time per step with pending rollout work but no serving replica.
+        gpu_h: The total GPU hours allocated.
+        share: The ratio of rollout GPU time received to the fair share.
+        worst_share: The lowest such ratio in any time window.
     """
 
     pipeline_id: str
@@ -39,9 +49,14 @@ class PipelineFigures:
 
 @dataclass(frozen=True, slots=True)
 class FleetFigures:
-    """uses: share of all GPU time by what it was for. num_moves: ranks that woke or went to sleep.
-    trajectories_per_gpu_h: trained on, over all GPU time. together_s: from when all had begun until the first one had
-    trained its last step; together_steps_per_h: of each pipeline in that time.
+    """Summary metrics of a run in which several RL pipelines share a GPU pool.
+
+    Attributes:
+        num_moves: The number of times a rollout replica was woken or put to sleep.
+        uses: The fraction of the pool's GPU time spent on each activity.
+        trajectories_per_gpu_h: Trained trajectories per GPU hour of the whole pool.
+        together_s: The time from when all pipelines had started until the first finished its last step.
+        together_steps_per_h: Each pipeline's step rate during that time.
     """
 
     exit_reason: str
@@ -56,7 +71,7 @@ class FleetFigures:
 
 
 def fleet_figures(run: FleetRun) -> FleetFigures:
-    """All of them."""
+    """Compute the pool-wide and per-pipeline summary metrics of a fleet run."""
     pool_gpu_s = run.num_gpus * run.end_s or nan
     uses = dict.fromkeys(Use, 0.0)
     for (_, use), gpu_s in run.timeline.gpu_s.items():
@@ -102,7 +117,11 @@ def _pipeline(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
 
 
 def worst_share(shares: Iterable[Share]) -> float:
-    """The lowest ratio of a window in which demand was open for long enough; nan where none was."""
+    """Return the lowest ratio of received to fair-share GPU time over the time windows.
+
+    Only windows in which the pipeline needed rollout GPUs for long enough (`LEAST_OPEN`) count. Without any,
+    return NaN.
+    """
     told = [
         share.ratio for share in shares if share.due_gpu_s and share.open_s >= LEAST_OPEN * share.window_s
     ]
@@ -110,7 +129,10 @@ def worst_share(shares: Iterable[Share]) -> float:
 
 
 def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
-    """When all had begun, and when the first one had trained its last step; equal where they never were."""
+    """Return the start and end of the period in which all pipelines were running.
+
+    The period ends with the first pipeline's last step. Both times are equal if there was no overlap.
+    """
     ends = [_ends(seat) for seat in seats]
     if not all(ends):
         return 0.0, 0.0
@@ -119,14 +141,14 @@ def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
 
 
 def _steps_between(seat: PipelineRun, begin_s: float, end_s: float) -> float:
-    """Steps, the parts at both ends included."""
+    """Return the number of steps between two times, counting partial steps fractionally."""
     ends = _ends(seat)
     first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
     return float(last - first)
 
 
 def _ends(seat: PipelineRun) -> list[float]:
-    """Its first demand, and the end of each step; nothing where none has ended."""
+    """Return the time of the first rollout request and each step's end, or [] if no step finished."""
     steps = _trained(seat)
     return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
 

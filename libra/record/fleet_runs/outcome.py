@@ -1,4 +1,4 @@
-"""The outcome of a fleet's run, in the form that both drivers give it."""
+"""The result types of a fleet run, shared by the simulator and the real executor."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from libra.record.fleet_runs.timeline import Share, Timeline
 
 
 class Standing(Word):
-    """How far a pipeline is, and at last how it ended. STOPPED: a real one that was interrupted."""
+    """The status of a pipeline. `STOPPED` means that a real (not simulated) pipeline was interrupted."""
 
     BUILDING = "building"
     RUNNING = "running"
@@ -21,10 +21,16 @@ class Standing(Word):
 
 @dataclass(slots=True)
 class StepTimes:
-    """When a step's rollout and training got on, in s; nan where they did not.
+    """The timestamps of one step's rollout and training in seconds, NaN for stages not reached.
 
-    demand_s: its rollout was wanted. rolled_out_s: all trajectories were there. asked_s, granted_s: the trainer's
-    GPUs. trained_s, published_s, ended_s: the train step, the weights in host memory, the GPUs given back.
+    Attributes:
+        demand_s: When the rollout was requested.
+        rolled_out_s: When all trajectories were complete.
+        asked_s: When the trainer's GPUs were requested.
+        granted_s: When the trainer's GPUs were granted.
+        trained_s: When the train step finished.
+        published_s: When the weights reached host memory.
+        ended_s: When the trainer's GPUs were released.
     """
 
     step: int
@@ -39,7 +45,12 @@ class StepTimes:
 
 
 class PipelineRun(Protocol):
-    """One pipeline's part. reason: why it failed. steps: by number."""
+    """The outcome of one pipeline in a run on a shared GPU pool.
+
+    Attributes:
+        reason: Why the pipeline failed, if it did.
+        steps: The timestamps of each step, by step number.
+    """
 
     @property
     def name(self) -> str: ...
@@ -53,7 +64,12 @@ class PipelineRun(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class FleetRun:
-    """What came of it. problem: why it did not come to its end, in one line; empty where it did."""
+    """The outcome of a run in which several RL pipelines share a GPU pool.
+
+    Attributes:
+        seats: Each pipeline's outcome, by name.
+        problem: One line on why the run did not complete, or empty if it did.
+    """
 
     reason: EndReason
     end_s: float
@@ -66,5 +82,5 @@ class FleetRun:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What the run warns of, one line each."""
+        """The run's warning messages, one line each."""
         return self._warnings

@@ -1,13 +1,15 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the checks for unknown types are off in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
-"""The tables of a fleet's record (`libra.record.directory`). The same run writes the same bytes.
+"""Reads and writes the Parquet tables that record a fleet run (see `libra.record.directory`).
 
-- events, commands: the controller's exact input and output. They are few, so their fields are one JSON column. A
-  field that a row lacks gets its default.
-- slices, shares: GPU ownership over time, and rollout GPUs against the fair share
+The same run always writes the same bytes. The tables are:
+
+- `events` and `commands`: The controller's exact input and output. There are few rows, so their fields share
+  one JSON column. Missing fields get their defaults.
+- `slices` and `shares`: GPU ownership over time, and rollout GPU time compared with the fair share
   (`libra.record.fleet_runs.timeline`).
-- steps: the times of each pipeline's steps (`libra.record.fleet_runs.outcome.StepTimes`).
+- `steps`: The timestamps of each pipeline's steps (`libra.record.fleet_runs.outcome.StepTimes`).
 """
 
 import json
@@ -38,18 +40,18 @@ COMMAND_TYPES: Final[Mapping[str, type[Any]]] = {cls.__name__: cls for cls in ge
 
 
 def fields_text(value: FleetEvent | Command) -> str:
-    """All fields but the pipeline's id, as JSON."""
+    """Serialize all fields of an event or command except `pipeline_id` to JSON."""
     own = {name: getattr(value, name) for name in _names(type(value)) if name != "pipeline_id"}
     return json.dumps(own, default=_nested, separators=(",", ":"))
 
 
 def read_event(kind: str, pipeline_id: str, text: str) -> FleetEvent:
-    """What `fields_text` was made of. kind: the type's name."""
+    """Deserialize an event of the class named `kind` from the JSON that `fields_text` wrote."""
     return _read(EVENT_TYPES[kind], pipeline_id, text)
 
 
 def read_command(kind: str, pipeline_id: str, text: str) -> Command:
-    """The command that `fields_text` was made of. `kind` is the name of its type."""
+    """Deserialize a command of the class named `kind` from the JSON that `fields_text` wrote."""
     return _read(COMMAND_TYPES[kind], pipeline_id, text)
 
 
@@ -62,7 +64,7 @@ def _read(cls: type[Any], pipeline_id: str, text: str) -> Any:
 
 @cache
 def gpus_text(gpus: GpuSet) -> str:
-    """As people write them: `0-3,8`."""
+    """Format a set of GPUs as ranges, such as `0-3,8`."""
     spans: list[list[int]] = []
     for gpu in gpu_ids(gpus):
         if spans and spans[-1][1] == gpu - 1:
@@ -89,10 +91,12 @@ def _adapter(cls: type[Any]) -> TypeAdapter[Any]:
 
 OLDEST_FLEET_VERSION: Final = 8
 FLEET_VERSION: Final = 8
-"""Independent of a single run's version. New events, commands and fields with defaults keep it."""
+"""The format version of fleet records, independent of that of single runs. Adding events, commands or fields
+with defaults does not change it.
+"""
 
 KIND: Final = "fleet"
-"""What `manifest.json` says under `kind`, to tell it from a single pipeline's run."""
+"""The value of `kind` in `manifest.json` that distinguishes a fleet record from a single pipeline's."""
 
 _EVENTS: Final = {"seq": pa.int64(), "t_s": pa.float64(), "type": pa.string(), "pipeline_id": pa.string(),
                   "fields": pa.string(), "refused": pa.string(), "look_again_s": pa.float64()}  # fmt: skip
@@ -101,14 +105,14 @@ _COMMANDS: Final = {"seq": pa.int64(), "t_s": pa.float64(), "type": pa.string(),
 
 
 class FleetSteps:
-    """Keeps the steps of a run, and writes its directory at the end."""
+    """Buffers the fleet controller's events and commands, and writes the record when the run ends."""
 
     def __init__(self) -> None:
         self._events: list[tuple[Any, ...]] = []
         self._commands: list[tuple[Any, ...]] = []
 
     def append(self, step: FleetStep) -> None:
-        """Steps come in order."""
+        """Buffer one controller step's event and commands. Steps must be appended in order."""
         event = step.event
         name = getattr(event, "pipeline_id", "")
         row = (step.seq, step.now_s, type(event).__name__, name, fields_text(event))
@@ -127,7 +131,14 @@ class FleetSteps:
         *,
         overwrite: bool = False,
     ) -> None:
-        """files: to lie beside the tables. Raises UserError where the directory exists or cannot be made."""
+        """Write the run's tables, manifest and summary to `directory`.
+
+        Args:
+            files: Extra files to store beside the tables, by name.
+
+        Raises:
+            UserError: If the directory cannot be created, or exists and `overwrite` is false.
+        """
         tables = {
             "events": _rows(self._events, _EVENTS),
             "commands": _rows(self._commands, _COMMANDS),
@@ -149,7 +160,7 @@ class FleetSteps:
 
 
 def read_figures(directory: Path) -> FleetFigures:
-    """The summary of a record. Raises UserError."""
+    """Read the summary metrics of a fleet record, raising `UserError` if they are unreadable."""
     path = directory / "summary.json"
     try:
         return _adapter(FleetFigures).validate_python(_with_nan(read_json(path)))
@@ -158,7 +169,7 @@ def read_figures(directory: Path) -> FleetFigures:
 
 
 def read_slices(directory: Path) -> list[Slice]:
-    """Who had which GPUs, from a record. Raises UserError."""
+    """Read the GPU ownership intervals of a fleet record, raising `UserError` if they are unreadable."""
     path = directory / "slices.parquet"
     try:
         return [
@@ -185,7 +196,7 @@ def _with_nan(value: Any) -> Any:
 
 
 def _without_nan(value: Any) -> Any:
-    """None for what is not known, at any depth."""
+    """Replace NaN with None recursively."""
     match value:
         case dict():
             return {key: _without_nan(item) for key, item in value.items()}

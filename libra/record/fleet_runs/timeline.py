@@ -1,7 +1,7 @@
-"""GPU usage of a fleet over time: slices by owner and state, and each pipeline's rollout GPUs against its fair share.
+"""Tracks which pipeline owns each GPU of a shared pool over time, and compares that with fair shares.
 
-The slices of a GPU never overlap and, with its free time, add up to the elapsed time. They come from the controller's
-steps alone, so a record gives the same slices as the run.
+A GPU's ownership intervals (slices) never overlap, and together with its free time they add up to the elapsed
+time. They are derived only from the controller's steps, so a record gives the same slices as the live run.
 """
 
 from dataclasses import dataclass
@@ -19,9 +19,13 @@ from libra.fleet.view import FleetView
 
 
 class Use(Word):
-    """What GPUs are doing. AWAKE: engines that nobody has work for. MOVING: a rank wakes or goes to sleep.
+    """The activity that a GPU's time is attributed to.
 
-    STOPPING, UNHEALTHY: of a pipeline that was told to stop, in good order or because it has failed.
+    Attributes:
+        AWAKE: An inference engine is up but has no work.
+        MOVING: A rollout replica is waking or going to sleep.
+        STOPPING: The pipeline is shutting down cleanly.
+        UNHEALTHY: The pipeline is shutting down after a failure.
     """
 
     TRAINING = "training"
@@ -36,7 +40,11 @@ class Use(Word):
 
 @dataclass(slots=True)
 class Slice:
-    """These GPUs, from begin_s to end_s. holder: a cluster's role, or a rank as `actor_infer 3`."""
+    """A time interval in which one owner used a set of GPUs for one activity.
+
+    Attributes:
+        holder: The owner within the pipeline, either a role or a rollout replica such as `actor_infer 3`.
+    """
 
     pipeline_id: str
     holder: str
@@ -48,7 +56,12 @@ class Slice:
 
 
 class Timeline:
-    """GPU ownership. slices: those that have ended, in that order. gpu_s: by pipeline and use; `""` has the free."""
+    """Tracks the owner and activity of each GPU in a shared pool over time.
+
+    Attributes:
+        slices: The finished ownership intervals, in the order in which they ended.
+        gpu_s: GPU seconds by pipeline and activity. Free GPUs are under the pipeline ID `""`.
+    """
 
     def __init__(self, view: FleetView) -> None:
         self.slices: list[Slice] = []
@@ -60,7 +73,7 @@ class Timeline:
         self._free_since_s = 0.0
 
     def observe(self, step: FleetStep) -> None:
-        """Take in a step that the ledger has taken in."""
+        """Update the timeline with a step that the fleet controller has already applied to its state."""
         if not step.refused:
             self._take_in(step.now_s, step.event)
         for command in step.commands:
@@ -71,17 +84,17 @@ class Timeline:
             self._free = free
 
     def current(self) -> list[Slice]:
-        """The slices that have not ended: who holds which GPUs now."""
+        """Return the open ownership intervals, which show the current GPU owners."""
         return [each for own in self._open.values() for each in own.values()]
 
     def serving_gpu_s(self, pipeline_id: str, now_s: float) -> float:
-        """The GPU time of a pipeline's rollouts so far."""
+        """Return the GPU seconds that a pipeline has spent on rollout so far."""
         serving = [each for each in self._open.get(pipeline_id, {}).values() if each.use is Use.SERVING]
         ended_gpu_s = self.gpu_s.get((pipeline_id, Use.SERVING), 0.0)
         return ended_gpu_s + sum(each.gpus.bit_count() * (now_s - each.begin_s) for each in serving)
 
     def close(self, now_s: float) -> None:
-        """The run has ended."""
+        """Close all open intervals at the end of the run."""
         for own in self._open.values():
             for holder in list(own):
                 self._end(own, holder, now_s)
@@ -97,7 +110,7 @@ class Timeline:
                 own, holder = self._open.get(event.pipeline_id, {}), _rank(event.rank)
                 known = own.get(holder)
                 if known is None or known.epoch != event.epoch:
-                    return  # too late
+                    return  # The event is stale.
                 if isinstance(event, ev.RankAsleep):
                     self._end(own, holder, now_s)
                 else:
@@ -110,7 +123,7 @@ class Timeline:
                     self._use(own, known, use, now_s)
             case ev.GpusReleased() | ev.RequestCancelled():
                 self._end(self._open.get(event.pipeline_id, {}), event.role, now_s)
-            case ev.PipelineFailed():  # perhaps while it stops
+            case ev.PipelineFailed():  # The pipeline may already be stopping.
                 self._stop(self._open.get(event.pipeline_id, {}), now_s)
             case ev.PipelineStopped():
                 own = self._open.get(event.pipeline_id, {})
@@ -150,7 +163,7 @@ class Timeline:
         return Use.SERVING if pipeline is not None and pipeline.demand.is_open else Use.AWAKE
 
     def _use(self, own: dict[str, Slice], known: Slice, use: Use, now_s: float, epoch: int = 0) -> None:
-        """The same holder does something else from now on."""
+        """End the interval `known`, and start one with the same owner and a new activity."""
         self._end(own, known.holder, now_s)
         own[known.holder] = Slice(
             known.pipeline_id, known.holder, use, known.gpus, now_s, epoch=epoch or known.epoch
@@ -176,8 +189,14 @@ HOUR_S = 3600.0
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """Of one pipeline in one window of window_s, the last of which may have been cut short. open_s: how long it had
-    open demand. unserved_s: how long of that no rank served it. had_gpu_s, due_gpu_s: GPU-seconds, see the module.
+    """One pipeline's rollout GPU time and fair share within one time window.
+
+    Attributes:
+        window_s: The nominal window length. The last window may be shorter.
+        open_s: How long the pipeline needed rollout GPUs.
+        unserved_s: The part of `open_s` without a serving replica.
+        had_gpu_s: The GPU seconds received.
+        due_gpu_s: The fair share in GPU seconds.
     """
 
     begin_s: float
@@ -190,19 +209,19 @@ class Share:
 
     @property
     def ratio(self) -> float:
-        """1: what was its due. Infinite where nothing was."""
+        """The GPU time received divided by the fair share, or infinity if the fair share is zero."""
         return self.had_gpu_s / self.due_gpu_s if self.due_gpu_s else float("inf")
 
 
 class _Account:
-    """Sums of one pipeline in the window under way, up to since_s; rates: from then on."""
+    """One pipeline's fair-share totals in the current window up to `since_s`, and its rates since then."""
 
     def __init__(self) -> None:
         self.rates = CLOSED
         self.since_s = self.open_s = self.unserved_s = self.had_gpu_s = self.due_gpu_s = 0.0
 
     def add_until(self, now_s: float) -> None:
-        """Its rates have held until then."""
+        """Accumulate the current rates from `since_s` to `now_s`."""
         seconds, self.since_s, rates = now_s - self.since_s, now_s, self.rates
         self.open_s += seconds * rates.is_open
         self.unserved_s += seconds * rates.is_unserved
@@ -211,7 +230,7 @@ class _Account:
 
 
 class Shares:
-    """Rollout GPUs against the fair share. windows: of `window_s` seconds each, from 0 on."""
+    """Tracks each pipeline's rollout GPU time and fair share in windows of `window_s`, from time 0."""
 
     def __init__(
         self, controller: FleetController, specs: list[PipelineSpec], window_s: float = HOUR_S
@@ -223,7 +242,7 @@ class Shares:
         self._begin_s = 0.0
 
     def observe(self, step: FleetStep) -> None:
-        """Take in the step that the controller has made last."""
+        """Update the totals with the controller's most recent step."""
         self._pass(step.now_s)
         for name, rates in self._controller.changed_rates.items():
             account = self._accounts[name]
@@ -231,7 +250,7 @@ class Shares:
             account.rates = rates
 
     def close(self, now_s: float) -> None:
-        """The run has ended: the last window is as long as it is."""
+        """Close the last time window, which may be partial, at the end of the run."""
         self._pass(now_s)
         self._end_window(now_s)
 

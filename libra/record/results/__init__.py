@@ -1,1 +1,1 @@
-"""What a recorded run offers in Python, whether it was simulated or real: tables, metrics and plots."""
+"""The Python interface to the tables, metrics and plots of a recorded run, simulated or real."""

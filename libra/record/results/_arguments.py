@@ -1,4 +1,4 @@
-"""Checks the arguments of the results' methods."""
+"""Argument validation for the methods of the result classes."""
 
 import os
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from libra.core.errors import UserError
 
 
 def refuse(name: str, value: object, fix: str) -> NoReturn:
-    """Raise the UserError for a wrong argument, in one line."""
+    """Raise a one-line `UserError` that shows an invalid argument and how to fix it."""
     shown = value.__name__ if isinstance(value, type) else repr(value)
     if "\n" in shown:
         shown = f"a {type(value).__name__}"
@@ -19,14 +19,14 @@ def refuse(name: str, value: object, fix: str) -> NoReturn:
 
 
 def folder_of(name: str, value: Any) -> Path:
-    """Return an argument that names a folder. Raises UserError."""
+    """Convert a directory argument to a `Path`, raising `UserError` if it is not a string or path."""
     if not isinstance(value, str | os.PathLike):
         refuse(name, value, "give a folder, as text or as a Path")
     return Path(cast(str, value))
 
 
 def check_window(window_s: Any) -> None:
-    """Raise UserError unless this is None or a span of time."""
+    """Raise `UserError` unless `window_s` is None or a finite (start, end) pair with start < end."""
     if window_s is None:
         return
     ends: list[Any] = list(cast(Sequence[Any], window_s)) if isinstance(window_s, tuple | list) else []

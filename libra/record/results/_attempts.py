@@ -1,4 +1,4 @@
-"""Finds the records of a real run's attempts, also those of attempts that were killed or are running."""
+"""Finds the records of a training job's attempts, including killed and running attempts."""
 
 import json
 import platform
@@ -21,10 +21,14 @@ _SILENT_S: Final = 90.0
 
 
 def attempts_of(directory: Path) -> list[Path]:
-    """Return the records of a real run's attempts, the first one first; none where the folder is no real run's.
+    """Return the record directories of a training job's attempts, oldest first.
 
-    A killed attempt's is rebuilt from its journal. It goes to a hidden folder and the journal stays, so a driver
-    that is alive after all, or resumes meanwhile, is not disturbed. Raises UserError if there is no record.
+    A killed attempt's record is rebuilt from its journal into a hidden folder. The journal is kept, so a
+    driver that is still alive or resumes meanwhile is not disturbed. Return [] if `directory` is not a
+    training job's.
+
+    Raises:
+        UserError: If the job has no record.
     """
     journals = attempts.journals_in(directory / ATTEMPTS)
     if journals and not _has_driver(directory):
@@ -35,7 +39,10 @@ def attempts_of(directory: Path) -> list[Path]:
 
 
 def _has_driver(directory: Path) -> bool:
-    """The folder's lock tells on the driver's own host; many file systems hide it from others."""
+    """Return whether the job's driver process is still running.
+
+    Many file systems show the lock only on the driver's own host, so other hosts check the heartbeat.
+    """
     with suppress(OSError):
         if is_in_use(directory / attempts.LOCK_FILE):
             return True
@@ -53,15 +60,15 @@ def _recover(name: str, journal: Path) -> None:
         if record.is_dir():
             return
         record.parent.mkdir(parents=True, exist_ok=True)
-        draft = Path(tempfile.mkdtemp(dir=record.parent))  # another reader may be at work too
+        draft = Path(tempfile.mkdtemp(dir=record.parent))  # Another reader may be rebuilding too.
         try:
             rebuild(journal, draft / name)
-            with suppress(OSError):  # the journal was empty, or the other reader was faster
+            with suppress(OSError):  # The journal was empty, or another reader finished first.
                 (draft / name).rename(record)
         finally:
             shutil.rmtree(draft, ignore_errors=True)
     except FileNotFoundError:
-        return  # a resumed run has made the record meanwhile
+        return  # A resumed run has rebuilt the record meanwhile.
     except OSError as error:
         raise UserError(
             f"{journal.parent}: the record of killed attempt {name} cannot be written ({error.strerror}); copy "
@@ -70,9 +77,12 @@ def _recover(name: str, journal: Path) -> None:
 
 
 def last_attempt(directory: Path) -> Path:
-    """The last attempt where the folder is a real run's, else the folder itself. Raises UserError.
+    """Return the record of a training job's latest attempt, or `directory` if it is not such a job.
 
-    A running attempt counts from its first whole step on.
+    A running attempt is readable once it has completed a train step.
+
+    Raises:
+        UserError: If the job has no readable record.
     """
     journals = attempts.journals_in(directory / ATTEMPTS)
     has_driver = bool(journals) and _has_driver(directory)
@@ -87,7 +97,8 @@ def last_attempt(directory: Path) -> Path:
         except FileNotFoundError:
             if journals[name].exists():
                 raise
-            return last_attempt(directory)  # The attempt has ended meanwhile, or a resume has recovered it.
-    if has_driver:  # Its journal has no step yet.
+            # The attempt has ended meanwhile, or a resumed run has recovered it.
+            return last_attempt(directory)
+    if has_driver:  # The journal has no train step yet.
         raise UserError("no step has finished yet", place=directory, fix="try again after the first")
     return (attempts.attempts_of(directory) or [directory])[-1]

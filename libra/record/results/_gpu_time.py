@@ -1,5 +1,5 @@
 # pyright: standard
-"""Splits the GPU time of runs by what it was spent on."""
+"""Breaks down the GPU time of runs by activity."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from libra.record.derived.gpu_time import gpu_time
 from libra.record.reader import Run
 
-if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
+if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
 
 GPU_PARTS: Final = {
@@ -25,11 +25,13 @@ GPU_PARTS: Final = {
     "transitions": "gpu_transition_share",
     "unassigned": "gpu_idle_share",
 }
-"""The parts of GPU time as shown. `generation` replaces the three before it where a record cannot split it."""
+"""The metric behind each displayed category of GPU time. `generation` replaces `decode`, `prefill` and
+`recompute` if a record cannot separate them.
+"""
 
 
 def run_metrics(run: Run) -> dict[str, float]:
-    """The summary, with the GPU time of a record that is older than those metrics."""
+    """Return a run's summary metrics, computing the GPU time metrics if the record predates them."""
     if "gpu_time_s" in run.summary or run.manifest["level"] != "full":
         return run.summary
     from libra.record.frames import frame_columns
@@ -40,7 +42,7 @@ def run_metrics(run: Run) -> dict[str, float]:
 
 
 def gpu_seconds(runs: Sequence[Run]) -> dict[str, float]:
-    """Mean GPU seconds of each part over some runs; empty where their records do not tell."""
+    """Return the mean GPU seconds per activity over the runs, or {} if their records lack the data."""
     import pandas as pd
 
     frame: Frame = pd.DataFrame([run_metrics(run) for run in runs]).reindex(
@@ -53,7 +55,7 @@ def gpu_seconds(runs: Sequence[Run]) -> dict[str, float]:
 
 
 def gpu_time_frame(arms: Mapping[str, Sequence[Run]]) -> Frame:
-    """GPU seconds with a row per arm and a column per part that any of them spent time on."""
+    """Return mean GPU seconds, with a row per named group of runs and a column per nonzero activity."""
     import pandas as pd
 
     known = {name: seconds for name, runs in arms.items() if (seconds := gpu_seconds(runs))}
@@ -62,12 +64,12 @@ def gpu_time_frame(arms: Mapping[str, Sequence[Run]]) -> Frame:
 
 
 def gpu_time_unit(frame: Frame) -> tuple[str, float]:
-    """The unit in which to show a `gpu_time_frame`, and its length in seconds."""
+    """Return the display unit for a `gpu_time_frame`, as its name and its length in seconds."""
     return unit_for(frame.sum(axis=1).max())
 
 
 def unit_for(largest_s: float) -> tuple[str, float]:
-    """The unit in which to show GPU times of up to this many seconds, and its length in seconds."""
+    """Return the display unit for GPU times up to `largest_s`, as its name and its length in seconds."""
     for unit, unit_s in (("GPU-h", 3600.0), ("GPU-min", 60.0)):
         if largest_s >= 20 * unit_s:
             return unit, unit_s

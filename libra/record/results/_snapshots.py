@@ -1,6 +1,7 @@
-"""A reader's own record of an attempt that has only a journal so far.
+"""Builds a temporary run record for an attempt that so far has only a write-ahead journal.
 
-It lies in a temporary folder, so reading writes nothing into the run's, and a resume removes nothing from under it.
+The record goes into a temporary folder, so reading never writes to the run's directory, and resuming the run
+cannot delete files that a reader is using.
 """
 
 import atexit
@@ -13,20 +14,24 @@ from libra.core.errors import UserError
 from libra.record._journal import last_train_step, rebuild
 
 temporary_folders: Final[set[Path]] = set()
-"""The folders that go when their results do, which would take a report with them."""
+"""Temporary folders that are deleted along with their result objects, so reports must not be written there."""
 _made: Final[dict[tuple[Path, bytes, int | None], Path]] = {}
 
 
 def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
-    """Return the record of a journal, which lasts as long as this process.
+    """Rebuild a run record from a journal, in a folder that lasts until this process exits.
 
-    That of a running attempt ends with its last whole step, and is None before the first. Raises UserError, and
-    FileNotFoundError if the attempt's own record has just replaced the journal.
+    For a running attempt, the record ends at the last complete train step. Return None if there is no such
+    step yet.
+
+    Raises:
+        UserError: If the record cannot be built.
+        FileNotFoundError: If the attempt's final record has just replaced the journal.
     """
     seq, line = last_train_step(journal)
     if is_running and not line:
         return None
-    # The step's line has its times, which tell this run from a later one in the same folder.
+    # The step's line contains timestamps, which distinguish this run from a later one in the same folder.
     key = journal.resolve(), line, None if is_running else journal.stat().st_size
     if key not in _made:
         try:

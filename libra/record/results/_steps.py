@@ -9,10 +9,10 @@ _STRAGGLER = ["trajectory_id", "prompt_id", "output_tokens", "num_turns", "start
 
 
 def stragglers(trajectories: Frame, train_steps: Frame) -> Frame:
-    """Return a row for each train step, with the trajectory of its batch that finished last.
+    """Return a row for each train step, describing the last trajectory of its batch to finish.
 
-    batch_started_s, batch_p90_s: when the first of the batch started, and when 90 % had finished. Without a train
-    step, all finished trajectories are the batch of step 0.
+    The columns `batch_started_s` and `batch_p90_s` give when the batch's first trajectory started and when 90
+    % had finished. In a run without train steps, all finished trajectories form the batch of step 0.
     """
     finished = trajectories[trajectories["finished_s"].notna()]
     batches = finished[finished["place"] == "trained"] if len(train_steps) else finished.assign(train_step=0)
@@ -26,7 +26,7 @@ def stragglers(trajectories: Frame, train_steps: Frame) -> Frame:
 
 
 def decisions(actions: Frame) -> Frame:
-    """Count a run's actions by policy, type and reason. Numbers in a reason become N, so that like reasons merge."""
+    """Count a run's actions by policy, type and reason, merging reasons that differ only in numbers."""
     columns = {
         "policy": actions.get("policy", pd.Series(index=actions.index, dtype=object)),
         "action": actions["type"],
@@ -40,5 +40,5 @@ def decisions(actions: Frame) -> Frame:
 
 
 def without_numbers(reasons: Frame) -> Frame:
-    """Replace each number in the reasons by N."""
+    """Replace each number in the reason strings with `N`."""
     return reasons.str.replace(r"(?<![A-Za-z_])\d+([.,]\d+)*", "N", regex=True)

@@ -1,5 +1,5 @@
 # pyright: standard
-"""The tables, metrics and plots of one record."""
+"""The tables, metrics and plots of one recorded run."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,11 +25,14 @@ from libra.record.results._steps import decisions, stragglers
 
 
 class RecordedRun:
-    """What the results of `sim.run` and `executor.run` have in common. Tables are read when they are asked for.
+    """The tables, metrics and plots of a recorded run, common to `sim.run` and `executor.run` results.
 
-    `turns`, `trajectories`, `train_steps`, `replicas` and `plans` are the frames of `libra.record.schema`; they and
-    the plots raise UserError for a run that was recorded as a summary only. Opening raises UserError for a
-    directory that is no run.
+    Tables are loaded on demand. `libra.record.schema` defines the columns of `turns`, `trajectories`,
+    `train_steps`, `replicas` and `plans`. These tables and the plots raise `UserError` if only a summary was
+    recorded.
+
+    Raises:
+        UserError: If `run_dir` does not contain a run.
     """
 
     def __init__(self, run_dir: Path | str) -> None:
@@ -37,98 +40,108 @@ class RecordedRun:
 
     @property
     def directory(self) -> Path:
-        """Where the run lies."""
+        """The directory that contains the run's record."""
         return self.record.directory
 
     @property
     def manifest(self) -> dict[str, Any]:
-        """Configuration, seed, commit, package versions: `libra.record.manifest`."""
+        """The run's config, seed, commit and package versions (see `libra.record.manifest`)."""
         return self.record.manifest
 
     @property
     def is_full(self) -> bool:
-        """Whether the run has its tables."""
+        """Whether the run was recorded with full tables, and not only a summary."""
         return self.manifest.get("level") == "full"
 
     @property
     def name(self) -> str:
-        """Name of the experiment, else of the directory."""
+        """The experiment's name from the config, or else the directory's name."""
         return str(self.manifest.get("config", {}).get("name") or self.directory.name)
 
     @property
     def turns(self) -> Frame:
-        """One row per turn and attempt."""
+        """A table with one row for each attempt at a generation turn."""
         return self.record.turns
 
     @property
     def trajectories(self) -> Frame:
-        """One row per trajectory."""
+        """A table with one row per trajectory."""
         return self.record.trajectories
 
     @property
     def train_steps(self) -> Frame:
-        """One row per optimizer step."""
+        """A table with one row per optimizer step."""
         return self.record.train_steps
 
     @property
     def replicas(self) -> Frame:
-        """One row per replica."""
+        """A table with one row per rollout replica."""
         return self.record.replicas
 
     @property
     def plans(self) -> Frame:
-        """One row per search for a plan."""
+        """A table with one row per search for a GPU allocation plan."""
         return self.record.plans
 
     @property
     def loads(self) -> Frame:
-        """Weight loads: replica_id, started_s, finished_s."""
+        """A table of the replicas' weight loads, with columns `replica_id`, `started_s` and `finished_s`."""
         return weight_loads(self.record.events)
 
     @property
     def outages(self) -> Frame:
-        """When replicas were down: replica_id, started_s, finished_s."""
+        """A table of replica downtime, with columns `replica_id`, `started_s` and `finished_s`."""
         return outages(self.record.events)
 
     @property
     def stragglers(self) -> Frame:
-        """One row per train step, with the trajectory of its batch that finished last."""
+        """A table with one row per train step, describing the last trajectory of its batch to finish."""
         return stragglers(self.trajectories, self.train_steps)
 
     @property
     def moves(self) -> Frame:
-        """One row per change of replica: t_s, trajectory_id, source, target, and the policy with its reason."""
+        """A table with one row for each move of a trajectory to another replica.
+
+        The columns are `t_s`, `trajectory_id`, `source`, `target`, and the responsible policy with its
+        reason.
+        """
         return moves(self.record.actions)
 
     @property
     def decisions(self) -> Frame:
-        """How often each policy took each action for each reason. Records before 0.4 name no policy."""
+        """A table of action counts by scheduling policy, action type and reason.
+
+        The policy is empty in records from before version 0.4.
+        """
         return decisions(self.record.actions)
 
     @property
     def summary(self) -> pd.Series:
-        """The figures of the run by metric name (`libra.record._summary.metrics.METRICS`), in their units."""
+        """The run's summary metrics by name, in the units of `libra.record._summary.metrics.METRICS`."""
         return pd.Series(self.record.summary, name=self.name, dtype="float64")
 
     @property
     def sources(self) -> Frame:
-        """One row per data source, with its shares, staleness, drops, length and reward; empty for a single one."""
+        """A table of each data source's sample fractions, staleness, drops, length and reward.
+
+        It is empty if the run has only one data source.
+        """
         columns = {metric: by_source(self.record.summary, metric) for metric in BY_SOURCE}
         return pd.DataFrame(columns, dtype="float64").rename_axis("data_source")
 
     def gpu_time(self) -> Frame:
-        """One row of GPU seconds, with a column for each thing that they were spent on."""
+        """Return a one-row table of GPU seconds, with a column for each activity."""
         return gpu_time_frame({self.name: [self.record]})
 
     def plot_gpu_time(self, *, ax: Axes | None = None) -> Figure:
-        """`gpu_time` as a stacked bar."""
+        """Plot the run's GPU time by activity as a stacked bar."""
         frame = self.gpu_time()
         return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
 
     def plot_gantt(
         self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None
     ) -> Figure:
-        """Turns by replica over time."""
+        """Plot a Gantt chart of the turns on each replica."""
         if not isinstance(colour, str) or colour not in get_args(Colour):
             refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
         check_window(window_s)
@@ -144,19 +157,19 @@ class RecordedRun:
         )
 
     def plot_steps(self, *, window_s: tuple[float, float] | None = None, ax: Axes | None = None) -> Figure:
-        """Each replica's load over time, the trainer's work, and each step's straggler with its moves."""
+        """Plot replica load, trainer activity, and each step's straggler and its migrations over time."""
         return plot_steps({self.name: self.record}, window_s=window_s, ax=ax)
 
     def plot_utilisation(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Use of the GPUs of each TP degree over time."""
+        """Plot rollout GPU utilisation over time for each TP size."""
         return plot_utilisation(self.turns, self.replicas, self.loads, self.outages, ax=ax)
 
     def plot_pools(self, *, ax: Axes | None = None) -> Figure:
-        """Who has the GPUs over time."""
+        """Plot the number of GPUs in each role, such as training or rollout, over time."""
         return plot_pools(self.record.pools, self.record.plans, self.record.end_s, ax=ax)
 
     def plot_latency_cdf(self, *, ax: Axes | None = None) -> Figure:
-        """Distribution of turn latency, by TP degree and of all turns."""
+        """Plot the CDF of turn latency, overall and for each TP size."""
         parts = {"all turns": turn_latencies(self.turns)}
         degrees = self.turns.groupby("tp", sort=True)
         if degrees.ngroups > 1:

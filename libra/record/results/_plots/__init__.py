@@ -1,1 +1,1 @@
-"""Plots of one run. `sim.results.plots` exports them, beside those of sweeps."""
+"""Plots of a single run, which `sim.results.plots` exports along with the plots of sweeps."""

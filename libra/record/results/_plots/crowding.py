@@ -1,5 +1,5 @@
 # pyright: standard
-"""Keeps the small texts of an axes apart when it is drawn, at whatever size its figure then has."""
+"""Prevents a plot's labels from overlapping, at whatever size the figure is drawn."""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -14,10 +14,13 @@ _SMALLEST_PT: Final = 4.5
 
 
 class Labels(Artist):
-    """The texts of one axes that have to give way. It draws nothing, and has its turn before them.
+    """An invisible artist that is drawn first, to shrink or hide the overlapping labels of one axes.
 
-    optional: those that are left out where they would cover another, each with the range of x that must hold it.
-    beside: those to the right of the rows. headings: those that span the axes. legend: its handles and labels.
+    Attributes:
+        optional: Texts to hide if they would overlap another, each with the x range that it must fit in.
+        beside: Texts to the right of the rows.
+        headings: Texts that span the axes.
+        legend: The legend's handles and labels.
     """
 
     zorder = -1
@@ -33,7 +36,7 @@ class Labels(Artist):
         self._hidden: list[Text] = []
 
     def draw(self, renderer: Any) -> None:
-        """Shrink the names of crowded rows, and hide the other texts that have no room."""
+        """Shrink crowded row labels, and hide the other texts that do not fit."""
         ax = self.axes
         assert isinstance(ax, Axes)
         for text in self._hidden:
@@ -59,7 +62,7 @@ class Labels(Artist):
         return fits
 
     def _thin_out(self, texts: Sequence[Text], renderer: Any) -> None:
-        """The earlier of two texts that touch stays."""
+        """Hide each text that overlaps an earlier visible one."""
         shown: list[Bbox] = []
         gap = renderer.points_to_pixels(1.5)
         for text in texts:
@@ -76,7 +79,7 @@ class Labels(Artist):
 
 
 def labels_of(ax: Axes) -> Labels:
-    """Return the axes' `Labels`, which it gets at the first call."""
+    """Return the `Labels` artist that manages the axes' texts, creating it on first use."""
     for artist in ax.artists:
         if isinstance(artist, Labels):
             return artist
@@ -85,13 +88,16 @@ def labels_of(ax: Axes) -> Labels:
 
 
 def _tick_labels(axis: Any) -> list[Text]:
-    """Return the labels that will be drawn, the major ones first. The public calls also give those out of view."""
+    """Return the tick labels that will be drawn, major ticks first.
+
+    This uses a private matplotlib method, because the public ones also return labels that are out of view.
+    """
     labels = (tick.label1 for tick in axis._update_ticks())
     return [each for each in labels if each.get_visible() and each.get_text()]
 
 
 def _shrink(column: Sequence[Text], renderer: Any) -> None:
-    """Give texts that stand above each other a font that is small enough to keep them apart."""
+    """Reduce the font size of vertically stacked texts so that they do not overlap."""
     boxes = sorted((text.get_window_extent(renderer) for text in column), key=lambda box: box.y0)
     shares = [
         (above.y0 + above.y1 - box.y0 - box.y1) / (box.height + above.height)

@@ -1,8 +1,8 @@
 # pyright: standard
-"""Draws labels in any script. matplotlib's own font lacks Chinese, for example, and would show empty boxes.
+"""Font fallback for plot labels in scripts that matplotlib's font lacks, such as Chinese.
 
-A missing character comes from an installed font. If no font has it, a bitmap shows its code point, as in ⟨957F⟩,
-and an SVG file keeps the character for its viewer to draw.
+A missing character is taken from an installed font, instead of appearing as an empty box. If no font has it,
+a bitmap shows its code point, as in ⟨957F⟩, and an SVG file keeps the character for the viewer to draw.
 """
 
 import re
@@ -15,16 +15,16 @@ from matplotlib.ft2font import FT2Font
 from matplotlib.text import Text
 
 DEFAULT_FAMILY: Final = "DejaVu Sans"
-"""It comes with matplotlib, so every machine has it."""
+"""The default font, which ships with matplotlib and is therefore available on every machine."""
 
 
 def legible(text: str) -> str:
-    """`text` with the code point of every character that no installed font can draw."""
+    """Replace each character that no installed font can draw with its code point, as in ⟨957F⟩."""
     return "".join(char if char == "\n" or _family_of(char) else f"⟨{ord(char):04X}⟩" for char in text)
 
 
 def restore_characters(svg: str) -> str:
-    """Undo `legible` for printable characters."""
+    """Turn the code point placeholders from `legible` back into characters, if they are printable."""
 
     def restored(found: re.Match[str]) -> str:
         char = chr(int(found[1], 16))
@@ -34,7 +34,7 @@ def restore_characters(svg: str) -> str:
 
 
 def use_fallback_fonts(figure: Figure) -> None:
-    """Add to each text the fonts that its characters need."""
+    """Add fallback fonts to each text in the figure that has characters the default font lacks."""
     for text in figure.findobj(Text):
         families = {_family_of(char) for char in text.get_text()} - {DEFAULT_FAMILY, ""}
         if families:
@@ -44,7 +44,7 @@ def use_fallback_fonts(figure: Figure) -> None:
 
 @cache
 def _family_of(char: str) -> str:
-    """The font family that draws a character; empty if there is none."""
+    """Return a font family that can draw the character, or an empty string if there is none."""
     if not char.isprintable() and not char.isspace():
         return ""
     default = font_manager.get_font(font_manager.findfont(DEFAULT_FAMILY))
@@ -57,18 +57,21 @@ def _family_of(char: str) -> str:
                 _register(path)
                 return font.family_name
         except (OSError, RuntimeError):
-            continue  # a font that FreeType cannot read
+            continue  # FreeType cannot read this font.
     return ""
 
 
 def _is_placeholder(font: FT2Font) -> bool:
-    """A last-resort font has a box for every character."""
+    """Return whether this is a last-resort font, which draws a box for every character."""
     return "lastresort" in font.family_name.lower().replace(" ", "")
 
 
 @cache
 def _installed_fonts() -> list[str]:
-    """Regular faces first. matplotlib's own list is a cache, which lacks the fonts that were installed since."""
+    """Return the paths of the system's fonts, regular faces first.
+
+    matplotlib's own font list is cached, and so misses recently installed fonts.
+    """
     return sorted(font_manager.findSystemFonts(), key=lambda path: ("regular" not in path.lower(), path))
 
 

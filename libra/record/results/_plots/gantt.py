@@ -1,10 +1,11 @@
 # pyright: standard
-"""Who runs where and when: turns on the lanes of their replica, tool waits as the gaps between them.
+"""A Gantt chart of the turns on each rollout replica.
 
-A trajectory keeps its lane on a replica from its first turn there to its last, so a gap inside a lane is a tool
-call, and white at the end of a replica is a replica out of work. What is too much to draw is left out by a rule
-that the figure states: every n-th trajectory, some replicas of each TP degree, a window of time. Each train
-step's straggler is always drawn.
+A trajectory keeps one lane on a replica from its first turn there to its last. A gap inside a lane is
+therefore a tool call, and blank space at the end means that the replica ran out of work.
+
+Large runs are reduced to every n-th trajectory, some replicas of each TP size, and a time window, as noted on
+the figure. Sampling always keeps each train step's straggler.
 """
 
 from collections.abc import Collection
@@ -41,20 +42,26 @@ from libra.record.results._steps import stragglers
 Colour: TypeAlias = Literal["age", "group"]
 
 MAX_BARS: Final = 300
-"""Bars of a replica."""
+"""The maximum number of bars to draw for one replica."""
 MAX_LANES: Final = 16
 MAX_REPLICAS: Final = 12
 BARS_ACROSS: Final = 250
-"""Median turns that fit into the window: less and the bars are thinner than a dot."""
+"""The default time window, in median turn durations. In a longer one, bars would be thinner than a pixel."""
 _LANE_IN: Final = 0.062
 _GAP: Final = 1.6
 MAX_VECTOR_BARS: Final = 2_000
-"""An SVG file holds more bars as one bitmap."""
+"""The number of bars above which an SVG file embeds them as a single bitmap."""
 
 
 @dataclass(frozen=True, slots=True)
 class GanttSample:
-    """What is drawn. turns: with column lane; window_s: (begin, end); remark: what was left out, in words."""
+    """The subset of a run that is drawn in a Gantt chart.
+
+    Attributes:
+        turns: The selected turns, with an added `lane` column.
+        window_s: The start and end of the time window.
+        remark: A caption that describes the sampling.
+    """
 
     turns: Frame
     replicas: Frame
@@ -65,7 +72,11 @@ class GanttSample:
 def sample_turns(
     turns: Frame, replicas: Frame, window_s: tuple[float, float] | None = None, always: Collection[int] = ()
 ) -> GanttSample:
-    """Choose what fits and give every trajectory a lane on each of its replicas. always: these trajectories stay."""
+    """Select the turns that fit in the chart, and give each trajectory a lane on each of its replicas.
+
+    Args:
+        always: The IDs of trajectories that sampling must keep.
+    """
     needed: Frame = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
     shown = _some_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
@@ -74,7 +85,8 @@ def sample_turns(
     known = known[known["replica_id"].isin(shown["replica_id"])]
     first, last = window_s or _window(known, end_s)
     known = known[(known["finished_s"] >= first) & (known["submitted_s"] <= last)]
-    # By first replica and then by time, so that every n-th is spread over both, also under round robin.
+    # Sort by first replica and then by time, so that the sample is spread over both, even with round-robin
+    # routing.
     firsts = known.sort_values("submitted_s", kind="stable").drop_duplicates("trajectory_id")
     ids = firsts.sort_values("replica_id", kind="stable")["trajectory_id"].to_numpy()
     stride, kept = 1, known.assign(lane=0)
@@ -102,14 +114,14 @@ def _some_replicas(replicas: Frame, always: Frame) -> Frame:
     ordered = replicas.sort_values(["tp", "replica_id"], ascending=[False, True], kind="stable")
     if len(ordered) <= MAX_REPLICAS:
         return ordered
-    # Evenly over the order by TP degree, and the first of each degree in any case.
+    # Pick evenly from the replicas sorted by TP size, and always include the first of each size.
     picked = set(np.linspace(0, len(ordered) - 1, MAX_REPLICAS).astype(int).tolist())
     firsts = ~ordered.duplicated("tp").to_numpy() | np.isin(ordered["replica_id"], always)
     return ordered[[i in picked or bool(firsts[i]) for i in range(len(ordered))]]
 
 
 def _window(turns: Frame, end_s: float) -> tuple[float, float]:
-    """The whole run, or as much of its middle as lets single turns be seen."""
+    """Return the time window to draw: the whole run, or a middle part short enough to show single turns."""
     length = BARS_ACROSS * float((turns["finished_s"] - turns["begin_s"]).median()) if len(turns) else end_s
     if not 0.0 < length < 0.8 * end_s:
         return 0.0, end_s
@@ -118,7 +130,7 @@ def _window(turns: Frame, end_s: float) -> tuple[float, float]:
 
 
 def _lanes(turns: Frame) -> npt.NDArray[np.int64]:
-    """Lane of each turn: the lowest that is free from the trajectory's first turn on the replica to its last."""
+    """Return each turn's lane, the lowest that is free for its trajectory's whole stay on the replica."""
     spans = turns.groupby(["replica_id", "trajectory_id"], sort=False).agg(
         begin=("submitted_s", "min"), end=("finished_s", "max")
     )
@@ -156,11 +168,12 @@ def plot_gantt(
     title: str = "",
     ax: Axes | None = None,
 ) -> Figure:
-    """Turns by replica (largest TP degree first), with the trainer on top where there is one.
+    """Plot a Gantt chart of turns by replica, largest TP size first, with any train steps on top.
 
-    `colour`: `age`, seconds since the trajectory started, or `group`, its prompt group. `window_s`: (begin,
-    end) to draw; by default as much of the run as lets single turns be seen. `loads`: weight loads
-    (`libra.record.results._plots.utilisation.weight_loads`).
+    Args:
+        loads: The weight loads, from `libra.record.results._plots.utilisation.weight_loads`.
+        colour: `age` colours by seconds since the trajectory started, and `group` by prompt group.
+        window_s: The start and end time. The default is the longest window in which single turns are visible.
     """
     last = [] if train_steps is None else stragglers(trajectories, train_steps)["trajectory_id"].tolist()
     sample = sample_turns(turns, replicas, window_s, last)
@@ -195,7 +208,7 @@ def plot_gantt(
 
 
 def _bases(sample: GanttSample) -> tuple[dict[int, tuple[float, int]], float]:
-    """First lane's y and number of lanes of each replica, and the height of all, in lanes."""
+    """Return each replica's starting y and number of lanes, and the total height in lanes."""
     most = sample.turns.groupby("replica_id")["lane"].max() if len(sample.turns) else {}
     at, bases = 0.0, {}
     for replica_id in sample.replicas["replica_id"]:
@@ -208,7 +221,7 @@ def _bases(sample: GanttSample) -> tuple[dict[int, tuple[float, int]], float]:
 def _boxes(
     start: npt.NDArray[np.float64], end: npt.NDArray[np.float64], low: npt.NDArray[np.float64], height: float
 ) -> Any:
-    """Corners of rectangles, (n, 4, 2)."""
+    """Return the corners of n rectangles as an array of shape (n, 4, 2)."""
     high = low + height
     return np.stack(
         [np.stack(corner, axis=-1) for corner in ((start, low), (end, low), (end, high), (start, high))],
@@ -269,7 +282,10 @@ def _draw_loads(ax: Axes, sample: GanttSample, loads: Frame, bases: dict[int, tu
 
 
 def _draw_absences(ax: Axes, sample: GanttSample, bases: dict[int, tuple[float, int]]) -> bool:
-    """Before a replica came and after it was stopped, if that is long enough to be seen; whether there was any."""
+    """Shade the time before each replica started and after it stopped, if long enough to be visible.
+
+    Return whether anything was drawn.
+    """
     first, last = sample.window_s
     seen_s, drawn = (last - first) / 200, False
     for replica in sample.replicas.itertuples(index=False):

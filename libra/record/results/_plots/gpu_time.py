@@ -1,5 +1,5 @@
 # pyright: standard
-"""Plots where the GPU time went, as one stacked bar for each arm."""
+"""Plots GPU time by activity, as one stacked bar for each run or sweep variant."""
 
 from typing import Final
 
@@ -34,7 +34,7 @@ _COLOURS: Final = {
     "transitions": (PALETTE[1], "black"),
     "unassigned": ("#4D4D4D", "white"),
 }
-"""Fill and text colour of each part. Training, generation and weight loads look as in the other figures."""
+"""The fill and text colour of each activity. Training, generation and weight loads match the other plots."""
 _LABELLED_SHARE: Final = 0.05
 
 
@@ -42,7 +42,12 @@ _LABELLED_SHARE: Final = 0.05
 def plot_gpu_time(
     frame: Frame, unit: str = "GPU-s", unit_s: float = 1.0, *, ax: Axes | None = None
 ) -> Figure:
-    """`frame` has GPU seconds by arm and part, as from `SweepResult.gpu_time`; one `unit` is `unit_s` of them."""
+    """Plot GPU time by activity, as one stacked bar for each row of `frame`.
+
+    Args:
+        frame: GPU seconds by variant and activity, as from `SweepResult.gpu_time`.
+        unit_s: The length of the display unit `unit`, in GPU seconds.
+    """
     width = 9.0
     figure, ax = place(ax, width, 1.55 + 0.38 * max(1, len(frame)))
     if frame.empty:

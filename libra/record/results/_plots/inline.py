@@ -1,7 +1,8 @@
 # pyright: standard
-"""Shows the charts that a Jupyter cell has drawn when the cell ends, as pyplot's inline backend does.
+"""Displays a Jupyter cell's charts when the cell ends, as pyplot's inline backend does.
 
-Charts are not pyplot's, so `plt.show()` does not know them. One that the cell has displayed or exported is left out.
+The charts are not registered with pyplot, so `plt.show()` ignores them. Charts that the cell has already
+displayed or exported are skipped.
 """
 
 import sys
@@ -12,7 +13,7 @@ _pending: list[object] = []
 
 
 def show_after_cell(chart: object) -> None:
-    """Queue the chart. Outside a Jupyter kernel this does nothing."""
+    """Queue a chart for display when the current Jupyter cell ends. Do nothing outside Jupyter."""
     shell: Any = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
     if not hasattr(shell, "kernel") or chart in _pending:
         return
@@ -22,13 +23,13 @@ def show_after_cell(chart: object) -> None:
 
 
 def withdraw(chart: object) -> None:
-    """Take the chart out of the queue."""
+    """Remove a chart from the queue of charts to display when the cell ends."""
     if chart in _pending:
         _pending.remove(chart)
 
 
 def show(png: bytes) -> None:
-    """Display a picture now."""
+    """Display a PNG image in the notebook immediately."""
     display = import_module("IPython.display")
     display.display(display.Image(png))
 

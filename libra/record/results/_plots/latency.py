@@ -1,5 +1,5 @@
 # pyright: standard
-"""Turn latency: distribution functions, with the far tail on its own logarithmic scale."""
+"""Plots the CDF of turn latency, with the tail in a separate log-scale panel."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -26,11 +26,14 @@ from libra.record.results._plots.style import (
 )
 
 MAX_POINTS = 1_500
-"""Points of a drawn curve; more cannot be told apart."""
+"""The maximum number of points per curve. More would be indistinguishable."""
 
 
 def turn_latencies(turns: Frame) -> npt.NDArray[np.float64]:
-    """Seconds from ready (its tool has returned, its trajectory has started or arrived) to a finished turn's end."""
+    """Return each finished turn's latency in seconds, from becoming ready to its last token.
+
+    A turn is ready once the previous tool call has returned, or its trajectory has started or arrived.
+    """
     done = turns["status"] == "finished"
     latency = (turns.loc[done, "finished_s"] - turns.loc[done, "ready_s"]).to_numpy(dtype=np.float64)
     return latency[np.isfinite(latency)]
@@ -44,10 +47,10 @@ def plot_latency_cdf(
     colours: Mapping[str, str] | None = None,
     ax: Axes | None = None,
 ) -> Figure:
-    """Cumulative share of turns by latency in s, one curve per label.
+    """Plot the CDF of turn latency in seconds, with one curve per label.
 
-    Without `ax`, two panels: the distribution function, and the share of turns that took longer, on a
-    logarithmic scale (down to one turn), where arms that look alike at the median come apart.
+    Without `ax`, a second panel shows the fraction of slower turns on a log scale, down to a single turn. It
+    separates distributions that look alike at the median.
     """
     width = 9.0
     if ax is None:
@@ -65,7 +68,7 @@ def plot_latency_cdf(
     ):
         rank = _ranks(len(values))
         share = (rank + 1) / len(values)
-        # Later curves are thinner, so that one which coincides with an earlier one does not hide it.
+        # Later curves are thinner, so that they do not hide an identical earlier curve.
         style: dict[str, Any] = {
             "color": (colours or {}).get(label, colour),
             "linestyle": dash,
@@ -73,7 +76,7 @@ def plot_latency_cdf(
         }
         handles += body.plot(values[rank], share, label=label, **style)
         if tail is not None:
-            # The longest turn is exceeded by none; it is drawn at the share that it is itself.
+            # No turn exceeds the longest, so draw it at 1/n instead of 0.
             tail.plot(values[rank], np.maximum(1.0 - share, 1.0 / len(values)), **style)
     least = min(float(values[values > 0][0]) for values in known.values() if (values > 0).any())
     _axis(body, least)
@@ -107,7 +110,7 @@ def plot_latency_cdf(
 
 
 def _ranks(count: int) -> npt.NDArray[np.int64]:
-    """Ranks to draw: all of the last ones, evenly spaced before, so that the tail keeps every turn."""
+    """Return the indices of the sorted values to plot: every one in the tail, and an even sample before it."""
     if count <= MAX_POINTS:
         return np.arange(count)
     last = np.arange(count - MAX_POINTS // 2, count)

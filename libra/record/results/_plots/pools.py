@@ -1,5 +1,5 @@
 # pyright: standard
-"""Who has the GPUs over time: the trainer, replicas, nobody, or whoever is on the way."""
+"""Plots how many GPUs are training, in rollout, in transition or idle over time."""
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -32,9 +32,9 @@ _ROLES = (
 def plot_pools(
     pools: Frame, plans: Frame, end_s: float, *, title: str = "", ax: Axes | None = None
 ) -> Figure:
-    """GPUs by role up to `end_s` (s), exact, and a line for each plan that came into force.
+    """Plot the exact number of GPUs in each role up to `end_s`, with a line at each plan change.
 
-    `pools` and `plans` are the tables of a run.
+    `pools` and `plans` are the run's tables of those names.
     """
     width = 9.5
     figure, ax = place(ax, width, 3.0)

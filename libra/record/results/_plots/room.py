@@ -1,8 +1,8 @@
 # pyright: standard
-"""Wraps the titles, labels and legend of an axes to the width that it has in its figure.
+"""Wraps a plot's titles, labels and legend to the width available in the figure.
 
-A layout engine makes room for texts, but neither wraps them nor looks at the width of a title. Widths are in points,
-and are estimated from the texts alone, which saves laying the figure out twice.
+matplotlib's layout engines reserve space for texts, but neither wrap them nor consider a title's width.
+Widths are in points and are estimated from the texts alone, which avoids a second layout pass.
 """
 
 import re
@@ -25,37 +25,37 @@ POINTS_PER_INCH: Final = 72
 LINE: Final = 1.25
 """The height of a line of text, in font sizes."""
 _SLACK: Final = 1.06
-"""Hinted text on a screen is up to this much wider than its outline."""
+"""The largest factor by which hinted text on a screen is wider than its outline."""
 _PAD: Final = 5.0
 _ROW_SHARE, _SIDE_SHARE = 0.36, 0.24
-"""Of the width, the most that the names of rows take, and the texts beside the axes."""
+"""The maximum fractions of the width for the row labels and for the texts beside the axes."""
 _MOST_NAME_CHARACTERS: Final = 88
 _BREAKS: Final = (r"(?<= )(?!%)", r"(?<==)", r"(?<=[_/])|(?<=\.)(?=\D)", r"")
-"""Where a line may break, the best first: between words, before a value, inside a name, and anywhere."""
+"""Line break patterns in order of preference: between words, after `=`, at a separator in a name, and anywhere."""
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """An axes' part of the figure's width, and how much of that its decorations take on either side."""
+    """The width in points available to a subplot, and the margins that its labels take on each side."""
 
     width: float
     left: float
     right: float
 
     def for_text(self, align: str) -> float:
-        """Return the most that a text may measure if it is aligned with the axes in this way."""
+        """Return the maximum width in points of a text with the given alignment to the axes."""
         centre = (self.left + self.width - self.right) / 2
         spans = {"left": self.width - self.left, "right": self.width - self.right}
         return spans.get(align, 2 * min(centre, self.width - centre)) - _PAD
 
     @property
     def inside(self) -> float:
-        """The width of the axes itself."""
+        """The width of the plotting area in points, without the margins."""
         return self.width - self.left - self.right
 
 
 def share_of(ax: Axes) -> tuple[float, float, float]:
-    """Return the centre and the width of the columns that the axes has, and the height of its rows, as shares."""
+    """Return the horizontal centre, width and height of the axes' grid cell, as fractions of the figure."""
     spec = ax.get_subplotspec()
     if spec is None:
         box = ax.get_position()
@@ -67,25 +67,25 @@ def share_of(ax: Axes) -> tuple[float, float, float]:
         share = sum(widths[each] for each in spec.colspan) / sum(widths)
         start, width = sum(widths[: spec.colspan.start]) / sum(widths) + start * share, width * share
         height *= sum(heights[each] for each in spec.rowspan) / sum(heights)
-        spec = getattr(grid, "_subplot_spec", None)  # A nested grid has no public way to its parent.
+        spec = getattr(grid, "_subplot_spec", None)  # A nested grid has no public accessor for its parent.
     return start + width / 2, width, height
 
 
 def size_of(ax: Axes) -> tuple[float, float]:
-    """Return the width and the height of the axes' part of its figure."""
+    """Return the width and height of the axes' grid cell in points."""
     _, width, height = share_of(ax)
     box, scale = ax.figure.bbox, POINTS_PER_INCH / ax.figure.dpi
     return width * box.width * scale, height * box.height * scale
 
 
 def width_of(text: str, font: FontProperties) -> float:
-    """Return the width of a text's longest line."""
+    """Return the width of a text's longest line in points."""
     return max(_line_width(line, font.copy()) for line in text.split("\n"))
 
 
 @lru_cache(maxsize=4096)
 def _line_width(line: str, font: FontProperties) -> float:
-    # Other scripts come from other fonts, whose characters are at most as wide as they are high.
+    # Other scripts use fallback fonts, whose characters are at most as wide as they are high.
     known = "".join(char for char in line if ord(char) < 0x500 or char == "…")
     measured = (
         text_to_path.get_text_width_height_descent(known, font, ismath=False)[0] if known.strip() else 0.0
@@ -94,12 +94,12 @@ def _line_width(line: str, font: FontProperties) -> float:
 
 
 def wrapped(text: str, font: FontProperties, most: float) -> str:
-    """Return the text in lines of at most this width."""
+    """Return the text wrapped to lines of at most `most` points in width."""
     return "\n".join(part for line in text.split("\n") for part in _broken(line, font, most, _BREAKS))
 
 
 def _broken(line: str, font: FontProperties, most: float, breaks: Sequence[str]) -> list[str]:
-    """Break a line at the first kind of place, and a piece that is still too wide at the next kind."""
+    """Split a line at the first pattern in `breaks`, using later patterns for pieces that are still too wide."""
     if not breaks or width_of(line, font) <= most:
         return [line]
     lines = [""]
@@ -111,24 +111,24 @@ def _broken(line: str, font: FontProperties, most: float, breaks: Sequence[str])
 
 
 def wrap_text(text: Text, most: float) -> None:
-    """Wrap a text in place."""
+    """Wrap a matplotlib text in place to a width of at most `most` points."""
     text.set_text(wrapped(text.get_text(), text.get_fontproperties(), most))
 
 
 def height_of(text: Text) -> float:
-    """Return the height of a text's lines, or 0 for an empty one."""
+    """Return the total height of a text's lines in points, or 0 if it is empty."""
     return LINE * float(text.get_fontsize()) * len(text.get_text().splitlines())
 
 
 def row_names(ax: Axes, names: Sequence[str]) -> list[str]:
-    """Return the names of rows, wrapped so that they leave room for the axes."""
+    """Return the row labels, shortened and wrapped to leave space for the plot."""
     short = shortened(names, _MOST_NAME_CHARACTERS)
     font = FontProperties(size=mpl.rcParams["ytick.labelsize"])
     return [wrapped(short[name], font, _ROW_SHARE * size_of(ax)[0]) for name in names]
 
 
 def fit_labels(ax: Axes, beside: Sequence[Text], has_colour_bar: bool) -> Room:
-    """Wrap the labels of both axes and the texts beside the axes, and return the room that is left."""
+    """Wrap the x and y axis labels and the texts beside the plot, and return the resulting margins."""
     width, height = size_of(ax)
     em = float(mpl.rcParams["font.size"])
     for text in beside:
@@ -142,8 +142,8 @@ def fit_labels(ax: Axes, beside: Sequence[Text], has_colour_bar: bool) -> Room:
 
 
 def fit_titles(ax: Axes, room: Room) -> float:
-    """Put the note under the title unless both fit into one line. Returns the height that this adds."""
-    # Axes has public ways to the strings of its titles, but none to their artists.
+    """Move the right-hand note below the title unless both fit on one line, and return the added height."""
+    # `Axes` exposes the strings of its titles, but not their artists.
     note: Text = cast(Any, ax)._right_title
     title: Text = ax.title if ax.title.get_text() else cast(Any, ax)._left_title
     align = "center" if title is ax.title else "left"
@@ -153,14 +153,15 @@ def fit_titles(ax: Axes, room: Room) -> float:
         return 0.0
     wrap_text(title, room.for_text(align))
     wrap_text(note, room.for_text("right"))
-    lift_pt = height_of(note) + 0.3 * float(title.get_fontsize())  # Its descenders lie below its position.
+    # The title's descenders extend below its position.
+    lift_pt = height_of(note) + 0.3 * float(title.get_fontsize())
     lift = ScaledTranslation(0, lift_pt / POINTS_PER_INCH, ax.figure.dpi_scale_trans)
     title.set_transform(title.get_transform() + lift)
     return max(0.0, lift_pt + height_of(title) - LINE * float(title.get_fontsize()))
 
 
 def legend_columns(labels: Sequence[str], width: float) -> tuple[list[str], int]:
-    """Return the labels, wrapped if they must be, and the number of columns that gives the fewest rows."""
+    """Return the legend labels, wrapped if necessary, and the column count that gives the fewest rows."""
     font = FontProperties(size=mpl.rcParams["legend.fontsize"])
     em = font.get_size_in_points()
     handle = em * (mpl.rcParams["legend.handlelength"] + mpl.rcParams["legend.handletextpad"])
@@ -178,7 +179,7 @@ def legend_columns(labels: Sequence[str], width: float) -> tuple[list[str], int]
 
 
 def _columns(values: Sequence[float], count: int) -> list[Sequence[float]]:
-    """Split as a legend does, whose first columns have one entry more."""
+    """Split the values into columns as a legend does, with any extra entries in the first columns."""
     size, num_longer = divmod(len(values), count)
     ends = [number * size + min(number, num_longer) for number in range(count + 1)]
     return [values[start:end] for start, end in pairwise(ends)]

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Computes the rows of the picture of steps: each replica's requests over time, and who waited elsewhere."""
+"""Computes the time series for `plot_steps`: requests per replica, and trajectories waiting elsewhere."""
 
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -11,14 +11,20 @@ from libra.record.reader import Run
 from libra.record.results._plots.utilisation import Floats, outages, time_mean, weight_loads
 
 _MOST_REPLICA_ROWS: Final = 16
-"""More replicas share rows."""
+"""The maximum number of replica rows. Beyond it, several replicas are averaged into one row."""
 _VISIBLE_SHARE: Final = 0.02
-"""A row of waiting trajectories is drawn if it holds any for this share of the time."""
+"""The minimum fraction of time for which a row of waiting trajectories must be nonempty to be drawn."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Values by interval of time. count: of requests or trajectories. idle, loading: shares of the interval."""
+    """One row of the load timeline plot, with a value for each time bin.
+
+    Attributes:
+        count: The mean number of requests or trajectories.
+        idle: The fraction of the bin spent idle.
+        loading: The fraction of the bin spent loading weights.
+    """
 
     kind: Literal["replica", "router", "slots", "environment"]
     label: str
@@ -29,7 +35,10 @@ class Row:
 
 
 def replica_rows(run: Run, edges: Floats) -> list[Row]:
-    """Return a row for each replica, the largest first. Where several share one, it has their mean."""
+    """Return each replica's load over time, largest TP size first.
+
+    If there are too many replicas, each row is the mean of several.
+    """
     replicas = run.replicas.sort_values(["tp", "replica_id"], ascending=[False, True])
     turns = dict(iter(run.turns[["replica_id", "submitted_s", "finished_s"]].groupby("replica_id")))
     loads, away = weight_loads(run.events), outages(run.events)
@@ -47,7 +56,7 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def waiting_rows(run: Run, edges: Floats) -> list[Row]:
-    """Return the rows of trajectories that wait for a replica or a slot, and of those in their environments."""
+    """Return trajectory counts over time: waiting for a replica, waiting for a slot, and in an environment."""
     turns: Frame = run.turns
     started: Frame = run.trajectories.dropna(subset="started_s")
     called_s = turns["finished_s"].to_numpy(np.float64)
@@ -55,10 +64,10 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
     begins = np.concatenate([in_slot_s, started["started_s"]])
     lasts = np.concatenate([turns["tool_latency_s"], started["start_latency_s"]])
     ends = begins + np.nan_to_num(lasts)
-    # An environment that was started ahead takes less than its own latency.
+    # A prewarmed sandbox delays its trajectory by less than its start latency.
     first_ready = started["trajectory_id"].map(turns.groupby("trajectory_id")["ready_s"].min())
     ends[len(turns) :] = np.fmin(ends[len(turns) :], first_ready.to_numpy(np.float64))
-    # A turn that was aborted is ready again when that attempt ends.
+    # An aborted turn becomes ready again when the aborted attempt ends.
     ordered = turns.sort_values("submitted_s")
     before_s = ordered.groupby("trajectory_id")["finished_s"].shift()
     queued = ordered.assign(ready_s=np.fmax(ordered["ready_s"], before_s)).dropna(subset="ready_s")
@@ -74,7 +83,7 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def _other_slot_waits(run: Run, edges: Floats) -> Floats:
-    """Return the waits that belong to no turn: before a start, and before the reward of a whole group."""
+    """Return the mean number of trajectories per time bin that wait for a slot to start or for a group reward."""
     lives: Frame = run.trajectories.dropna(subset="life_s")
     turns: Frame = run.turns
     of_turns = turns.groupby([turns["tool_status"].notna(), "trajectory_id"])["slot_wait_s"].sum()
@@ -89,12 +98,12 @@ def _other_slot_waits(run: Run, edges: Floats) -> Floats:
 
 
 def is_visible(row: Row) -> bool:
-    """Return whether a row of waiting trajectories is worth its place."""
+    """Return whether a row of waiting trajectories is nonempty often enough to be drawn."""
     return bool((row.count >= 0.5).mean() >= _VISIBLE_SHARE)
 
 
 def _of_replica(replica: Frame, turns: Frame, loads: Frame, away: Frame, edges: Floats) -> list[Floats]:
-    """Return a replica's requests, its share of idle time, and its share of time in weight loads."""
+    """Return a replica's mean request count, idle fraction and weight-loading fraction per time bin."""
     own_loads, own_away = (each[each["replica_id"] == replica.replica_id] for each in (loads, away))
     there = time_mean(np.array([replica.ready_s]), np.array([replica.end_s]), edges)
     there -= _mean(own_away[own_away["started_s"] < replica.end_s], "started_s", "finished_s", edges)

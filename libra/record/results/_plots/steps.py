@@ -1,7 +1,7 @@
 # pyright: standard
-"""Plots why runs took as long as they did: each replica's load, the trainer's work, and every step's straggler.
+"""Plots what determined a run's duration: replica load, trainer activity and each step's straggler.
 
-All runs share the axis of time and the scale of the loads.
+All runs in a figure share the time axis and the load scale.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,11 +29,11 @@ from libra.record.results._steps import stragglers, without_numbers
 _WIDTH_IN: Final = 9.5
 _NUM_BINS: Final = 900
 _MOST_LABELLED: Final = 12
-"""With more steps in view, the picture leaves out their numbers and the lengths of their stragglers."""
+"""The maximum number of visible steps for which step numbers and straggler lengths are labelled."""
 _HEIGHT: Final = 0.86
-"""Of a full row. Row n lies between n and n + 1, with the trainer's as row 0."""
+"""The height of a full row. Row n spans y = n to n + 1, and row 0 is the trainer."""
 _LINE: Final = 0.2
-"""How far the straggler's line is above the floor of its row."""
+"""The height of the straggler's line above the bottom of its row."""
 _FILLS: Final = {"replica": PALETTE[5], "router": PALETTE[3], "slots": PALETTE[1], "environment": "#B5A36A"}
 _IDLE: Final = "#FBD9A5"
 _TRAINER: Final = {
@@ -43,7 +43,7 @@ _TRAINER: Final = {
     "resizing": MUTED,
 }
 _MOVES: Final = (PALETTE[4], "#7B3294", "#8C6D1F")
-"""The colours of the most frequent reasons. Other moves are grey."""
+"""The colours for the most frequent migration reasons. Other migrations are grey."""
 
 _ABOVE: Final[Any] = {"ha": "right", "va": "bottom"}
 _SPAN: Final = ["started_s", "finished_s"]
@@ -55,7 +55,10 @@ _Legend = dict[str, Any]
 def plot_steps(
     runs: Mapping[str, Run], *, window_s: tuple[float, float] | None = None, ax: Any = None
 ) -> Figure:
-    """Draw a panel for each run, by its title."""
+    """Plot replica load, trainer activity and stragglers over time, in one panel per run.
+
+    The keys of `runs` are the panel titles.
+    """
     check_window(window_s)
     longest_s = max(run.end_s for run in runs.values()) or 1.0
     edges = np.linspace(*(window_s or (0.0, longest_s)), _NUM_BINS + 1)
@@ -81,7 +84,7 @@ def plot_steps(
 
 
 def _rows_of(runs: Sequence[Run], edges: Floats) -> list[list[Row]]:
-    """Return the rows of each run. A row of waiting trajectories is in all of them, or in none."""
+    """Return each run's plot rows, showing each kind of waiting row for all runs or for none."""
     waiting = [waiting_rows(run, edges) for run in runs]
     shown = {row.kind for each in waiting for row in each if is_visible(row)}
     return [
@@ -136,7 +139,7 @@ def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
 
 
 def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, legend: _Legend) -> None:
-    """Draw each step's last trajectory on the replicas that served it. It is dotted while it is on none."""
+    """Draw each step's slowest trajectory on the replicas that served it, dotted between its turns."""
     last = stragglers(run.trajectories, run.train_steps)
     turns: Frame = run.turns
     turns = turns[turns["trajectory_id"].isin(last["trajectory_id"])].sort_values("submitted_s")
@@ -168,7 +171,7 @@ def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, leg
 def _draw_moves(
     ax: Axes, run: Run, rows: Sequence[Row], moved: Frame, colours: Mapping[str, str], legend: _Legend
 ) -> None:
-    """Draw the stragglers' moves as lines between rows, and mark where every other move arrived."""
+    """Mark the destination of every migration, and draw the stragglers' migrations as lines between rows."""
     is_straggler = moved["trajectory_id"].isin(stragglers(run.trajectories, run.train_steps)["trajectory_id"])
     named = moved["reason"].where(moved["reason"].isin(list(colours)), "other reasons")
     for reason, own in moved.groupby(named):
@@ -198,6 +201,6 @@ def _heights(rows: Sequence[Row]) -> dict[int, float]:
 
 
 def _lines(ax: Axes, *columns: Any, **look: Any) -> None:
-    """Draw a line for each row of the four columns: x and y of its start, and of its end."""
+    """Draw line segments from four columns: start x, start y, end x and end y."""
     ends = np.column_stack([np.asarray(each, np.float64) for each in columns])
     ax.add_collection(LineCollection(list(ends.reshape(-1, 2, 2)), **look))

@@ -1,9 +1,9 @@
 # pyright: standard
-"""How every figure looks, and figures that show themselves in a notebook without pyplot.
+"""The shared plot style and layout helpers, and figures that display in notebooks without pyplot.
 
-Guarantees that drawing leaves matplotlib's global state as it was (no pyplot; settings hold for the drawing
-alone). A figure follows the user's own style, and has the house's only where that has matplotlib's defaults. A report
-has the house style alone, so equal figures give equal PNG bytes on one machine (no date, no version in the file).
+Drawing never changes matplotlib's global state: pyplot is unused, and settings apply only while drawing.
+Figures follow the user's style, and Libra's style replaces only matplotlib's defaults. Reports use Libra's
+style alone and embed no date or version, so equal figures give identical PNG bytes on one machine.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -33,8 +33,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 PALETTE: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#D55E00", "#56B4E9", "#000000", "#8C6D1F")
-"""M. Okabe and K. Ito, "Color Universal Design" (2008), told apart with any colour vision; yellow, too pale on
-white, is an ochre here."""
+"""The colour-blind-safe palette of M. Okabe and K. Ito, "Color Universal Design" (2008). Ochre replaces its
+yellow, which is too pale on white.
+"""
 LINES: Final = ("-", "--", "-.", ":")
 RUNNING, WAITING, PAUSED, IDLE = "#0072B2", "#E69F00", "#CC79A7", "#D9D9D9"
 MUTED: Final = "#555555"
@@ -44,7 +45,7 @@ _FONT_PT: Final = 9.0
 _NARROWEST_PANEL_IN: Final = 2.6
 
 _LOOK: Final[Any] = {
-    "font.family": [DEFAULT_FAMILY, "sans-serif"],  # the second is for viewers of SVG files
+    "font.family": [DEFAULT_FAMILY, "sans-serif"],  # The second entry is for SVG viewers.
     "font.size": _FONT_PT,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
@@ -56,14 +57,14 @@ _LOOK: Final[Any] = {
     "grid.color": "#E3E3E3",
     "grid.linewidth": 0.6,
 }
-"""For a figure of Libra's own, where the user's style has the default."""
+"""The rcParams for figures that Libra creates, each applied only if the user has not changed it."""
 _SIZES: Final = {
     "axes.titlesize": 10.0,
     "legend.fontsize": 8.5,
     "xtick.labelsize": 8.5,
     "ytick.labelsize": 8.5,
 }
-"""The same, in a font of the house's size."""
+"""The font sizes for figures that Libra creates, at the base size `_FONT_PT`. The user's settings override them."""
 _COMPACT: Final[Any] = {
     "legend.frameon": False,
     "legend.handlelength": 1.5,
@@ -74,12 +75,12 @@ _COMPACT: Final[Any] = {
     "legend.borderaxespad": 0.2,
     "axes.prop_cycle": cycler(color=PALETTE),
 }
-"""For the user's own figures too."""
+"""The legend and colour rcParams that also apply when drawing into the user's own figures."""
 _ALWAYS: Final[Any] = {
     "figure.autolayout": False,
     "figure.constrained_layout.use": False,
     "text.usetex": False,
-    "text.parse_math": False,  # labels are users' text, in which $ is a character
+    "text.parse_math": False,  # Labels are user text, in which $ is literal.
     "axes.formatter.use_mathtext": False,
     "svg.fonttype": "none",
     "svg.hashsalt": "libra",
@@ -87,7 +88,7 @@ _ALWAYS: Final[Any] = {
 
 
 class Chart(Figure):
-    """A figure that a notebook shows once: as a cell's last value, or when the cell ends."""
+    """A figure that a notebook displays once, either as a cell's last value or when the cell ends."""
 
     def _ipython_display_(self) -> None:
         inline.show(png_bytes(self))
@@ -97,7 +98,7 @@ class Chart(Figure):
 
 
 def styled(draw: Callable[P, R]) -> Callable[P, R]:
-    """Hold the settings while `draw` runs, and then fit the texts of its figure into their room."""
+    """Decorate a plot function to run with Libra's rcParams, and then wrap its figure's texts to fit."""
 
     @wraps(draw)
     def drawn(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -114,7 +115,7 @@ def styled(draw: Callable[P, R]) -> Callable[P, R]:
 
 
 def house_style(write: Callable[P, R]) -> Callable[P, R]:
-    """Set the user's style aside while `write` runs, for files that are the same whoever writes them."""
+    """Decorate a function to ignore the user's rcParams, so that its files look the same for everyone."""
 
     @wraps(write)
     def written(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -146,7 +147,7 @@ def _is_default(key: Any) -> bool:
 
 
 def _fit(figure: Figure) -> None:
-    """Wrap the texts of the axes that have just been drawn on. Libra's own figure grows by the further lines."""
+    """Wrap the texts of newly drawn axes, and make a figure that Libra created taller for the extra lines."""
     added = 0.0
     for ax in figure.axes:
         is_own = any(isinstance(artist, Labels) for artist in ax.artists)
@@ -164,7 +165,7 @@ def _fit(figure: Figure) -> None:
 
 
 def _wrapped_rows(ax: Axes, labels: Labels) -> float:
-    """Return the height that rows need for the lines of their texts, beyond the two that they usually have."""
+    """Return the extra height in points that the rows need for labels of more than two lines."""
     texts = [*(ax.get_yticklabels() if labels.has_named_rows else ()), *labels.beside]
     tallest = max(
         (room.height_of(text) - 2 * room.LINE * float(text.get_fontsize()) for text in texts), default=0
@@ -173,7 +174,10 @@ def _wrapped_rows(ax: Axes, labels: Labels) -> float:
 
 
 def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str]) -> float:
-    """Put the legend under Libra's own figure, or else under the axes. Returns the height of its further rows."""
+    """Add the legend below the figure if Libra created it, or else below the axes.
+
+    Return the extra figure height in points for legend rows after the first.
+    """
     if isinstance(figure, Chart):
         labels, columns = room.legend_columns(labels, figure.get_figwidth() * room.POINTS_PER_INCH)
         legend = figure.legend(handles, labels, loc="outside lower center", ncols=columns)
@@ -183,7 +187,7 @@ def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str])
     tick_pt = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points()
     pads_pt = sum(mpl.rcParams[key] for key in ("xtick.major.size", "xtick.major.pad", "axes.labelpad"))
     drop_in = (pads_pt + room.LINE * tick_pt + room.height_of(ax.xaxis.label)) / room.POINTS_PER_INCH
-    # It is centred in the axes' part of the figure, where the names of the rows leave it room too.
+    # Centre the legend in the axes' grid cell, so that it can also use the space below the row labels.
     under = blended_transform_factory(ax.figure.transSubfigure, ax.transAxes)
     under += ScaledTranslation(0, -drop_in, figure.dpi_scale_trans)
     anchor = (room.share_of(ax)[0], 0)
@@ -192,19 +196,19 @@ def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str])
 
 
 def figure_width(usual_in: float) -> float:
-    """The width of a new figure: that of the user's style, or else the usual one of this plot."""
+    """Return the width in inches for a new figure: the user's `figure.figsize` if set, or else `usual_in`."""
     return usual_in if _is_default("figure.figsize") else mpl.rcParams["figure.figsize"][0]
 
 
 def num_side_by_side(ax: Any, usual_in: float, most: int) -> int:
-    """How many panels fit beside each other in these axes, or in a new figure."""
+    """Return how many panels, from 1 to `most`, fit side by side in `ax` or in a new figure."""
     room_in = room.size_of(ax)[0] / room.POINTS_PER_INCH if isinstance(ax, Axes) else figure_width(usual_in)
     narrowest_in = _NARROWEST_PANEL_IN * mpl.rcParams["font.size"] / _FONT_PT
     return max(1, min(most, int(room_in / narrowest_in)))
 
 
 def new_chart(width_in: float, height_in: float) -> Chart:
-    """An empty figure, laid out so that nothing is cut off. The user's style can change its size in inches."""
+    """Create an empty figure with constrained layout, whose size the user's rcParams can override."""
     scale = mpl.rcParams["font.size"] / _FONT_PT
     figure = Chart(figsize=(figure_width(width_in), height_in * scale), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
@@ -212,7 +216,7 @@ def new_chart(width_in: float, height_in: float) -> Chart:
 
 
 def place(ax: Axes | None, width_in: float, height_in: float) -> tuple[Figure, Axes]:
-    """The caller's axes and their figure, or those of a new figure."""
+    """Return the figure and axes to draw on, creating both if `ax` is None."""
     if ax is None:
         figure = new_chart(width_in, height_in)
         labels_of(ax := figure.add_subplot())
@@ -228,9 +232,12 @@ def place(ax: Axes | None, width_in: float, height_in: float) -> tuple[Figure, A
 def panels(
     ax: Any, heights_in: Sequence[float], width_in: float, num_columns: int = 1
 ) -> tuple[Figure, list[Axes]]:
-    """Return a figure and its axes, row by row. ax: None, one for each panel, or one whose place they divide.
+    """Return a figure and a grid of axes in row-major order.
 
-    Panels that would be too narrow beside each other stand in one column.
+    Panels that would be too narrow side by side are stacked in one column.
+
+    Args:
+        ax: None for a new figure, one axes per panel, or a single axes to subdivide.
     """
     count = len(heights_in) * num_columns
     if num_side_by_side(ax, width_in, num_columns) < num_columns:
@@ -253,7 +260,7 @@ def panels(
 
 
 def _adopt(ax: Axes) -> None:
-    """The caller's axes were made under other settings, by which a `$` in a name would begin a formula."""
+    """Prepare a caller's axes for drawing, disabling math text so that `$` in a label stays literal."""
     labels_of(ax).is_fitted = False
     for text in ax.findobj(Text):
         text.set_parse_math(False)
@@ -261,7 +268,7 @@ def _adopt(ax: Axes) -> None:
 
 @styled
 def fix_layout(figure: Figure) -> None:
-    """Lay the figure out once and for all. While it has a layout engine, each file costs a second drawing."""
+    """Compute the figure's layout once and freeze it, because a layout engine adds a draw to every save."""
     if engine := figure.get_layout_engine():
         engine.execute(figure)
     figure.set_layout_engine(None)
@@ -269,7 +276,7 @@ def fix_layout(figure: Figure) -> None:
 
 @styled
 def png_bytes(figure: Figure) -> bytes:
-    """The figure as PNG."""
+    """Render the figure as PNG."""
     inline.withdraw(figure)
     out = BytesIO()
     figure.savefig(out, format="png", dpi=DPI, metadata={"Software": None})
@@ -278,7 +285,7 @@ def png_bytes(figure: Figure) -> bytes:
 
 @styled
 def svg_bytes(figure: Figure) -> bytes:
-    """The figure as SVG. Its text stays text, which the viewer draws with its own fonts."""
+    """Render the figure as SVG, keeping text as text for the viewer to draw with its own fonts."""
     inline.withdraw(figure)
     out = BytesIO()
     figure.savefig(out, format="svg", dpi=DPI, metadata={"Date": None, "Creator": None})
@@ -286,28 +293,28 @@ def svg_bytes(figure: Figure) -> bytes:
 
 
 def colours_of(names: Iterable[str]) -> dict[str, str]:
-    """A colour for each name by its position, so that figures of a subset can keep them."""
+    """Assign a colour to each name by position, so that plots of a subset can use the same colours."""
     return dict(zip(names, cycle(palette()), strict=False))
 
 
 def palette() -> Sequence[str]:
-    """The colours of the user's style, or else the house's."""
+    """Return the user's colour cycle if it is customized, or else Libra's palette."""
     own = [to_hex(each).upper() for each in mpl.rcParams["axes.prop_cycle"].by_key().get("color", ())]
     return own if own and not _is_default("axes.prop_cycle") else PALETTE
 
 
 def ink() -> str:
-    """The colour of the style's text, for marks that must stand out from its background."""
+    """Return the current style's text colour, for marks that must contrast with the background."""
     return to_hex(mpl.rcParams["text.color"])
 
 
 def muted() -> str:
-    """The colour of texts that matter less."""
+    """Return the grey for secondary text, chosen to suit a light or dark style."""
     return MUTED if sum(to_rgb(ink())) < 1.5 else IDLE
 
 
 def line_styles() -> Iterator[tuple[str, str]]:
-    """(colour, dash) pairs; the dash changes when the colours have all been used."""
+    """Yield (colour, dash) pairs endlessly, changing the dash each time the colours run out."""
     for dash in cycle(LINES):
         for colour in palette():
             yield colour, dash
@@ -316,40 +323,44 @@ def line_styles() -> Iterator[tuple[str, str]]:
 def legend_below(
     figure: Figure, handles: list[Any], labels: list[str], width_in: float, ax: Axes | None = None
 ) -> None:
-    """A legend under the axes, where it covers nothing, in as few rows as fit. It is made when the plot is done.
+    """Request a legend below the plot, where it covers nothing, in as few rows as fit.
 
-    ax: the axes that get the legend if the figure is the caller's, which may hold other plots. width_in: unused.
+    The legend is created when the plot function returns.
+
+    Args:
+        width_in: Unused.
+        ax: The axes that get the legend in a caller's figure, which may contain other plots.
     """
     labels_of(ax or figure.axes[0]).legend = handles, [legible(label) for label in labels]
 
 
 def label_rows(ax: Axes, positions: Iterable[float], names: Iterable[str]) -> None:
-    """Name the rows of a horizontal plot. Long names wrap, so that they leave room for the axes."""
+    """Label the rows of a horizontal plot, wrapping long names to leave space for the plot."""
     ax.set_yticks(list(positions), room.row_names(ax, [legible(name) for name in names]))
     ax.tick_params(axis="y", length=0)
     labels_of(ax).has_named_rows = True
 
 
 def beside(ax: Axes, position: float, text: str, **look: Any) -> None:
-    """A text to the right of a row."""
+    """Draw a text to the right of the row at y = `position`."""
     drawn = ax.text(1.01, position, text, transform=ax.get_yaxis_transform(), va="center", **look)
     labels_of(ax).beside.append(drawn)
 
 
 def optional(text: Text, span: tuple[float, float] | None = None) -> None:
-    """Leave this text out where it would cover another, or not fit into its axes or into this range of x."""
+    """Mark a text to be hidden if it overlaps another, or does not fit in its axes or the x range `span`."""
     assert isinstance(text.axes, Axes)
     text.set_in_layout(False)
     labels_of(text.axes).optional.append((text, span))
 
 
 def note(ax: Axes, text: str) -> None:
-    """A muted remark over the axes, right of the title or under it."""
+    """Add a grey note above the axes, to the right of the title or below it."""
     ax.set_title(text, loc="right", fontsize="small", fontweight="normal", color=muted())
 
 
 def empty(ax: Axes, text: str) -> None:
-    """Say in the axes why there is nothing to see."""
+    """Show a message in the centre of the axes that explains why there is nothing to plot."""
     said = ax.text(0.5, 0.5, text, transform=ax.transAxes, ha="center", va="center", color=muted())
     labels_of(ax).headings.append(said)
     ax.set_xticks([])

@@ -1,9 +1,9 @@
 # pyright: standard
-"""What the replicas of each TP degree do over time: share of their GPUs in use, and turns on them.
+"""Plots GPU utilisation and turn counts over time for the replicas of each TP size.
 
-Exact, not sampled: a turn counts as running from its first engine step to its last token and as waiting from
-its submission to that step; each drawn value is the mean over its interval of time. A failed attempt's first
-step is not recorded, so it counts as running from its submission. GPUs of a replica that is down are not there.
+Values are exact means over time bins, not samples. A turn is waiting from its submission to its first engine
+step, and then running until its last token. A failed attempt counts as running from its submission, because
+its first step is not recorded. The GPUs of a replica that is down are excluded.
 """
 
 from collections.abc import Iterator
@@ -37,15 +37,15 @@ NO_OUTAGES = NO_LOADS
 
 
 def weight_loads(events: Frame) -> Frame:
-    """Weight loads of the replicas, from the wide event table: replica_id, started_s, finished_s."""
+    """Extract the replicas' weight loads from the event table, as `replica_id`, `started_s` and `finished_s`."""
     loads = events[events["type"] == "WeightsLoaded"]
     return loads[["replica_id", "started_s", "finished_s"]].astype(np.float64).reset_index(drop=True)
 
 
 def outages(events: Frame) -> Frame:
-    """When replicas were down, from the wide event table: replica_id, started_s, finished_s.
+    """Extract replica downtime from the event table, as `replica_id`, `started_s` and `finished_s`.
 
-    From a loss or stop to the next time that the replica is ready, else to the end of the run.
+    An outage lasts from a loss or stop until the replica is ready again or the run ends.
     """
     known = events[events["type"].isin(["ReplicaReady", "ReplicaLost", "ReplicaStopped"])]
     rows: list[tuple[float, float, float]] = []
@@ -58,9 +58,10 @@ def outages(events: Frame) -> Frame:
 
 
 def time_mean(starts: Floats, ends: Floats, edges: Floats, cap: float = np.inf) -> Floats:
-    """Mean number of intervals [start, end) that are open, at most `cap` of them, between successive edges.
+    """Return the time-averaged number of active intervals [start, end) in each bin between `edges`.
 
-    Arrays in s; the result has one value less than `edges`. With cap 1 it is the covered share of time.
+    Times are in seconds, and the result has `len(edges) - 1` values. The count at any instant is capped at
+    `cap`, so a cap of 1 gives the fraction of time covered.
     """
     times = np.concatenate([starts, ends])
     order = np.argsort(times, kind="stable")
@@ -80,12 +81,17 @@ def utilisation(
     down: Frame = NO_OUTAGES,
     num_bins: int = NUM_BINS,
 ) -> Frame:
-    """Use of the replicas of each TP degree over time.
+    """Compute replica utilisation over time for each TP size.
 
-    Rows: tp, t_s (middle of the interval); running_share, paused_share, idle_share of the GPUs there at that
-    time (1 in all, nan when none is there); num_replicas: mean number there; num_running, num_waiting: mean turns on
-    all of them. paused (a weight load) needs `loads` (`weight_loads`), else that time counts as what it would be; so
-    do times without a replica between its lives and `down` (`outages`).
+    Args:
+        loads: The result of `weight_loads`. Without it, weight loads count as running or idle time.
+        down: The result of `outages`. Without it, replicas count as up between restarts.
+
+    Returns:
+        A row per `tp` and time bin, with its midpoint `t_s`. `running_share`, `paused_share` (loading
+            weights) and `idle_share` are fractions of the GPUs that are up. They sum to 1, or are NaN if none
+            is up. `num_replicas` is the mean number of replicas up, and `num_running` and `num_waiting` are
+            mean turn counts across all of them.
     """
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
     if not end_s > 0.0:
@@ -146,7 +152,7 @@ def plot_utilisation(
     title: str = "",
     ax: Any = None,
 ) -> Figure:
-    """A row per TP degree: left the use of its GPUs over time, right the turns running and waiting there."""
+    """Plot a row per TP size, with GPU utilisation on the left and running and waiting turns on the right."""
     frame = utilisation(turns, replicas, loads, down)
     degrees = sorted(frame["tp"].unique()) if len(frame) else []
     width = 9.5
@@ -178,7 +184,7 @@ def plot_utilisation(
 
 
 def _number(members: Frame, tp: int) -> str:
-    """`4 replicas, 8 GPUs`; of a changing plan the most that were there at a time."""
+    """Return a label such as `4 replicas, 8 GPUs`, using the peak count if it changed during the run."""
     came, left = members["ready_s"].to_numpy(np.float64), members["end_s"].to_numpy(np.float64)
     most = max(int(((came <= at) & (at < left)).sum()) for at in came)
     changed = "up to " if most < len(members) or left.min() < left.max() else ""
