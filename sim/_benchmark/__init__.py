@@ -1,1 +1,4 @@
-"""The benchmark: each method is one ordinary sweep over the setups of a fixed suite (docs/benchmark.md)."""
+"""A benchmark that compares scheduling methods on a fixed suite of scenarios.
+
+Each method runs as one ordinary sweep over the scenarios' GPU layouts. See docs/benchmark.md.
+"""

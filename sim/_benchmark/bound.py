@@ -1,4 +1,4 @@
-"""The most throughput that a scenario allows on one seed, whatever the method and the layout."""
+"""An upper bound on a benchmark scenario's throughput for one seed, under any method and GPU layout."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -17,12 +17,15 @@ from sim.model.world.plan import ReplicaPlan
 
 
 def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
-    """Return bounds on the makespan under any of the problem's replicas and trainers. Raises ValueError."""
+    """Return lower bounds on the makespan over all of the problem's rollout and trainer layouts.
+
+    Raises `ValueError` if the job cannot be bounded.
+    """
     world = build_world(resolved)
     assert world.cluster is not None
     replicas: list[ReplicaPlan] = []
     for cost in problem.replicas:
-        with suppress(UserError):  # Beside a colocated trainer, the smallest may have no room.
+        with suppress(UserError):  # Next to a colocated trainer, the smallest TP size may not fit.
             replicas.append(world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)))
     trainers = [
         TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
@@ -35,7 +38,7 @@ def bounds_of(resolved: Resolved, problem: Problem) -> SetupBounds:
 
 
 def least_makespan_s(resolved: Resolved) -> float:
-    """Return the bound for a method that may start environments ahead, or nan for a job that has none."""
+    """Return a lower bound on the makespan, allowing sandbox prewarming, or NaN if the job cannot be bounded."""
     problem = problem_of(resolved)
     sizes = {
         "train_tp_size": 0,
@@ -48,5 +51,5 @@ def least_makespan_s(resolved: Resolved) -> float:
         return bounds_of(
             resolved, replace(problem, trainer=replace(problem.trainer, **sizes))
         ).started_ahead_s
-    except ValueError:  # It speculates, shares prompts, or runs out of them.
+    except ValueError:  # The job uses speculative decoding or shared prompts, or runs out of prompts.
         return nan

@@ -1,4 +1,4 @@
-"""The lines by which a result can be cited and repeated."""
+"""Text for citing and reproducing a benchmark result."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,7 +9,10 @@ from sim._benchmark import shipped
 
 
 def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[str]:
-    """Return the versions, and the call that repeats the result. suite: empty for the user's own job."""
+    """Return a citation line with the versions, and the `sim.benchmark` call that reproduces the result.
+
+    `suite` is empty for the user's own job.
+    """
     what = f"benchmark {suite}" if suite else "benchmark on a job of your own"
     if suite == "v2":
         what += f", with the references' results {shipped.digest()}"
@@ -19,7 +22,7 @@ def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[s
 
 
 def _source(value: object) -> str:
-    """Return a value as Python source, in which a class stands by its name."""
+    """Format a value as Python source, writing classes by name."""
     if isinstance(value, type):
         return value.__name__
     if isinstance(value, Path):

@@ -1,4 +1,4 @@
-"""Turns the user's own job or trace into scenarios of the benchmark."""
+"""Builds benchmark scenarios from the user's own job or trace."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -36,10 +36,16 @@ _IN_FLIGHT: Final = "max_concurrent_rollouts"
 def scenarios_of(
     experiment: Experiment, best_static: Callable[[Space, str], Setup] | None = None
 ) -> tuple[dict[str, Scenario], str, list[str]]:
-    """Return a scenario for each placement, the name of their folder, and notes. Raises UserError.
+    """Build a benchmark scenario from the user's job for each placement (colocated or disaggregated).
 
-    A job that names its replicas keeps them. Any other gets the step model's best colocated and split setups, and
-    what `best_static` finds among the job's setups, which gets the name of the folder too.
+    A job that specifies its replicas keeps them. Otherwise, the candidate GPU layouts are the best ones
+    according to the step-time model, plus the result of `best_static`. Raises `UserError` for an invalid job.
+
+    Args:
+        best_static: A search for the best static layout, given the search space and the folder name.
+
+    Returns:
+        The scenarios, the name of their results folder, and notes for the user.
     """
     document = given_document(experiment, None, None)
     document.tree.pop("sweep", None)
@@ -52,7 +58,7 @@ def scenarios_of(
     sample_trace(document)
     space = Space(document, static=True)
     job = space.given.experiment
-    # Tail batching and over-provisioning start more than a batch even where the bound is 0.
+    # Tail batching and over-provisioning start more than one batch even at staleness 0.
     limit = limit or ceil(max(2, job.batches_ahead + 1) * job.batch_size)
     shared = {_IN_FLIGHT: limit, STALENESS: job.max_head_offpolicyness}
     shared |= {"total_steps": space.trial_steps, "batch_size": job.batch_size}
@@ -83,13 +89,16 @@ def scenarios_of(
 
 
 def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool) -> _Setups:
-    """Return the setups that the baseline tries too, so that all ratios are against the best synchronous one."""
+    """Return the GPU layouts of the opposite placement (colocated or disaggregated).
+
+    The baseline tries these too, so that all ratios are relative to the best synchronous layout.
+    """
     suffix = "split" if is_colocated else "colocated"
     return {f"{name}-{suffix}": tree for name, tree in by_placement.get(not is_colocated, {}).items()}
 
 
 def _remove_method(document: Document) -> list[str]:
-    """Remove the settings that belong to a method, and return their keys."""
+    """Remove the settings that benchmarked methods control from the config, and return their keys."""
     given = [key for key in METHOD_KEYS if key != STALENESS and value_at(document, key) is not None]
     for key in given:
         section, _, name = key.rpartition(".")
@@ -98,9 +107,10 @@ def _remove_method(document: Document) -> list[str]:
 
 
 def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bool, dict[str, Any]]]:
-    """Yield the name, placement and settings of each setup to try. searched: the winner of a static search.
+    """Yield (name, is colocated, settings) for each GPU layout to benchmark.
 
-    All but that winner have equal replicas, and a trainer that can also stream.
+    Except for `searched`, the winner of a static search, all have equal-sized replicas and support streaming
+    training.
     """
     for is_colocated, plans in (
         (True, space.colocations),
@@ -134,7 +144,7 @@ def _name_of(setup: Setup) -> str:
 
 
 def searched_setup(space: Space, directory: Path, backend: Backend, *, fresh: bool) -> Setup:
-    """Return the winner of a static search, whose trials `directory` keeps while code and job stay the same."""
+    """Search for the best static GPU layout, caching trials in `directory` until the code or job changes."""
     job = space.given.experiment
     num_steps = min(space.trial_steps, DEFAULT_STEPS)
     rounds = rounds_of(DEFAULT_CANDIDATES, num_steps, ceil(job.batches_ahead), job.seed)

@@ -1,4 +1,4 @@
-"""The benchmark's plot: a row for each method, in a panel for each scenario."""
+"""The benchmark's plot, with one panel per scenario and one row per method."""
 
 from collections.abc import Collection
 from math import ceil
@@ -18,9 +18,10 @@ _COMPARED, _APART, _OWN = style.PALETTE[0], style.PALETTE[4], style.PALETTE[2]
 
 @style.styled
 def plot_ratios(frame: Frame, axes: Any = None, own: Collection[str] = ()) -> Figure:
-    """Draw the rows of `BenchmarkResult.frame` that have a ratio, the fastest of each scenario on top.
+    """Plot the speedups in `BenchmarkResult.frame`, with each scenario's fastest method on top.
 
-    own: the methods that are the user's.
+    Args:
+        own: The user's methods, which are highlighted.
     """
     parts = list(frame.groupby("scenario", sort=False))
     num_columns = style.num_side_by_side(axes, _WIDTH_IN, min(3, len(parts)))

@@ -1,4 +1,4 @@
-"""Ratios of throughput between methods, paired by seed."""
+"""Throughput ratios between benchmarked methods, paired by seed."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,12 +17,12 @@ from sim.results.stats import difference_of_pairs
 THROUGHPUT: Final = "trained_tokens_per_s"
 COMPARED: Final = [THROUGHPUT, *OUTCOME]
 _ROUNDING: Final = 1e-9
-"""The relative difference that another machine's mathematical functions may cause."""
+"""The relative tolerance for floating-point differences between machines."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ratio:
-    """A geometric mean over seeds, and its 95 % interval, which is nan for a single seed."""
+    """A throughput ratio's geometric mean over seeds, with its 95 % confidence interval (NaN for one seed)."""
 
     mean: float
     low: float
@@ -31,9 +31,10 @@ class Ratio:
 
 
 def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
-    """Return a method's throughput over a rival's, as the geometric mean over scenarios.
+    """Return a method's throughput relative to a baseline's, as a geometric mean over scenarios.
 
-    scenarios: the runs of the method and of the rival in each, by seed.
+    Args:
+        scenarios: For each scenario, the method's and the baseline's metrics, indexed by seed.
     """
     own, rival = (_mean_logarithm(runs) for runs in zip(*scenarios, strict=True))
     if all(seeds_are_copies(_pairs(*each)) for each in scenarios):
@@ -44,7 +45,7 @@ def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
 
 
 def are_same_runs(own: Frame, rival: Frame) -> bool:
-    """Whether the rival took the same time for the same work on each of the method's seeds, within rounding."""
+    """Return whether two methods took the same time for the same work on all of `own`'s seeds, up to rounding."""
     first, second = (runs.reindex(index=own.index, columns=COMPARED).to_numpy(float) for runs in (own, rival))
     return np.allclose(first, second, rtol=_ROUNDING, atol=0, equal_nan=True)
 

@@ -1,4 +1,4 @@
-"""Reads from a run's record whether a method's mechanisms acted, and what it did to the order of the prompts."""
+"""Inspects a benchmark run's record for features that never took effect and for reordered prompts."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -11,17 +11,17 @@ from libra.policies.train_loop import TrainLoop
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from sim._benchmark.rules import broken_by_actions
-from sim._benchmark.rules import broken_rules as broken_rules  # released under this module
+from sim._benchmark.rules import broken_rules as broken_rules  # Re-exported for compatibility.
 from sim.results._data.unused import NEVER_ACTED, stored_warnings, unused_settings
 from sim.results._explaining.summary import run_warnings
 
 _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
 
-forged_actions: Final = broken_by_actions  # its released name
+forged_actions: Final = broken_by_actions  # An alias kept for compatibility.
 
 
 def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
-    """Yield a line for each mechanism of a method that acted in none of these runs of one setup."""
+    """Yield a message for each enabled feature that never took effect in these runs of one GPU layout."""
     yield from unused_settings(runs)
     yield from (line for line in stored_warnings(runs) if NEVER_ACTED in line)
     experiment, training = resolved.experiment, resolved.policies["training"].entry.policy
@@ -40,7 +40,7 @@ def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
 
 
 def changes_setup(run: Run) -> bool:
-    """Whether a planner or another policy chose the replicas or the trainer's GPUs."""
+    """Return whether a planner or another policy chose the run's rollout replicas or trainer GPUs."""
     has_planner = run.config["global_resource_planner"]["enabled"]
     return has_planner or bool(run.actions["type"].isin(_RESIZING).any())
 
@@ -51,17 +51,21 @@ def files_read(runs: Sequence[Run]) -> list[str]:
 
 
 def step_length_spread(run: Run) -> float:
-    """Return the largest mean output length of a step's samples, over the smallest."""
+    """Return the max/min ratio of the mean output length across training steps."""
     trained = run.trajectories.query("place == 'trained'")
     means = np.asarray(trained.groupby("train_step")["output_tokens"].mean(), float)
     return float(means.max() / means.min())
 
 
 def reordering(run: Run) -> dict[str, float]:
-    """Compare the batches in the order in which groups were started with those in the workload's own order.
+    """Measure how much a run sorted its prompts by length, relative to the workload's original order.
 
-    `order_spread` is the ratio of their spreads of mean lengths. `order_tail` is the ratio of their sums of longest
-    trajectories, inverted, since gathering stragglers in one step shortens all others. Both are 1 for the same order.
+    Groups are batched in start order and in original order. Both metrics are 1 if the orders match.
+
+    Returns:
+        order_spread: The max/min ratio of the batches' mean lengths, in start order over original order.
+        order_tail: The sum of the batches' longest trajectories, in original order over start order. It is
+            inverted because gathering stragglers in one step shortens all other steps.
     """
     trained = run.trajectories.query("place == 'trained'")
     starts: Frame = run.actions.query("type == 'StartTrajectory'").groupby("trajectory_id")["action_id"].max()

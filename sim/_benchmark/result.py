@@ -1,4 +1,4 @@
-"""The benchmark's table and plot."""
+"""Benchmark results, with their tables, plots and report."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -49,18 +49,29 @@ AVERAGED: Final = [
     "train_busy_share",
 ]
 _UNEVEN: Final = 1.2
-"""A method's steps count as uneven where their spread of lengths is this many times the baseline's."""
+"""A method's training steps count as uneven if their max/min ratio of mean sample length exceeds the
+baseline's by this factor.
+"""
 _SHORTER_TAILS: Final = 1.03
-"""An order of prompts counts as sorted where it shortens the steps' longest trajectories by this ratio."""
+"""A prompt order counts as sorted by length if it shortens the steps' longest trajectories by more than this
+factor.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One method in one scenario. runs: the metrics of its best setup, by seed. causes: of cells that did not run.
+    """The result of one method in one benchmark scenario.
 
-    broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
-    changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its runs read.
-    job: the lines that state the job of its best setup. record: opens its run on the first reported seed.
+    Attributes:
+        runs: The metrics of its best GPU layout, by seed.
+        causes: Why any simulations were rejected or failed.
+        broken_rule: The rule violations on the first reported seed that has any.
+        warnings: (layout and seed, message) pairs from all runs.
+        changes_setup: Whether it changed the replicas or trainer of a fixed-layout scenario that has a
+            `track`.
+        files: The files that its runs read.
+        job: A text description of the job on its best layout.
+        record: A function that opens its run on the first reported seed.
     """
 
     method: str
@@ -81,10 +92,15 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The user's method. matched: the name of its second entry, if the best reference has further switches.
+    """The user's benchmarked method, and the extra table rows that make its comparison fair.
 
-    By scenario, switches: those that the second entry adds; differences: what then sets it apart from that reference.
-    control: the name of the default policies with the switches of its first row, if that has any.
+    *Switches* are speedup settings that work with any policy, such as streaming training.
+
+    Attributes:
+        matched: The row that adds the best reference method's switches, if it has further ones.
+        switches: The switches that `matched` adds, by scenario.
+        differences: How the method still differs from that reference, by scenario.
+        control: The row for the default policies with the first row's switches, if it has any.
     """
 
     name: str
@@ -95,16 +111,15 @@ class Entry:
 
     @property
     def names(self) -> list[str]:
-        """Its rows, the one for a fair comparison first."""
+        """The user's table rows, starting with the one whose settings match the best reference method's."""
         return [name for name in (self.matched, self.name) if name]
 
 
 class BenchmarkResult:
-    """Every method's throughput in each scenario, and whether it trained on other data.
+    """Each method's throughput in each benchmark scenario, and whether it altered the training data.
 
-    `entry` names your method, if you gave one.
-
-    The result then prints only what concerns your method, and `details` has the rest.
+    `entry` is the name of your method, if you gave one. Printing then shows only the results relevant to it,
+    and `details` shows everything.
     """
 
     def __init__(
@@ -129,20 +144,27 @@ class BenchmarkResult:
 
     @cached_property
     def frame(self) -> Frame:
-        """One row per method and scenario, as means over the reported seeds.
+        """A table with one row per method and scenario, averaged over the reported seeds.
 
-        speedup: trained output tokens per second, over `sync`'s, with its paired 95 % interval in `speedup_low` and
-        `speedup_high`. untrained: the share of the samples that no step took. distortion: that plus the size of
-        `length_bias`. status: finished, failed, or refused by the scenario. verdict: highest, or against that method
-        tied, undecided or lost. cause, broken_rule, never_acted, warnings: one line each, or empty.
-        is_ranked: the method broke no rule in any scenario.
-        track: the placement and staleness bound, which are ranked apart from others; it is empty in version 1. In a
-        track, dropped samples count as untrained even if others replaced them.
-        changes_setup: the method chose its own replicas or trainer, so nobody is compared with it.
-        bound_share: its throughput over the most that the scenario allows on the same seed, whoever enters.
-        is_sorted: it started prompts in an order that follows their lengths, which counts as other data.
-        train_share: the share of the makespan in which the trainer computed.
-        caveats: what else may explain its ratio, one line each.
+        Its columns include:
+
+        - `speedup`: Trained output tokens per second relative to the `sync` baseline, with a paired 95 %
+          confidence interval in `speedup_low` and `speedup_high`.
+        - `untrained`: The fraction of samples never trained on.
+        - `distortion`: `untrained` plus the absolute `length_bias`.
+        - `status`: `finished`, `failed`, or `refused` by the scenario.
+        - `verdict`: `highest`, or `tied`, `undecided` or `lost` against the highest method.
+        - `cause`, `broken_rule`, `never_acted`, `warnings`: One message per line, or empty.
+        - `is_ranked`: Whether the method kept the rules in every scenario.
+        - `track`: The placement and staleness bound, each ranked separately. Empty in version 1. Within a
+          track, dropped samples count as untrained even if they were replaced.
+        - `changes_setup`: Whether the method chose its own replicas or trainer, which excludes it from
+          comparisons.
+        - `bound_share`: Throughput as a fraction of the scenario's method-independent upper bound on the same
+          seed.
+        - `is_sorted`: Whether the prompts' start order followed their lengths, which counts as altered data.
+        - `train_share`: The fraction of the makespan in which the trainer computed.
+        - `caveats`: Other possible explanations of the speedup, one per line.
         """
         frame = pd.DataFrame([self._row(each) for each in self._outcomes])
         frame["is_ranked"] = ~frame["method"].isin(
@@ -196,7 +218,10 @@ class BenchmarkResult:
         return _geometric_mean(self._runs[method, scenario][THROUGHPUT] / most)
 
     def _caveats(self, outcome: Outcome) -> Iterator[str]:
-        """Yield what a method did, within the rules, that can raise throughput and is not scheduling."""
+        """Yield caveats about anything other than scheduling that may have raised a method's throughput.
+
+        These cover only behavior that the rules allow.
+        """
         baselines = (each for each in self._outcomes if each.method == BASELINE)
         of_workload = {name for each in baselines for name in each.files}
         if files := [name for name in outcome.files if name not in of_workload]:
@@ -209,7 +234,10 @@ class BenchmarkResult:
             yield f"the steps differ more in length than {BASELINE}'s (see Spread), which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
-        """Return a method's ratio over the rival of each scenario, or None unless all of them finished."""
+        """Return a method's throughput relative to the baseline that `rivals` gives for each scenario.
+
+        Returns None unless all of these runs finished.
+        """
         keys = [((method, scenario), (rival, scenario)) for scenario, rival in rivals.items()]
         if not all(own in self._runs and rival in self._runs for own, rival in keys):
             return None
@@ -226,7 +254,7 @@ class BenchmarkResult:
         return ratio.verdict if ratio and row["method"] != highest else "highest"
 
     def _same_as_defaults(self, outcome: Outcome) -> Iterator[str]:
-        """Yield a line if the method's runs are those of a reference with the default policies."""
+        """Yield a message if the method's results equal those of a baseline with the default policies."""
         control = [self._own.control] if outcome.method in self._own.names else []
         for rival in (BASELINE, DEFAULTS, *control):
             if outcome.method == rival or outcome.status != "finished":
@@ -237,10 +265,13 @@ class BenchmarkResult:
                 return
 
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
-        """Return a method's throughput over that of the best rival on the same data, in each scenario.
+        """Return a method's throughput relative to the best competitor with unaltered data, per scenario.
 
-        rivals: by default all other methods but oracles, your own and their control. It is nan for a method that is
-        not ranked. Raises UserError for a method that is not in the table.
+        The ratio is NaN for an unranked method. Raises `UserError` for a method that is not in the table.
+
+        Args:
+            rivals: The competitors. By default, all other methods except oracles, your own rows and `default
+                policies + switches`.
         """
         frame = self.frame[self.frame["is_ranked"]]
         method = self._method(method)
@@ -289,7 +320,7 @@ class BenchmarkResult:
         return text.sample_line(list({each.scenario.name: each.scenario for each in self._outcomes}.values()))
 
     def _remarks(self, frame: Frame) -> list[str]:
-        """Return the remarks, caveats and warnings of these rows' methods."""
+        """Return the remarks, caveats and warnings for the methods in `frame`."""
         outcomes = [each for each in self._outcomes if each.method in set(frame["method"])]
         warnings = [
             (each.method, f"{each.scenario.name} ({place})", line)
@@ -299,7 +330,7 @@ class BenchmarkResult:
         return [*text.remarks(frame), *text.caveat_lines(frame), *text.warning_lines(warnings)]
 
     def _main_rows(self) -> Frame:
-        """Return the user's rows, and in each track those of its best references and of the default policies."""
+        """Return the summary table's rows: the user's method, the best references and the baselines."""
         parts: list[Frame] = []
         for _, track in self.frame.groupby("track", sort=False):
             own = [*self._own.names, self._own.control]
@@ -320,7 +351,10 @@ class BenchmarkResult:
         return [*legend, *self._remarks(own), *self._own_job_lines(), *self._about, text.MORE]
 
     def _own_job_lines(self) -> Iterator[str]:
-        """Yield each scenario's job, and the fastest method of all, since ratios compare only within a scenario."""
+        """For a user-supplied job, yield a description of each scenario and the fastest method overall.
+
+        The latter is needed because ratios are only comparable within a scenario.
+        """
         if not self._is_own_job:
             return
         for each in self._outcomes:
@@ -334,11 +368,11 @@ class BenchmarkResult:
             )
 
     def _rivals(self, track: Frame) -> dict[str, str]:
-        """Return the best reference of each scenario."""
+        """Return the best reference method in each scenario."""
         return _highest(track[~track["method"].isin([*self._own.names, self._own.control])])
 
     def _conclusions(self) -> list[str]:
-        """Return the verdicts on the user's entries in each track, and what sets them apart from the references."""
+        """Return sentences on how the user's method ranks, and how it differs from the best reference methods."""
         tracks = [part for _, part in self.frame.groupby("track", sort=False)]
         verdicts = [
             line for track in tracks for name in self._own.names for line in self._verdict_on(name, track)
@@ -350,7 +384,10 @@ class BenchmarkResult:
         ]
 
     def _verdict_on(self, entry: str, track: Frame) -> Iterator[str]:
-        """Yield an entry's ratio over the best references, if it has one in every scenario of a track."""
+        """Yield sentences that compare a user's method with the default policies and the best reference methods.
+
+        Yields nothing unless the method has a ratio in every scenario of `track`.
+        """
         scenarios = track["scenario"].unique()
         is_repeat = entry == self._own.matched and self._own.switches.keys().isdisjoint(scenarios)
         if is_repeat or (ratios := self.over_best(entry).reindex(scenarios)).isna().any():
@@ -378,7 +415,7 @@ class BenchmarkResult:
             )
 
     def details(self) -> str:
-        """Every method in every scenario, with all notes and warnings."""
+        """Return the full results as text: every method in every scenario, with all notes and warnings."""
         return text.joined([*map(text.aligned, self._tables()), self._notes()])
 
     def _details_html(self) -> str:
@@ -396,9 +433,9 @@ class BenchmarkResult:
         return paragraphs(self._conclusions()) + tables + paragraphs(self._main_notes())
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Plot each method's ratio with its interval, in one panel for each scenario. Other data are marked.
+        """Plot each method's speedup and confidence interval, with one panel per scenario.
 
-        Your entries have a colour of their own, and bold names.
+        Methods that altered the training data are marked. Yours have their own colour and bold names.
         """
         return plot_ratios(self.frame, ax, self._own.names)
 
@@ -411,9 +448,10 @@ class BenchmarkResult:
         window_s: tuple[float, float] | None = None,
         ax: Axes | Sequence[Axes] | None = None,
     ) -> Figure:
-        """Two methods on one seed, as `SweepResult.plot_steps` draws them. A shipped reference is simulated for it.
+        """Plot the training steps of two methods on one seed, like `SweepResult.plot_steps`.
 
-        By default, these are your method and `sync`, in the first scenario.
+        The defaults are your method and `sync`, in the first scenario. A reference method with precomputed
+        results is simulated on demand.
         """
         scenario = self._scenarios[0] if scenario is None else scenario
         if not isinstance(cast(object, scenario), str) or scenario not in self._scenarios:
@@ -428,7 +466,7 @@ class BenchmarkResult:
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the result's folder, and return its path.
 
-        It explains your method, or else the fastest, against `sync` in each scenario.
+        The report compares your method, or else the fastest one, with the `sync` baseline in each scenario.
         """
         folder = report_folder(out, self.directory, "benchmark")
         files = {"tables/benchmark.csv": csv_bytes(self.frame)}
@@ -467,7 +505,10 @@ def _is_sorted(outcome: Outcome) -> bool:
 
 
 def _comparable(frame: Frame) -> Frame:
-    """Return the ranked rows with undistorted data, without foresight and on the scenario's setups."""
+    """Return the result rows of the methods that can be compared fairly.
+
+    These kept the rules, the training data and the scenario's GPU layout, and are not oracles.
+    """
     return frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"] & ~frame["changes_setup"]]
 
 
@@ -479,7 +520,10 @@ def _highest(frame: Frame) -> dict[str, str]:
 
 
 def _untrained(means: Mapping[str, float], scenario: Scenario) -> float:
-    """Return the share of samples that no step took. A track counts redrawn ones, since that cuts the tail."""
+    """Return the fraction of samples that were never trained on.
+
+    In scenarios with a `track`, dropped samples count even if replaced, since resampling cuts the long tail.
+    """
     missing = 1 - means["num_trained"] / scenario.num_trajectories
     if not scenario.track:
         return missing
@@ -488,5 +532,5 @@ def _untrained(means: Mapping[str, float], scenario: Scenario) -> float:
 
 
 def _geometric_mean(values: pd.Series) -> float:
-    """Return nan if any value is missing."""
+    """Return the geometric mean, or NaN if any value is missing."""
     return float(np.exp(np.log(values.to_numpy(float)).mean()))

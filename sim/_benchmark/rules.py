@@ -1,4 +1,4 @@
-"""Reads from a run's record which of its scenario's limits a method broke, and when it first did."""
+"""Checks a run's record for violations of the benchmark's rules, and finds when each first occurred."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -20,7 +20,11 @@ from sim._benchmark.suite import STALENESS
 
 
 def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each way in which a run's updates differ from its scenario's. setup: its settings, not the method's."""
+    """Yield a message for each benchmark rule that the run's training steps violate.
+
+    Args:
+        setup: The scenario's settings, without the method's overrides.
+    """
     steps = run.train_steps
     sizes = steps["num_trajectories"].to_numpy()
     if len(sizes) != setup["total_steps"]:
@@ -38,10 +42,11 @@ def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
 
 
 def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
-    """Yield what the recorded actions break in a state that no policy has touched.
+    """Replay the run's events and actions on a fresh cluster state, and yield any rule violations.
 
-    A run checks actions against the view, so a policy that writes to it can get any action through. The limit on
-    trajectories in flight is kept by the admission policy alone, which a method may replace.
+    A live run validates actions against the state that policies see, so a policy that mutates it can bypass
+    any check. Also, only the admission policy, which a method may replace, enforces the limit on trajectories
+    in flight.
     """
     experiment = resolved.experiment
     limits, most = ahead_limits(experiment), experiment.max_concurrent_rollouts
@@ -74,7 +79,11 @@ def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
 
 
 def _starts_too_much(state: ClusterState, experiment: ExperimentConfig) -> bool:
-    """Only the admission policy keeps this limit. A replica may have the published weights before the others."""
+    """Return whether more groups have been started than `max_batches_ahead` allows.
+
+    Only the admission policy enforces this limit. It counts from the published weights, which one replica may
+    load before the others.
+    """
     if experiment.max_batches_ahead is None:
         return False
     per_step = experiment.batch_size // experiment.n_samples
@@ -84,7 +93,10 @@ def _starts_too_much(state: ClusterState, experiment: ExperimentConfig) -> bool:
 
 
 def _unpublished(run: Run) -> Frame:
-    """Return the steps whose weights were due and never published. Nothing waits for those of the last one."""
+    """Return the training steps that skipped a scheduled weight sync.
+
+    The last step is exempt, because nothing waits for its weights.
+    """
     if run.config["cost"]["sync"]["mode"] == "none":
         return run.train_steps.iloc[:0]
     steps = run.train_steps.iloc[:-1]

@@ -1,4 +1,4 @@
-"""Runs the sweep of one method, and reuses its cells while their code and settings are the same."""
+"""Runs one benchmarked method's sweep, reusing cached simulations until the code or settings change."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -31,7 +31,10 @@ from sim.sweeps.opening import opened_sweep
 
 @dataclass(frozen=True, slots=True)
 class Simulations:
-    """Where and how the methods of one call are simulated. entry: the name of the user's method."""
+    """Simulates the methods of one benchmark call, and caches the results in `folder`.
+
+    `entry` is the name of the user's method.
+    """
 
     folder: Path
     code: Provenance
@@ -50,12 +53,12 @@ class Simulations:
             return list(runner.outcomes(scenarios))
 
     def cells(self, method: str, sweep: MethodSweep, keys: Sequence[tuple[str, int]]) -> Frame:
-        """Return the metrics of single cells, by case and seed."""
+        """Run the given (case, seed) simulations unless cached, and return the sweep's metrics by case and seed."""
         with self._runner(method, sweep) as runner:
             return runner.run(keys, "checking")
 
     def record(self, method: str, sweep: MethodSweep, key: tuple[str, int]) -> Run:
-        """Return the run of one cell, which is simulated unless it is there."""
+        """Return the run record for one (case, seed), simulating it unless cached."""
         with self._runner(method, sweep) as runner:
             runner.run([key], "recording")
             return runner.record(*key)
@@ -81,7 +84,7 @@ def _folder_name(method: str) -> str:
 def _opened(
     directory: Path, sweep: MethodSweep, grid: Grid, code: Provenance, fresh: bool
 ) -> Iterator[Output]:
-    """Resume the method's sweep, or replace it if anything that it was made from has changed."""
+    """Resume the method's sweep, or replace it if its code, settings or inputs have changed."""
 
     def refuse_old_cells(warning: str) -> None:
         if warning not in grid.warnings:
@@ -98,7 +101,10 @@ def _opened(
 
 
 class _Runner:
-    """Runs the cells of one method that the table needs. Those of the user's entry are retried if they failed."""
+    """Runs the simulations that the benchmark needs for one method.
+
+    Failed simulations are retried only for the user's method.
+    """
 
     def __init__(
         self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend, *, is_entry: bool
@@ -108,7 +114,7 @@ class _Runner:
         self._cells = {(cell.point[AXIS], cell.seed): cell for cell in grid.cells}
 
     def outcomes(self, scenarios: Sequence[Scenario]) -> Iterator[Outcome]:
-        """Try every setup on a scenario's first seed, and run the fastest on the others."""
+        """Try every GPU layout on each scenario's first seed, then run the fastest on the remaining seeds."""
         cases = self._sweep.cases
         tried = {
             each.name: [(case, each.seeds[0]) for case in cases if cases[case][0] == each.name]
@@ -127,7 +133,7 @@ class _Runner:
             yield self._outcome(each, cells.loc[tried[each.name] + reported.get(each.name, [])])
 
     def _outcome(self, scenario: Scenario, cells: Frame) -> Outcome:
-        """Judge the method by its cells in one scenario."""
+        """Summarize the method's simulations in one scenario, and check them against the rules."""
         sweep = self._sweep
         is_oracle = any("foresight" in each.asks for each in entries_of(sweep.resolved))
         outcome = partial(Outcome, self._method, scenario, is_oracle)
@@ -149,7 +155,7 @@ class _Runner:
         recorded = [self.record(case, seed) for seed in runs.index]
         broken = (_broken_rules(run, scenario.setups_of(self._method)[setup], resolved) for run in recorded)
         runs = runs.join(pd.DataFrame([self._further_figures(run, scenario) for run in recorded], runs.index))
-        first = self.record(case, runs.index[0])  # opened anew, so that the outcome holds no tables
+        first = self.record(case, runs.index[0])  # Reopened, so that the outcome keeps no loaded tables.
         return outcome(
             "finished",
             setup,
@@ -167,7 +173,7 @@ class _Runner:
         )
 
     def _further_figures(self, run: Run, scenario: Scenario) -> dict[str, float]:
-        """Return what a run's summary lacks. The baseline's runs carry the scenario's bound."""
+        """Return metrics beyond the run's summary: length spread, reordering and the baseline's throughput bound."""
         figures = {"step_length_spread": records.step_length_spread(run), **records.reordering(run)}
         if self._method == BASELINE:
             least_s = least_makespan_s(as_given(scenario, run.config["seed"]))
@@ -175,11 +181,11 @@ class _Runner:
         return figures
 
     def record(self, case: str, seed: int) -> Run:
-        """Open a finished cell."""
+        """Open the record of a finished simulation."""
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
     def run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:
-        """Run what is missing of these cells, and return all of the sweep's, by case and seed."""
+        """Run the given (case, seed) simulations unless cached, and return the whole sweep's metrics."""
         directory, cells = self._output.directory, [self._cells[key] for key in keys]
         stored = stored_results(directory, [cell.name for cell in cells])
         kept = {each.name for each in stored if not (each.error and self._is_entry)}

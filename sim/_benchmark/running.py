@@ -1,4 +1,4 @@
-"""`sim.benchmark`: checks its arguments, and gathers the outcomes of the user's method and of the references."""
+"""`sim.benchmark`, which compares the user's scheduling method with the reference methods."""
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -57,21 +57,29 @@ def benchmark(
     jobs: int = 1,
     fresh: bool = False,
 ) -> BenchmarkResult:
-    """Compare your method with the references on a fixed suite, by throughput and by the data that they train on.
+    """Compare your scheduling method with reference methods on a fixed suite, by throughput and training data.
 
-    The policies and `config` are those of `run`. set: the method's other settings, such as `stream_training`. name:
-    its row; by default the names of its policies.
-    suite: `v2`, which rests on recorded runs and comes with the references' results; by default `v1`.
-    experiment: your own job or trace, as `search` takes it, in place of a suite.
-    scenarios, references: only these; the baseline always runs.
-    seeds: the reported ones, as a count or a list; by default the scenario's.
-    out: where results are kept. Those of other code or settings are replaced. fresh: simulate everything again, the
-    references too. jobs: cells at a time.
+    The policies and `config` are as in `run`. If the best reference uses switches (policy-independent
+    speedups, such as `stream_training`) that you did not set, your policies also run with them, as `NAME +
+    switches`. Policies with switches are also compared with `default policies + switches`.
 
-    If the best reference has switches that you did not set, your policies also run with those, as `NAME + switches`.
-    Policies with switches are also compared with `default policies + switches`.
-    A method that fails in a scenario is shown as failed there, and one that does not make the scenario's updates
-    is listed apart. Raises UserError if no scenario accepts it.
+    A method that fails in a scenario is shown as failed there. One that does not perform the scenario's
+    training updates is listed separately.
+
+    Args:
+        set: The method's other settings.
+        name: Its name in the table. Defaults to its policies' names.
+        suite: `v1` (the default), or `v2`, which is based on recorded runs and has precomputed reference
+            results.
+        experiment: Your own job or trace, as in `search`, to use instead of a suite.
+        scenarios, references: Run only these. The baseline always runs.
+        seeds: The reported seeds, as a count or a list. Defaults to the scenario's.
+        out: The results directory. Results from other code or settings are replaced.
+        jobs: The number of parallel simulations.
+        fresh: Simulate everything again, including the references.
+
+    Raises:
+        UserError: If no scenario accepts the method.
     """
     if not isinstance(jobs, int) or jobs < 1:
         raise UserError(f"jobs={jobs!r}: must be at least 1, as a whole number")
@@ -95,14 +103,14 @@ def benchmark(
     if entry in methods:
         raise UserError(f"{entry}: a reference has this name; give your method another")
     folder = Path(out) / label
-    if known != fixed:  # A sweep has one list of seeds, and other seeds must not replace its results.
+    if known != fixed:  # A sweep has one seed list, so keep other seeds from replacing its results.
         folder /= f"seeds-{hash_tree([each.seeds for each in known.values()])[:8]}"
     code = provenance(partial(warnings.warn, stacklevel=2))
     simulations = Simulations(folder, code, LocalProcesses(jobs), fresh, entry)
     is_superseded = (suite or "v1") == "v1" and experiment is None
     if is_superseded and suite is None:
         say([f"note: {_SUPERSEDED}"])
-    # The user's comes first, so that a mistake in it shows before the references run.
+    # Run the user's method first, so that its errors surface before the references run.
     own: list[Outcome] = []
     if entry:
         sweep = suites.accepted_setups(entry, settings, known.values())
@@ -173,7 +181,7 @@ def _scenarios(
 
 
 def _earlier_costs(chosen: Sequence[Scenario]) -> list[str]:
-    """Return a line if scenarios are priced as their shipped results were, and not as other jobs are."""
+    """Return a note if any scenario uses the older cost settings of the precomputed reference results."""
     costs = {key: value for each in chosen for key, value in each.costs.items()}
     settings = ", ".join(f"{key}={str(value).lower()}" for key, value in costs.items())
     return [f"All methods have the earlier costs of the shipped results: {settings}."] if costs else []
@@ -182,7 +190,10 @@ def _earlier_costs(chosen: Sequence[Scenario]) -> list[str]:
 def _left_out(
     fixed: Mapping[str, Scenario], chosen: Sequence[Scenario], references: Sequence[str]
 ) -> Iterator[str]:
-    """Yield a line if the call is not the whole benchmark, since that can make any method the highest."""
+    """Yield a note if this benchmark call omits scenarios or reference methods, or changes the seeds.
+
+    A partial benchmark can make any method come out on top.
+    """
     scenarios = [name for name in fixed if name not in [each.name for each in chosen]]
     parts = {"scenarios": ", ".join(scenarios), "references": ", ".join(references)}
     changes = [f"leaves out the {kind} {listed}" for kind, listed in parts.items() if listed]
@@ -214,7 +225,7 @@ def _entry_of(
     *,
     is_open: bool,
 ) -> tuple[dict[str, Any], str]:
-    """Return the settings of the user's method and its name, which is empty if there is none."""
+    """Return the settings and name of the user's method, both empty if no method was given."""
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
     document = Document({})

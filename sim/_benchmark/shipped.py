@@ -1,4 +1,4 @@
-"""Stores the references' outcomes beside version 2 of the suite, and checks that this machine reproduces them."""
+"""Stores benchmark v2's precomputed reference results, and checks that this machine reproduces them."""
 
 import json
 import sys
@@ -25,12 +25,12 @@ _CODE: Final = "code_hash"
 
 
 def file() -> Path:
-    """Return the place of the shipped outcomes."""
+    """Return the path of the reference methods' precomputed results."""
     return suite.RECORDED_SUITE / "references.json"
 
 
 def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
-    """Return the outcomes of each reference that has them for its present settings in all of these scenarios."""
+    """Load the precomputed results of each reference method that has up-to-date ones for all given scenarios."""
     stored, references = _stored(), suite.references_for(scenarios)
     found: dict[str, list[Outcome]] = {}
     for method in references:
@@ -41,7 +41,10 @@ def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
 
 
 def write(outcomes: Iterable[Outcome]) -> None:
-    """Store these outcomes, one on each line, and keep the others whose settings are still the suite's."""
+    """Save these outcomes to the file of precomputed reference results, one per line.
+
+    Other stored results are kept if they still match the suite's settings.
+    """
     scenarios = suite.read_scenarios("v2").values()
     references = suite.references_for(scenarios)
     stamp = {_CODE: provenance().code_hash}
@@ -54,18 +57,21 @@ def write(outcomes: Iterable[Outcome]) -> None:
 
 
 def ties_file() -> Path:
-    """Return the place of the pairs whose difference vanishes in longer runs."""
+    """Return the path of the file that lists pairs of reference methods that tie in longer runs."""
     return suite.RECORDED_SUITE / "ties.json"
 
 
 def read_ties() -> set[tuple[str, str, str]]:
-    """Return the scenario and the two references, in alphabetical order, of each such pair."""
+    """Return the pairs of reference methods that tie in longer runs, as (scenario, first, second).
+
+    The two names are in alphabetical order.
+    """
     listed: list[list[str]] = json.loads(ties_file().read_bytes()) if ties_file().exists() else []
     return {(scenario, first, second) for scenario, first, second in listed}
 
 
 def digest() -> str:
-    """Return what tells one release's shipped results from another's."""
+    """Return a short hash that identifies this release's precomputed reference results."""
     return hash_tree(_stored())[:8]
 
 
@@ -75,10 +81,10 @@ def reproduced(
     chosen: Sequence[Scenario],
     methods: Sequence[str] = (),
 ) -> tuple[dict[str, list[Outcome]], str]:
-    """Return the shipped outcomes that repeat here, and a note.
+    """Return the precomputed reference results that this machine reproduces, and a note for the user.
 
-    One run of the baseline in each chosen scenario must repeat for any to count. Each of `methods` whose results
-    were made by other code than this runs once too.
+    None are used unless one baseline run reproduces in each chosen scenario. Each of `methods` whose results
+    came from a different code version is also rerun once.
     """
     stored = read(chosen)
     baseline = stored.get(BASELINE, [])
@@ -107,7 +113,10 @@ def reproduced(
 
 
 def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], code_hash: str) -> list[Outcome]:
-    """Return an outcome for each reference that other code simulated: the one that is most unlike the defaults'."""
+    """Choose one stored result to recheck for each reference method that a different code version simulated.
+
+    The chosen result is the one whose throughput differs most from the default policies'.
+    """
     rows, references = _stored(), suite.references_for(each.scenario for each in stored[BASELINE])
     defaults = {each.scenario.name: each for each in stored.get(DEFAULTS, ()) if each.status == "finished"}
 
@@ -129,7 +138,7 @@ def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], cod
 def differences(
     simulations: Simulations, outcomes: Sequence[Outcome], known: Mapping[str, Scenario]
 ) -> list[str]:
-    """Run the first reported seed of one reference's outcomes, and return the scenarios in which it differs."""
+    """Rerun a reference method on its first reported seed, and return the scenarios whose results differ."""
     method = outcomes[0].method
     keys = [_first_cell(each) for each in outcomes]
     cells = simulations.cells(method, _sweep_of(method, known), keys)
@@ -141,7 +150,7 @@ def differences(
 
 
 def _with_record(outcome: Outcome, simulations: Simulations, known: Mapping[str, Scenario]) -> Outcome:
-    """Return an outcome that simulates its first run when that is asked for."""
+    """Return the outcome with a `record` function that simulates its first run on demand."""
 
     def record() -> Run:
         return simulations.record(outcome.method, _sweep_of(outcome.method, known), _first_cell(outcome))
@@ -158,7 +167,10 @@ def _first_cell(outcome: Outcome) -> tuple[str, int]:
 
 
 def _stored() -> dict[str, Any]:
-    """A file that is missing or damaged has nothing, so the references are simulated with a note."""
+    """Load the precomputed reference results, or {} if the file is missing or corrupt.
+
+    In that case the references are simulated, with a note.
+    """
     try:
         return dict(json.loads(file().read_bytes()))
     except (OSError, TypeError, ValueError):

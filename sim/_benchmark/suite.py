@@ -1,4 +1,4 @@
-"""Reads the suite's scenarios and reference methods, and builds the sweep of one method."""
+"""Loads the benchmark's scenarios and reference methods, and builds the sweep for one method."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -26,20 +26,26 @@ from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
-"""Its workloads are fitted to recorded runs, and each of its scenarios is in one track."""
+"""The folder of benchmark v2, whose workloads are fitted to recorded runs. Each of its scenarios belongs to
+one separately ranked track.
+"""
 OPEN_LAYOUT: Final = "open_layout"
-"""The folder of the scenarios in which a method may choose its layout."""
+"""The subfolder of the scenarios in which a method may choose its own GPU layout."""
 SYNC_SETUPS: Final = "sync_setups.json"
-"""By scenario, the further setups that only the baseline tries. `benchmarks.suite setups` finds them."""
+"""The file of extra GPU layouts, by scenario, that only the synchronous baseline tries. `benchmarks.suite
+setups` generates it.
+"""
 SHIPPED_COSTS: Final = "shipped_costs.json"
-"""The earlier costs with which the shipped results of some scenarios were made. Every method gets them there, so that
-it is compared like with like. `benchmarks.suite write` removes the file when it simulates everything again."""
+"""The file of older cost settings that some scenarios' precomputed results used. Every method uses them in
+those scenarios, for a fair comparison. `benchmarks.suite write` deletes the file when it regenerates all
+results.
+"""
 _OWN_TRACKS: Final = {"math_balanced": "balanced", "shell_mixed": "mixed"}
-"""These scenarios are ranked apart, so that the means of the other tracks stay comparable with published ones."""
+"""Scenarios that are ranked separately, so that the other rankings' means stay comparable with published ones."""
 _FOR_MIXED_REPLICAS: Final = "cmlfq_router"
 BASELINE: Final = "sync"
 DEFAULTS: Final = "pipelinerl"
-"""The reference that has the default policies and the scenario's staleness bound."""
+"""The reference method that uses the default policies and the scenario's staleness bound."""
 MAX_SEEDS: Final = 100
 AXIS: Final = "case"
 STALENESS: Final = "max_head_offpolicyness"
@@ -50,29 +56,33 @@ SWITCHES: Final = (
     "partial_rollout",
     "rollout_weight_reload_strategy",
 )
-"""The settings that speed a job up whichever policies it has."""
+"""The settings that can speed up a job regardless of its policies."""
 CHANGED: Final = ", changed"
-"""Ends the name of a setup whose layout the method has set."""
+"""The suffix added to a setup's name if the method overrides its GPU layout."""
 METHOD_KEYS: Final = ("policies", section_key("routing"), "global_resource_planner", *SWITCHES, STALENESS)
-"""What a method may set. Everything else belongs to the scenario."""
+"""The config keys that a benchmarked method may set. The scenario fixes all others."""
 LAYOUT_KEYS: Final = (
     "colocate",
     "train_gpus",
     "heterogeneous_rollout.instances",
     *(f"trainer.train_{each}_size" for each in ("tp", "pp", "cp", "ep", "dp")),
 )
-"""What it may also set where the layout is open."""
+"""The additional config keys that a method may set in scenarios that let it choose the GPU layout."""
 _POLICY_SEED: Final = "policies.seed"
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """setups: every setting of each setup. seeds: the first chooses a method's setup, and the others are reported.
+    """One benchmark job, with the candidate GPU layouts (setups) on which methods run it.
 
-    track: its placement and staleness bound, which are ranked apart from others. Version 1 has no tracks.
-    sync_setups: further setups on the same GPUs, which only the baseline tries. is_open: a method may choose and
-    change its layout. batches_ahead: the work ahead, where it is fixed apart from the staleness bound. costs: see
-    `SHIPPED_COSTS`.
+    Attributes:
+        setups: The full settings of each setup.
+        seeds: The first selects a method's best setup, and the others are reported.
+        track: The ranking group, defined by placement and staleness bound. Empty in version 1.
+        sync_setups: Extra setups on the same GPUs, which only the baseline tries.
+        is_open: Whether a method may choose and change its layout.
+        batches_ahead: How many batches rollout may run ahead, if fixed separately from the staleness bound.
+        costs: Cost overrides from `SHIPPED_COSTS`.
     """
 
     name: str
@@ -87,15 +97,19 @@ class Scenario:
     costs: Mapping[str, Any] = field(default_factory=dict)
 
     def setups_of(self, method: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the setups that a method tries."""
+        """Return the candidate GPU layouts that a method tries, by name."""
         return {**self.setups, **self.sync_setups} if method == BASELINE else self.setups
 
 
 @dataclass(frozen=True, slots=True)
 class MethodSweep:
-    """cases: scenario and setup of each point of `AXIS`. resolved: in their order.
+    """The sweep that runs one method on every benchmark scenario and GPU layout that accepts it.
 
-    refused: why a scenario has no point. lost: in the other scenarios, each setup that has none, with the reason.
+    Attributes:
+        cases: The scenario and layout of each point on `AXIS`.
+        resolved: The cases' configs, in the same order.
+        refused: Why a scenario rejected the method, by scenario.
+        lost: For the other scenarios, each rejected layout and the reason.
     """
 
     document: Document
@@ -106,14 +120,14 @@ class MethodSweep:
 
 
 def folder_of(suite: object) -> Path:
-    """Return the folder of a suite's scenarios. Raises UserError."""
+    """Return the folder of a suite's scenarios, raising `UserError` for an unknown suite."""
     if suite not in ("v1", "v2"):
         raise UserError("give v2, or v1 for the first version", place=option("suite", suite))
     return SUITE if suite == "v1" else RECORDED_SUITE
 
 
 def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
-    """Return the scenarios of a suite: on-policy ones first, and those with an open layout last."""
+    """Load a suite's scenarios, with on-policy ones first and those with a free choice of GPU layout last."""
     folder = folder_of(suite)
     searched = json.loads((folder / SYNC_SETUPS).read_bytes()) if (folder / SYNC_SETUPS).exists() else {}
     earlier = json.loads((folder / SHIPPED_COSTS).read_bytes()) if (folder / SHIPPED_COSTS).exists() else {}
@@ -145,13 +159,16 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
 
 
 def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> str:
-    """Return the name of the track with this placement and these limits."""
+    """Return the name of the ranking group for a placement and staleness limit, like "split, staleness 1"."""
     limits = f"staleness {staleness}" if ahead is None else limits_label(ahead, staleness)
     return f"{'colocated' if is_colocated else 'split'}, {limits}"
 
 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
-    """Return the scenarios with other reported seeds: a list, or a count from the suite's first. Raises UserError."""
+    """Return the scenarios with their reported seeds replaced, raising `UserError` for invalid seeds.
+
+    `seeds` is a list, or a count starting at the suite's first reported seed.
+    """
     tuning, first = next(iter(scenarios.values())).seeds[:2]
     given = range(first, first + int(seeds)) if isinstance(seeds, Integral) else seeds
     chosen = list(islice(given, MAX_SEEDS + 1)) if isinstance(given, Iterable) else []
@@ -166,12 +183,15 @@ def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) ->
 
 
 def read_references() -> dict[str, dict[str, Any]]:
-    """Return the settings of each reference method that every suite has."""
+    """Return the settings of the reference methods that all suites share."""
     return {name: each for name, each in methods_in(METHODS).items() if name != _FOR_MIXED_REPLICAS}
 
 
 def references_for(scenarios: Iterable[Scenario]) -> dict[str, dict[str, Any]]:
-    """Return those, and the methods that change the layout or need mixed replicas, if any scenario allows them."""
+    """Return the settings of the reference methods to run in these scenarios.
+
+    Methods that change the GPU layout or need mixed TP sizes are included only if a scenario allows them.
+    """
     scenarios = list(scenarios)
     is_open = any(each.is_open for each in scenarios)
     references = read_references()
@@ -186,7 +206,10 @@ def _has_mixed_replicas(setup: Mapping[str, Any]) -> bool:
 
 
 def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
-    """Raise UserError for a key that belongs to the scenario. is_open: its layout does not."""
+    """Raise `UserError` if a method sets a config key that the benchmark fixes.
+
+    With `is_open`, GPU layout keys are allowed.
+    """
     allowed = (*METHOD_KEYS, *LAYOUT_KEYS) if is_open else METHOD_KEYS
     for key in keys:
         if not any(f"{key}.".startswith(f"{each}.") for each in allowed):
@@ -194,7 +217,7 @@ def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
 
 
 def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
-    """Return the sweep of a method over all setups that accept it. Raises UserError if none does."""
+    """Build a method's sweep over all GPU layouts that accept it, raising `UserError` if none does."""
     sweep = accepted_setups(name, settings, scenarios)
     if not sweep.cases:
         raise UserError(list(sweep.refused.values())[-1].splitlines()[-1])
@@ -202,7 +225,7 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
 
 
 def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
-    """Return the sweep of a method, which has no cases if every scenario refuses it."""
+    """Build a method's sweep over all GPU layouts that accept it, which is empty if none does."""
     points: dict[str, dict[str, Any]] = {}
     cases: dict[str, tuple[str, str]] = {}
     resolved: list[Resolved] = []
@@ -221,7 +244,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
                 if changes_layout and not scenario.is_open:
                     raise UserError("it runs only in the scenarios with an open layout")
                 apply_overrides(document, settings, name)
-                # Given the run's seed, a policy could draw the workload again and know every length.
+                # With the run's seed, a policy could regenerate the workload and learn every length.
                 fill(document, {_POLICY_SEED: 0}, scenario.name)
                 _keep_queue_limit(document, scenario, own)
                 _sync_within_bound(document, settings, name)
@@ -240,7 +263,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
 
 
 def as_given(scenario: Scenario, seed: int) -> Resolved:
-    """Return a scenario's first setup under the default policies."""
+    """Return the config of a scenario's first GPU layout, with the default policies."""
     document = Document({})
     setup = next(iter(scenario.setups.values()))
     apply_overrides(document, {**setup, **scenario.costs, "seed": seed}, scenario.name)
@@ -248,7 +271,10 @@ def as_given(scenario: Scenario, seed: int) -> Resolved:
 
 
 def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str, Any]) -> None:
-    """In a track, a router that replaces the scenario's keeps its limit on a replica's requests, if it has one."""
+    """Apply the scenario's `max_queue_length` to a method's router that supports it but leaves it unset.
+
+    This applies only to scenarios with a `track`.
+    """
     if (
         scenario.track
         and "max_queue_length" in router_defaults(document)
@@ -258,7 +284,7 @@ def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str
 
 
 def _sync_within_bound(document: Document, settings: Mapping[str, Any], name: str) -> None:
-    """A method that lowers the staleness bound, as the baseline does, loads weights as often as that requires."""
+    """Cap the weight sync interval to fit a method that lowers the staleness bound, as the baseline does."""
     bound = settings.get(STALENESS)
     if type(bound) is int and given_size(document, "sync_interval") > bound + 1:
         document.replace("sync_interval", bound + 1, name)
@@ -270,7 +296,8 @@ def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> R
     resolved = expand(document).cells[0].resolve()
     if (staleness := resolved.experiment.max_head_offpolicyness) > scenario.staleness:
         raise UserError(f"{STALENESS}: {staleness} is above the scenario's bound; lower it, or leave it out")
-    if scenario.batches_ahead and staleness:  # The work ahead is fixed, and the method chooses the age.
+    # The run-ahead limit is fixed, and the method chooses the staleness.
+    if scenario.batches_ahead and staleness:
         return resolved
     if scenario.track and staleness < scenario.staleness and not is_baseline:
         raise UserError(

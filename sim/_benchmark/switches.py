@@ -1,4 +1,8 @@
-"""Runs the user's policies and the default ones with the same switches, so that only policies are compared."""
+"""Runs the user's policies and the default policies with the same speedup settings.
+
+The settings (switches) are features such as streaming training. Matching them ensures that only the policies
+are compared.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -24,9 +28,14 @@ def matched_entry(
     *,
     has_policies: bool,
 ) -> tuple[Entry, list[Outcome]]:
-    """Return what is said about the user's method, and the outcomes of its second entry if it needs one.
+    """Rerun the user's policies with any speedup settings that only the best reference method uses.
 
-    best: by scenario, the best reference's outcome and settings. known: all scenarios of the suite.
+    Args:
+        best: The best reference's outcome and settings, by scenario.
+        known: All scenarios of the suite.
+
+    Returns:
+        A description of the user's method, and the reruns' outcomes, if any were needed.
     """
     name = simulations.entry
     matched: list[Outcome] = []
@@ -56,9 +65,10 @@ def control_outcomes(
     chosen: Sequence[Scenario],
     known: Sequence[Scenario],
 ) -> list[Outcome]:
-    """Return the outcomes of the default policies with the switches of the user's entry, if it has any.
+    """Run the default policies with the user's speedup settings as a control, or return [] if there are none.
 
-    defaults: their outcomes without switches, as far as they are known.
+    Args:
+        defaults: Any known outcomes of the default policies without those settings.
     """
     given = {dotted(path): value for path, value in leaves(settings)}
     own = {key: given[key] for key in suite.SWITCHES if key in given}
@@ -83,7 +93,10 @@ def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
 
 
 def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
-    """Return the rival's switches that the job lacks. One that the user has set is a part of the method."""
+    """Return the reference method's speedup settings that the user's job lacks.
+
+    Settings that the user gave explicitly are part of their method, and are left alone.
+    """
     given = {dotted(path) for path, _ in leaves(settings)}
     own, rival = other_settings(job), other_settings(rival_job)
     return {key: rival[key] for key in suite.SWITCHES if key not in given and own[key] != rival[key]}
@@ -96,7 +109,10 @@ def _with_switches(
     scenario: Scenario,
     known: Sequence[Scenario],
 ) -> Outcome:
-    """Each set of switches has a sweep of its own, since the best reference differs between scenarios."""
+    """Run a method in one scenario with extra speedup settings, and return its outcome.
+
+    Each combination gets its own sweep, since the best reference method differs between scenarios.
+    """
     label = "+".join([simulations.entry, *switches])
     sweep = suite.accepted_setups(label, {**settings, **switches}, known)
     return replace(simulations, entry=label).outcomes(label, sweep, [scenario])[0]

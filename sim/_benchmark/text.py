@@ -1,4 +1,4 @@
-"""The benchmark's tables, and the notes under them."""
+"""Formats the benchmark's tables and their footnotes."""
 
 import json
 import re
@@ -29,24 +29,24 @@ _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
 
 
 def aligned(table: Table) -> list[str]:
-    """Return a table's lines."""
+    """Format a table as lines with aligned columns."""
     return columns_of_text(table, 1, max_cell=60)
 
 
 def joined(blocks: Iterable[Sequence[str]]) -> str:
-    """Return blocks of lines as one text."""
+    """Join blocks of lines into one string, separated by blank lines."""
     return "\n\n".join("\n".join(block) for block in blocks if block)
 
 
 def short_legend(frame: Frame) -> list[str]:
-    """Return what the ratios are, and what the marks mean if these rows have any."""
+    """Return the legend for the throughput ratios, explaining the `*` and `~` marks only if they occur."""
     cells = [_cell(row) for row in frame.to_dict("records")]
     has_marks = any(cell[-1] in "*~" for cell in cells)
     return list(LEGEND[: 2 if has_marks else 1])
 
 
 def sample_line(scenarios: Sequence[Scenario]) -> str:
-    """Return the steps and the reported seeds of these scenarios."""
+    """Return a sentence stating the scenarios' numbers of training steps and their reported seeds."""
     steps = sorted({setup["total_steps"] for each in scenarios for setup in each.setups.values()})
     length = " to ".join(dict.fromkeys(map(str, steps[:1] + steps[-1:])))
     seeds = sorted({seed for each in scenarios for seed in each.seeds[1:]})
@@ -59,9 +59,10 @@ def entry_lines(
     differences: Mapping[str, str],
     rivals: Mapping[str, str],
 ) -> Iterator[str]:
-    """Yield what the first of the user's entries adds to the second, and in what it differs from the best references.
+    """Yield sentences on the settings added to the user's method, and how it differs from the best references.
 
-    The mappings are by scenario.
+    `names[0]` is the method with the added `switches`, and `names[-1]` is the original. The mappings are
+    keyed by scenario.
     """
     places: dict[str, list[str]] = {}
     for scenario, added in switches.items():
@@ -78,9 +79,13 @@ def entry_lines(
 def overviews(
     track: str, frame: Frame, means: Mapping[str, Ratio], *, with_age: bool = False
 ) -> Iterator[Table]:
-    """Yield a track's ranked methods, and those that broke a rule. The notes name those that it refuses.
+    """Yield one table of ranked methods and one of rule-breaking methods for a group of scenarios.
 
-    with_age: methods choose the age of their samples, so that stands beside each ratio, with the bias in length.
+    Methods that the whole track rejects appear only in the footnotes.
+
+    Args:
+        with_age: Add staleness and length bias columns, for scenarios in which methods choose their
+            staleness.
     """
     if track:
         frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
@@ -92,9 +97,9 @@ def overviews(
 
 
 def details(frame: Frame, *, with_throughput: bool = False, is_ordered: bool = False) -> Iterator[Table]:
-    """Yield a table for each scenario, the fastest first unless the frame is ordered.
+    """Yield a results table for each scenario, sorted fastest first unless `is_ordered`.
 
-    with_throughput: add each method's tokens per second.
+    `with_throughput` adds a column of tokens per second.
     """
     for scenario, part in frame[frame["status"] == "finished"].groupby("scenario", sort=False):
         head = [
@@ -164,12 +169,15 @@ def _cell(row: dict[Any, Any]) -> str:
 
 
 def interval(low: float, high: float) -> str:
-    """Return an interval as text, or `none` if the seeds give none."""
+    """Format a confidence interval, or return "none" if it is undefined."""
     return "none" if isnan(low) else f"{low:.2f} to {high:.2f}"
 
 
 def ending(own: Frame, mean: Ratio) -> str:
-    """Return the end of the sentence on an entry's ratio: its verdict, or why it has none. own: its rows."""
+    """Return the last clause of a sentence on a method's speedup: the verdict, or why there is none.
+
+    `own` contains the method's result rows.
+    """
     if not own["is_undistorted"].all():
         return ", but it trains on other data."
     if own["is_oracle"].any():
@@ -180,7 +188,10 @@ def ending(own: Frame, mean: Ratio) -> str:
 
 
 def remarks(frame: Frame) -> Iterator[str]:
-    """Yield what each method broke, lost or never used. A remark that holds in several scenarios comes once."""
+    """Yield footnotes on each method's rule violations, failed runs and unused features.
+
+    A footnote that applies to several scenarios appears once.
+    """
     places: dict[tuple[str, str, str], list[str]] = {}
     for row in frame.to_dict("records"):
         lost = "lost a setup" if row["status"] == "finished" else row["status"]
@@ -207,7 +218,11 @@ def caveat_lines(frame: Frame) -> Iterator[str]:
 
 
 def warning_lines(warnings: Sequence[tuple[str, str, str]]) -> Iterator[str]:
-    """Yield each warning once, with the numbers of the first run that has it. warnings: method, run and text."""
+    """Yield one line per warning, merging those that differ only in their numbers into the first.
+
+    Args:
+        warnings: (method, run, text) tuples.
+    """
     alike: dict[str, list[tuple[str, str, str]]] = {}
     for each in warnings:
         alike.setdefault(_NUMBER.sub("", each[2]), []).append(each)

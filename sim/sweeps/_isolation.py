@@ -1,7 +1,7 @@
-"""Keeps what the user's policies do in one cell from reaching the cells that its process runs later.
+"""Prevents a user's policy from leaking state into later sweep simulations in the same process.
 
-Each cell gets a copy of their classes and modules, seeded global random generators, and the variables
-that the process began with.
+Each simulation gets a copy of the policy's class and module, seeded global random generators, and the
+process's original environment variables.
 """
 
 import os
@@ -25,9 +25,11 @@ _VARIABLES: Final = os.environ  # noqa: TID251 - it is only restored here
 
 @dataclass(frozen=True, slots=True)
 class Isolated:
-    """A cell's experiment. digests: of each of its own policies, before the cell runs.
+    """One sweep simulation's config, with snapshots for detecting state that user policies leak.
 
-    variables: the environment's, before the cell runs, if it has policies of the user's.
+    Attributes:
+        digests: The code hash of each user policy before the simulation.
+        variables: The environment variables before the simulation, or None without user policies.
     """
 
     resolved: Resolved
@@ -36,7 +38,7 @@ class Isolated:
     variables: Mapping[str, str] | None = None
 
     def warnings(self) -> tuple[str, ...]:
-        """Name the policies that have changed their class or module, or the environment."""
+        """Return warnings about policies that modified their class, module or environment variables."""
         effect = "which each cell gets afresh" if self.is_copy else "so a cell depends on those before it"
         lines = [
             f"{entry.kind} keeps state on its class or module, {effect}; keep it on self"
@@ -50,7 +52,10 @@ class Isolated:
 
 @contextmanager
 def isolated(cell: Cell) -> Iterator[Isolated]:
-    """Resolve a cell with copies of its own policies, where they can be pickled. Raises UserError."""
+    """Resolve a sweep simulation's config, and isolate the user's policies within the block.
+
+    Policies are copied if they can be pickled. Raises `UserError` for an invalid config.
+    """
     (cell,) = with_snapshots([cell])
     resolved, policies = cell.resolve(), cell.document.policies
     if not isinstance(policies, CapturedPolicies):
@@ -85,14 +90,17 @@ def _own(resolved: Resolved) -> list[PolicyEntry]:
 
 
 def global_random_state() -> object:
-    """Return what changes when code draws from `random` or from numpy's global generator."""
+    """Return the state of Python's and NumPy's global random generators, to detect their use."""
     state: Any = np.random.get_state()  # noqa: NPY002
     return random.getstate(), state[1].tobytes(), state[2]
 
 
 @contextmanager
 def _seeded_globals(seed: int) -> Iterator[None]:
-    """A policy should draw from its `rng`, but one that does not must still give the same cell on every worker."""
+    """Seed the global random generators within the block, and restore them afterwards.
+
+    A policy should use its `rng`, but even one that does not must give the same result on every worker.
+    """
     python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002, TID251

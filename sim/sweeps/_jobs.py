@@ -1,4 +1,4 @@
-"""Writes each cell of a real job's sweep as an experiment file that the executor can run."""
+"""Exports each simulation in a training job's sweep as a config file that the executor can run."""
 
 import os
 from collections.abc import Sequence
@@ -18,7 +18,10 @@ from sim.sweeps.grid import Cell
 
 
 def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
-    """Write the cells' files. That of a finished cell stays as it is. Raises UserError."""
+    """Write a runnable training config for each sweep cell (one variant and seed).
+
+    A finished cell's existing file is kept. Raises `UserError` if writing fails.
+    """
     try:
         for cell in cells:
             file = cell_file(directory, cell.name)
@@ -27,7 +30,7 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
             file.parent.mkdir(exist_ok=True)
             document = standing_alone(cell.document.copy())
             copies: dict[str, str] = {}
-            with suppress(UserError):  # The executor then says that the class must move to a module.
+            with suppress(UserError):  # The executor will report that the class must be moved to a module.
                 saved = move_to_files(document, file.parent, by_hash=True)
                 copies, spares = spare_copies(document)
                 for name, content in (spares | saved).items():
@@ -40,7 +43,10 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
 
 
 def job_files(directory: Path) -> list[Path]:
-    """Return the files that `--fresh` replaces. Saved policies stay, because real runs resume with them."""
+    """Return the exported training configs that `--fresh` replaces.
+
+    Saved policy files are excluded, because training runs need them to resume.
+    """
     return [file for file in (directory / JOBS).glob("*seed=*.yaml") if may_replace(file, HEADER)]
 
 

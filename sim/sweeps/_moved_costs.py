@@ -1,4 +1,7 @@
-"""Simulates a sweep's cells again with each uncertain cost raised, and keeps their times in the sweep's folder."""
+"""A sensitivity analysis that reruns a sweep's simulations with each uncertain cost raised.
+
+The resulting timings are cached in the sweep's directory.
+"""
 
 import json
 import sys
@@ -25,15 +28,17 @@ from sim.sweeps.grid import Cell
 
 _VERSION: Final = 1
 _CHEAP_TURNS: Final = 200_000
-"""A range is cheap if its runs have at most so many turns, which take about ten CPU seconds."""
+"""The most simulated turns for which a sensitivity analysis counts as cheap (about ten CPU seconds)."""
 _TURNS_OF_A_START: Final = 2_000
-"""What building and summing up a run costs, in turns."""
+"""The overhead of setting up and summarizing one simulation, expressed in turns."""
 _WHOLE_STEP: Final = "the engines' step"
-"""The cost that earlier releases raised. Decoding and prefill replace it, so that its error counts only once."""
+"""The name of a cost that earlier releases varied. Decoding and prefill costs replace its stored results, so
+that its error counts only once.
+"""
 
 
 class Moved(NamedTuple):
-    """A cost, and the times and rates of a run in which it is raised."""
+    """An uncertain cost, and the time and rate metrics of a simulation with that cost raised."""
 
     cost: UncertainCost
     metrics: Mapping[str, float]
@@ -47,7 +52,7 @@ class _Task(NamedTuple):
 
 
 def key_of(run: Run) -> str:
-    """Return what tells a cell from one of another job, code or workload in the same place."""
+    """Return a cache key for a run that changes with its config, code or workload."""
     manifest = run.manifest
     return hash_tree([manifest.get("config_sha256"), manifest.get("code_hash"), run.summary["makespan_s"]])[
         :16
@@ -55,7 +60,10 @@ def key_of(run: Run) -> str:
 
 
 def read_moved(directory: Path) -> dict[str, list[Moved]]:
-    """Return the runs with a raised cost, by `key_of` their cell. Raises UserError for a damaged file."""
+    """Load a sweep's cached cost-sensitivity results, keyed by `key_of` of the original run.
+
+    Raises `UserError` if the file is corrupt.
+    """
     file = directory / MOVED_COSTS_FILE
     if not file.exists():
         return {}
@@ -76,7 +84,10 @@ def _moved(row: Mapping[str, Any]) -> Moved:
 
 
 def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_if_cheap: bool) -> None:
-    """Simulate what the folder lacks for these finished cells. The runs themselves are not kept."""
+    """Rerun finished sweep simulations with each uncertain cost raised, and cache their timings.
+
+    Cached results are reused. The records of the extra runs are discarded.
+    """
     stored = read_moved(output.directory)
     tasks = _tasks(output.directory, cells, stored)
     num_turns = sum(task.num_turns + _TURNS_OF_A_START for task in tasks)

@@ -1,4 +1,4 @@
-"""Decides whether `--fresh` may remove what a directory holds."""
+"""Checks whether `--fresh` may safely delete a directory's contents."""
 
 import json
 from pathlib import Path
@@ -11,7 +11,11 @@ from sim.sweeps.config import SWEEP_FILE
 
 
 def check_removable(directory: Path, marker: str) -> None:
-    """Raise UserError unless the directory is missing, empty, or holds an idle run or sweep with this marker."""
+    """Raise `UserError` unless the directory is missing, is empty, or contains an idle Libra run or sweep.
+
+    Args:
+        marker: The file that identifies the run or sweep: `manifest.json` or `sweep.json`.
+    """
     if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
         return
     path = directory / marker
@@ -30,7 +34,7 @@ def check_removable(directory: Path, marker: str) -> None:
 
 
 def is_ours(path: Path) -> bool:
-    """Whether a `manifest.json` or `sweep.json` has the fields that this program writes into it."""
+    """Return whether a `manifest.json` or `sweep.json` has the fields that Libra writes."""
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""The `sweep:` block: which points, how many seeds, what is compared with what."""
+"""The `sweep:` config block, which defines a sweep's grid, seeds and baseline."""
 
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -9,39 +9,49 @@ from libra.core.errors import UserError
 DEFAULT_ELEMENTS = 100
 CELLS = "cells"
 EARLIER = "earlier"
-"""In a sweep's directory: numbered folders with the cells that its present grid does not show."""
+"""The sweep's subdirectory whose numbered folders archive simulations that are not in the current grid."""
 SWEEP_FILE = "sweep.json"
 MOVED_COSTS_FILE = "moved_costs.json"
 SWEEP_VERSION = 1
-"""The format of `sweep.json` and of the notes in `failed/`."""
+"""The format version of `sweep.json` and of the error files in `failed/`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SweepConfig:
-    """A grid of experiments."""
+    """Settings for a parameter sweep, which simulates a grid of experiments."""
 
     axes: dict[str, Any] = field(default_factory=dict[str, Any])
-    """Axes by name: a key path with a list of values, or named points with `{key path: value}` overrides. A mapping
-    as a value replaces its whole section, except for the settings that a policy inherits, and null drops an inherited
-    point or axis."""
+    """The grid's axes, by name. An axis is either a key path with a list of values, or a set of named points
+    with `{key path: value}` overrides. A mapping used as a value replaces its whole section, except for the
+    settings that a policy inherits. Null removes an inherited point or axis.
+    """
     seeds: int | tuple[int, ...] = 1
-    """A list of seeds, or a count n for the experiment's seed plus 0 to n - 1."""
+    """The seeds to run at each grid point: a list, or a count n for n consecutive seeds starting at the
+    experiment's seed.
+    """
     baseline: dict[str, Any] = field(default_factory=dict[str, Any])
-    """The `{axis: point}` to compare with; the default is the first point of the first axis."""
+    """The grid point that the others are compared with, as `{axis: point}`. The default is the first point of
+    the first axis.
+    """
     metric: str = ""
-    """The report's main metric; the default is `trained_tokens_per_s` if all cells train, else
-    `output_tokens_per_s`."""
+    """The report's main metric. The default is `trained_tokens_per_s` if all simulations include training,
+    and `output_tokens_per_s` otherwise.
+    """
     cost_range: Literal["auto", "always", "never"] = "auto"
-    """Give each decided difference its range across the uncertain costs; `auto` does if that takes about ten CPU
-    seconds or less."""
+    """Whether to rerun the sweep with each uncertain cost raised, to report a range for every conclusive
+    difference. `auto` does so if it takes about ten CPU seconds or less.
+    """
 
     @property
     def num_seeds(self) -> int:
-        """The length of `seed_list`."""
+        """The number of seeds per grid point."""
         return self.seeds if isinstance(self.seeds, int) else len(self.seeds)
 
     def seed_list(self, first: int) -> list[int]:
-        """The seeds of the grid. Raises UserError for an empty or repeated list."""
+        """Return the sweep's seeds, counting up from `first` if `seeds` is a count.
+
+        Raises `UserError` if there are no seeds, or any is repeated or negative.
+        """
         if isinstance(self.seeds, int):
             if self.seeds < 1:
                 raise UserError(f"sweep.seeds: must be at least 1, not {self.seeds}")

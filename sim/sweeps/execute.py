@@ -1,10 +1,11 @@
-"""Running a grid: processes, progress, resume, shards, failures.
+"""Runs a sweep's simulations (cells), with support for resuming, sharding and failures.
 
-A cell is finished when its run directory has its final name, which it gets in one rename, so a sweep may be
-killed at any moment and started again: finished cells are skipped, half-written ones were never there. A
-cell that fails leaves one line in `failed/` and the others go on; it is tried again at the next start. Several
-processes may work in one folder, on shards or on the same cells: each cell is made by one of them, and who finds
-nothing left to do waits for the others' cells.
+A cell finishes when its run directory is atomically renamed. A sweep can therefore be killed at any time and
+restarted: finished cells are skipped, and partial ones are ignored. A failed cell leaves its error in
+`failed/`, does not stop the others, and is retried on restart.
+
+Several processes may share a directory, working on shards or on the same cells. Each cell is run by one
+process, and a process that is out of work waits for the others' cells.
 """
 
 import json
@@ -43,7 +44,7 @@ from sim.sweeps._identity import (
     own_settings,
     read_description,
 )
-from sim.sweeps._identity import without_site as without_site  # released under this module
+from sim.sweeps._identity import without_site as without_site  # Re-exported for compatibility.
 from sim.sweeps._isolation import isolated
 from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
@@ -56,7 +57,13 @@ _PRELOADING = "sim.sweeps._workers.preloading"
 
 @dataclass(frozen=True, slots=True)
 class CellResult:
-    """How a cell ended: `error` is empty for success. by_others: another process made it; is_busy: makes it now."""
+    """The result of one simulation in a sweep.
+
+    Attributes:
+        error: Empty on success.
+        by_others: Whether another process completed it.
+        is_busy: Whether another process is still running it.
+    """
 
     name: str
     error: str = ""
@@ -66,8 +73,10 @@ class CellResult:
 
 @dataclass(frozen=True, slots=True)
 class SweepOutcome:
-    """Counts of a sweep's run: cells in this shard, skipped because finished (some by others meanwhile), done now,
-    failed."""
+    """The numbers of total, skipped, completed and failed simulations in this shard of a sweep.
+
+    Skipped simulations were finished earlier, or concurrently by another process.
+    """
 
     num_cells: int
     num_skipped: int
@@ -77,11 +86,12 @@ class SweepOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Where and how the cells of a sweep are recorded.
+    """Where and how a sweep's simulations are recorded.
 
-    directory: the sweep's own. files: the SHA-256 by path of the files that it began with. stamps: what each arm's
-    cells are marked with, in a sweep that may grow. full_cells: the names of the cells that keep all their tables,
-    whatever `level` says.
+    Attributes:
+        files: The SHA-256 of each input file when the sweep started, by path.
+        stamps: Each variant's fingerprint, stored with its runs if the sweep can be extended.
+        full_cells: The names of the simulations that keep all tables, regardless of `level`.
     """
 
     directory: Path
@@ -93,24 +103,25 @@ class Output:
 
 
 class Backend(Protocol):
-    """Where cells run: in local processes, in a Slurm job array, on Ray."""
+    """The interface for running a sweep's simulations locally, as a Slurm job array or on Ray."""
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
-        """One result of `run_cell` for each cell, as they end. Closed or interrupted, it stops what still runs.
+        """Run each cell (one simulation) with `run_cell`, and yield the results as they complete.
 
-        Raises UserError where the backend itself fails.
+        Closing or interrupting the generator stops the remaining work. Raises `UserError` if the backend
+        itself fails.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class LocalProcesses:
-    """The `Backend` of this machine; with one job, of this process."""
+    """A sweep backend that uses local worker processes, or the current process if `jobs` is 1."""
 
     jobs: int
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
-        """See `Backend`."""
+        """Run the simulations locally, and yield the results as they complete."""
         cells = with_snapshots(cells)
         if self.jobs == 1 or len(cells) < 2:
             for cell in cells:
@@ -143,11 +154,19 @@ def prepare(
     identity: Identity | None = None,
     stamps: Mapping[str, str] | None = None,
 ) -> str:
-    """Make the sweep's directory, or check that an existing one belongs to this sweep. Raises UserError.
+    """Create the sweep's directory, or verify that an existing one belongs to this sweep.
 
-    code_hash, trace_hash: of what the cells are made from, see `sim.sweeps.grid`. level: of their record.
-    allow_code_change: resume a sweep that other code began. Returns a warning about that, or an empty string.
-    beside_others: begin in a directory that holds other files. identity, stamps: see `sim.sweeps._identity`.
+    Raises `UserError` if the directory cannot be used.
+
+    Args:
+        code_hash, trace_hash: Hashes of the code and input files, from `sim.sweeps.grid`.
+        level: How much detail to record.
+        allow_code_change: Allow resuming a sweep that was started with different code.
+        beside_others: Allow starting in a directory that contains other files.
+        identity, stamps: Fingerprints of the sweep and its variants, from `sim.sweeps._identity`.
+
+    Returns:
+        A warning if the code has changed, or an empty string.
     """
     described = description(grid, document, code_hash, trace_hash, level, identity or Identity())
     if stamps:
@@ -165,16 +184,16 @@ def prepare(
         _publish(part, file)
     except OSError as error:
         raise UserError(f"cannot be written ({error.strerror})", place=directory, fix=ANOTHER_OUT) from error
-    # Of two that begin in one folder at a time, the second joins or is refused.
+    # If two sweeps start in one directory at once, the second joins the first or is rejected.
     return check_same(file, described, grid, allow_code_change)
 
 
 def run_cells(
     output: Output, cells: Sequence[Cell], backend: Backend, on_result: Callable[[CellResult], None]
 ) -> SweepOutcome:
-    """Run those cells that are not finished; `on_result` hears of each as it ends.
+    """Run a sweep's unfinished cells (simulations), and call `on_result` as each completes.
 
-    KeyboardInterrupt passes through after the workers have stopped; finished cells stay.
+    `KeyboardInterrupt` propagates after the workers have stopped. Finished cells are kept.
     """
     directory = output.directory
     mine = {cell.name: cell for cell in cells}
@@ -202,13 +221,13 @@ def run_cells(
 
 
 def run_cell(output: Output, cell: Cell) -> CellResult:
-    """One cell, in this process. A mistake in its experiment or a defect of its policy is its result."""
+    """Run one sweep simulation in this process, and return config or policy errors in the result."""
     try:
         _simulate_cell(output, cell)
     except BusyError:
         return CellResult(cell.name, is_busy=True)
     except UserError as error:
-        if is_finished(output.directory, cell.name):  # finished by another process since this one looked
+        if is_finished(output.directory, cell.name):  # Another process finished it in the meantime.
             return CellResult(cell.name, by_others=True)
         return CellResult(cell.name, str(error))
     except PolicyError as error:
@@ -217,7 +236,7 @@ def run_cell(output: Output, cell: Cell) -> CellResult:
         return CellResult(cell.name, breach(error))
     except OSError as error:
         return CellResult(cell.name, f"cannot write the run ({error.strerror}: {error.filename})")
-    except Exception as error:  # the other cells go on
+    except Exception as error:  # One failure must not stop the other cells.
         return CellResult(cell.name, f"{type(error).__name__}: {error}")
     return CellResult(cell.name)
 
@@ -230,7 +249,8 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
     with watching_reads() as reads, isolated(cell) as own:
         reads.add_named(own_settings(own.resolved))
 
-        def host() -> HostInfo:  # It is asked before the cell gets its name, so an error leaves no cell.
+        # Called before the cell's directory gets its final name, so an error leaves no finished cell.
+        def host() -> HostInfo:
             files = further_files(own.resolved, reads, output.files, output.directory)
             if output.stamps:
                 _check_still_wanted(output, cell)
@@ -243,25 +263,31 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
             provenance=replace(output.provenance, cell=place),
             host=host,
             keep_stalled=False,
-            max_twins=1,  # the net gain alone
+            max_twins=1,  # Measure only the net gain of all plan changes.
             overwrite=final.is_dir() and not is_finished(output.directory, cell.name),
         )
 
 
 def _check_still_wanted(output: Output, cell: Cell) -> None:
-    """Where locks do not work, or a worker outlives its sweep, another sweep may have taken the folder."""
+    """Raise `UserError` if another sweep has taken over the output directory.
+
+    This can happen if file locks do not work, or a worker outlives its sweep.
+    """
     described, arm = read_description(output.directory / SWEEP_FILE), arm_name(cell)
     if described.get(STAMPS, {}).get(arm) != output.stamps[arm]:
         raise UserError(f"{output.directory}: another sweep has taken this folder; start this one again")
 
 
 def is_finished(directory: Path, name: str) -> bool:
-    """Whether the named cell has a record. After `--fresh`, its folder may hold only files of the user's."""
+    """Return whether the named sweep simulation has a completed record.
+
+    Its directory alone proves nothing: after `--fresh`, it may contain only the user's files.
+    """
     return (directory / CELLS / name / "manifest.json").exists()
 
 
 def stored_results(directory: Path, names: Iterable[str]) -> list[CellResult]:
-    """The results of those of the named cells that have finished or failed, as the sweep's directory has them."""
+    """Read the results of the named simulations from the sweep's directory, omitting pending ones."""
     finished = set(os.listdir(directory / CELLS))
     failed = {path.stem: path for path in (directory / FAILED).glob("*.json")}
     results: list[CellResult] = []
@@ -269,13 +295,13 @@ def stored_results(directory: Path, names: Iterable[str]) -> list[CellResult]:
         if name in finished and is_finished(directory, name):
             results.append(CellResult(name))
         elif name in failed:
-            with suppress(FileNotFoundError):  # another process tries it again
+            with suppress(FileNotFoundError):  # Another process is retrying the cell.
                 results.append(CellResult(name, json.loads(failed[name].read_bytes())["error"]))
     return results
 
 
 def forget_failure(directory: Path, cell: Cell) -> None:
-    """Remove the note that the cell has failed, if there is one."""
+    """Delete a sweep simulation's error file, if there is one."""
     (directory / FAILED / f"{cell.name}.json").unlink(missing_ok=True)
 
 
@@ -283,31 +309,32 @@ def _note_failure(directory: Path, result: CellResult, cell: Cell) -> None:
     folder = directory / FAILED
     row = {"point": dict(cell.point), "seed": cell.seed, "error": result.error}
     part = folder / f".{result.name}.{os.getpid()}.part"
-    with suppress(OSError):  # on a full disk the note is lost, which `on_result` tells; the other cells go on
+    # On a full disk the error file is lost, but `on_result` still reports the error and other cells continue.
+    with suppress(OSError):
         folder.mkdir(exist_ok=True)
         atomic.write_file(folder / f"{result.name}.json", json.dumps(row, indent=2) + "\n", partial=part)
 
 
 def _forget_failures(directory: Path, cells: Iterable[Cell]) -> None:
-    """Remove the notes of cells that have finished since, also of those that a killed or another process finished."""
+    """Delete the error files of simulations that have since finished, even in another or a killed process."""
     for cell in cells:
         if is_finished(directory, cell.name):
             forget_failure(directory, cell)
 
 
 def _is_foreign(path: Path) -> bool:
-    """Whether a file is none of those that a sweep puts into its folder before `sweep.json`."""
-    # NFS keeps a lock file that was removed while another process has it open, as `.nfsXXXX`.
+    """Return whether `path` is anything but an entry that a sweep creates before `sweep.json`."""
+    # NFS renames a deleted lock file to `.nfsXXXX` while another process has it open.
     return path.name != CELLS and not path.name.startswith((f".{SWEEP_FILE}.", ".nfs"))
 
 
 def _publish(part: Path, file: Path) -> None:
-    """Give a file its final name unless there is one of that name: the first of two wins."""
+    """Move `part` to `file` unless `file` exists, so that the first writer wins."""
     try:
         os.link(part, file)
     except FileExistsError:
         pass
-    except OSError:  # no hard links here: the last wins
+    except OSError:  # Without hard link support, the last writer wins.
         part.rename(file)
         return
     part.unlink()

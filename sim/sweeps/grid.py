@@ -1,7 +1,7 @@
-"""From a document with a `sweep:` block to cells: one resolved experiment per point of the grid and seed.
+"""Expands a config's `sweep:` block into cells: one experiment per grid point and seed.
 
-All cells of a seed draw the same workload and faults (common random numbers), because streams depend on the
-seed and their own names only. Every cell is validated before the first one runs.
+All cells with the same seed draw the same workload and faults (common random numbers), because a random
+stream depends only on the seed and its own name. Every cell is validated before the first one runs.
 """
 
 import hashlib
@@ -36,13 +36,18 @@ from sim.sweeps._choices import Begun
 from sim.sweeps.config import MAX_CELLS, SweepConfig
 
 _LONGEST_NAME = 240
-"""File systems allow 255 bytes; a cell that is being written has `.` and `.partial` round its name."""
+"""The maximum length of a simulation's directory name. File systems allow 255 bytes, and `.` and `.partial`
+are added while it is being written.
+"""
 _INHERITED = "note: the experiment's {} also holds in arms whose policy has that setting and does not name it"
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One run of the sweep. `name` is its folder: `policy=a,layout=b,seed=0`, percent-encoded."""
+    """One simulation in a sweep: a grid point and a seed.
+
+    `name` is its percent-encoded directory name, such as `policy=a,layout=b,seed=0`.
+    """
 
     name: str
     point: Mapping[str, str]
@@ -50,7 +55,7 @@ class Cell:
     document: Document
 
     def resolve(self) -> Resolved:
-        """Validate the cell's own experiment. Raises UserError."""
+        """Validate and resolve this simulation's config, raising `UserError` if it is invalid."""
         resolved = resolve(self.document, {"sim": SimConfig})
         resolved.experiment.require_trainer_fits()
         paths = resolved.evidence_paths()
@@ -66,7 +71,12 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """All cells, in grid order, and what describes the grid. notes, chosen: on what Libra filled in, see `Begun`."""
+    """An expanded sweep: its axes, seeds and baseline, and all of its simulations in grid order.
+
+    Attributes:
+        notes: Messages about the settings that Libra filled in.
+        chosen: Those settings, by variant (see `Begun`).
+    """
 
     config: SweepConfig
     axes: Mapping[str, list[str]]
@@ -79,9 +89,12 @@ class Grid:
 
 
 def expand(document: Document, begun: Begun | None = None) -> Grid:
-    """The grid of a document, each arm completed as a job of its own. begun: of the sweep that it resumes.
+    """Expand a sweep config into its grid of simulations, filling in each variant's defaults separately.
 
-    Raises UserError for an empty axis, an unknown point, a bad key.
+    Raises `UserError` for an empty axis, an unknown point or an invalid key.
+
+    Args:
+        begun: The stored choices of the sweep being resumed, if any.
     """
     begun = begun or Begun()
     block = document.tree.get("sweep")
@@ -124,7 +137,7 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
             cells.append(Cell(_cell_name(point, seed, document), point, seed, own))
     names = {axis: list(named) for axis, named in points.items()}
     if not config.metric:
-        # Not validated yet: what is no number of GPUs is refused when its cell is resolved.
+        # The config is not validated yet. An invalid GPU count is rejected when its cell is resolved.
         config = replace(config, metric=headline(all(c.document.tree.get("train_gpus") for c in cells)))
     baseline = _baseline(config, names, document)
     warnings = (*_overridden_axes(points, document), *assignment_warnings(base, points))
@@ -132,32 +145,35 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
 
 
 def entries_of(resolved: Iterable[Resolved]) -> list[PolicyEntry]:
-    """Every policy that the experiments use, once."""
+    """Return the distinct policies that the experiments use."""
     return list(dict.fromkeys(chosen.entry for one in resolved for chosen in one.policies.values()))
 
 
 def hash_with_policies(code_hash: str, resolved: Iterable[Resolved]) -> str:
-    """The code's hash with that of every policy of the sweep: an edited policy is other code."""
+    """Combine `code_hash` with every policy's source hash, so that editing a policy counts as a code change."""
     sources = sorted(set(map(policy_hash, entries_of(resolved))))
     return hashlib.sha256("".join([code_hash, *sources]).encode()).hexdigest()
 
 
 def hash_files(resolved: Iterable[Resolved]) -> str:
-    """Hash of the files that the sweep's workloads, calibrations and evidence are read from, empty if there are none.
+    """Hash the sweep's workload, calibration and trajectory history files, or return "" if it has none.
 
-    Raises UserError for a file that cannot be read.
+    Raises `UserError` if a file cannot be read.
     """
     digests = sorted(file_digests(resolved).values())
     return hashlib.sha256("".join(digests).encode()).hexdigest() if digests else ""
 
 
 def file_digests(resolved: Iterable[Resolved]) -> dict[str, str]:
-    """SHA-256 of each file of `hash_files`, by path. Raises UserError."""
+    """Return the SHA-256 of each workload, calibration and trajectory history file, by path.
+
+    Raises `UserError` if a file cannot be read.
+    """
     paths = {path for one in resolved for path in declared_files(one)}
     digests: dict[str, str] = {}
     for path in sorted(paths):
         try:
-            # `digest_of` remembers large files, and `file_sha256` says why a file cannot be read.
+            # `digest_of` caches large files' hashes, and `file_sha256` reports why a file is unreadable.
             digests[str(path)] = digest_of(str(path.absolute())) or file_sha256(path)
         except OSError as error:
             raise UserError(f"{path}: cannot be read ({error.strerror}); check the path") from error
@@ -165,7 +181,10 @@ def file_digests(resolved: Iterable[Resolved]) -> dict[str, str]:
 
 
 def declared_files(resolved: Resolved) -> list[Path]:
-    """Return the files of an experiment's workload, calibrations and evidence, in an order that tells their roles."""
+    """Return an experiment's workload, calibration and trajectory history files, in that order.
+
+    The order identifies each file's role.
+    """
     paths = workload_files(resolved.experiment.workload, base_dir=resolved.workload_folder)
     paths += map(Path, resolved.experiment.cost.rollout.calibrations)
     evidence = resolved.evidence_paths()
@@ -175,7 +194,10 @@ def declared_files(resolved: Resolved) -> list[Path]:
 
 
 def sweep_name(document: Document) -> str:
-    """Return the name of the first arm, after which a sweep's folder is named. Raises UserError."""
+    """Return the name of the sweep's first variant, which also names the sweep's directory.
+
+    Raises `UserError` for an invalid config.
+    """
     first = document.copy()
     for axis, given in document.section(("sweep", "axes")).tree.items():
         overrides = next(iter(points_of(axis, given, document).values()))
@@ -185,7 +207,7 @@ def sweep_name(document: Document) -> str:
 
 
 def _forget_replaced_model(base: Document, arm: Document) -> None:
-    """Remove a priced model that was derived from the trained one, if the arm trains another."""
+    """Drop a `model_arch_config` derived from the base's model path if the variant trains another model."""
     trained, priced = "executor.model_path", "model_arch_config"
     is_replaced = value_at(base, trained) and value_at(arm, trained) != value_at(base, trained)
     if is_replaced and origin_at(arm, priced) == origin_at(base, trained):
@@ -193,7 +215,7 @@ def _forget_replaced_model(base: Document, arm: Document) -> None:
 
 
 def _overridden_axes(points: Mapping[str, dict[str, dict[str, Any]]], document: Document) -> Iterator[str]:
-    """Yield a warning for each axis whose keys are all replaced by every point of a later axis."""
+    """Yield a warning for each axis that has no effect because a later axis overrides all of its keys."""
     for (axis, own), (later, others) in itertools.combinations(points.items(), 2):
         keys = dict.fromkeys(key for overrides in own.values() for key in overrides)
         is_replaced = all(

@@ -1,7 +1,8 @@
-"""What cells are made from beside their experiment and the snapshot of their policies: Libra's code, and files.
+"""Verifies that Libra's code and a sweep's input files have not changed since the sweep started.
 
-A cell that runs hours later, or on another machine, may find other ones than the sweep began with. Its record would
-then carry the sweep's hashes and another code's results, so remote workers check first.
+A simulation that runs hours later, or on another machine, may see different versions. Its record would then
+pair the sweep's hashes with results from other code, so remote workers check first. The config and the
+policies are snapshotted separately.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,17 +17,17 @@ from sim.sweeps.grid import Cell, file_digests
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """digests: SHA-256 of each input, by the name that a message gives it."""
+    """The SHA-256 hashes of Libra's code and a sweep's input files, keyed by their names in error messages."""
 
     digests: Mapping[str, str]
 
     @classmethod
     def of(cls, resolved: Sequence[Resolved]) -> "Inputs":
-        """As they are here and now. Raises UserError for a file that cannot be read."""
+        """Hash the current code and input files, raising `UserError` if a file cannot be read."""
         return cls({"Libra's code": code_hash(PACKAGES), **file_digests(resolved)})
 
     def check_unchanged(self, cells: Sequence[Cell]) -> None:
-        """Raise UserError where this process would make the cells from anything else."""
+        """Raise `UserError` if the code or input files that this process sees differ from the stored hashes."""
         for name, digest in Inputs.of([cell.resolve() for cell in cells]).digests.items():
             if self.digests.get(name) != digest:
                 raise UserError(

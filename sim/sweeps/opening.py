@@ -1,4 +1,4 @@
-"""What the command line and `sim.sweep` do before the first cell runs."""
+"""Setup that the command line and `sim.sweep` perform before a sweep's first simulation."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -30,9 +30,10 @@ from sim.sweeps.replacing import replacing_sweep
 
 
 def check_worlds(cells: Sequence[Resolved]) -> list[str]:
-    """Build each world of the grid once (seeds and policies aside), so that a missing trace shows now.
+    """Build each distinct simulated cluster and workload once, to fail early on a missing trace.
 
-    Returns the workloads' notes, each once.
+    Configs that differ only in seed or policies count as one. Returns the workloads' notes, without
+    duplicates.
     """
     notes: list[str] = []
     seen: set[str] = set()
@@ -62,10 +63,13 @@ def opened_sweep(
     warn: Callable[[str], None],
     grows: bool = False,
 ) -> Iterator[Output]:
-    """Begin, resume or replace the sweep in `directory`; run its cells inside the block. Raises UserError.
+    """Start, resume or replace the sweep in `directory`, for the caller to run inside the block.
 
-    The grid's cells get the order of the trace and the routing rules that the sweep began with.
-    grows: accept a folder with another grid, job or policy (`sim.sweeps._growing`).
+    The grid's simulations keep the trace order and routing rules that the sweep started with. Raises
+    `UserError` if the directory cannot be used.
+
+    Args:
+        grows: Accept a directory created with a different grid, job or policy (`sim.sweeps._growing`).
     """
     if not fresh and began_in_file_order(directory):
         for cell in grid.cells:

@@ -1,4 +1,7 @@
-"""`--fresh` and `fresh=True`: replaces a run or a sweep once its successor exists, and only Libra's own files."""
+"""Implements `--fresh` and `fresh=True`, which replace a run or sweep once its successor exists.
+
+Only Libra's own files are deleted.
+"""
 
 import os
 import shutil
@@ -19,23 +22,27 @@ from sim.sweeps.config import EARLIER, MOVED_COSTS_FILE
 from sim.sweeps.execute import CELLS, FAILED, SWEEP_FILE
 
 _ASIDE: Final = ".replaced"
-"""In a sweep's directory: the earlier sweep, while the new one runs."""
+"""The subdirectory that keeps the previous sweep while its replacement runs."""
 
 
 def make_room(directory: Path, marker: str) -> None:
-    """Delete the run or sweep in the directory at once. Raises as `check_removable`."""
+    """Delete the run or sweep in `directory` immediately, or raise `UserError` if `check_removable` fails."""
     check_removable(directory, marker)
     if (directory / marker).exists():
         remove(_sweep_files(directory) if marker == SWEEP_FILE else record_files(directory), directory)
-        with suppress(OSError):  # other files are left
+        with suppress(OSError):  # The directory still contains other files.
             directory.rmdir()
 
 
 @contextmanager
 def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
-    """Set the directory's sweep aside. At the end, delete it if a new cell has finished, and else put it back.
+    """Move the existing sweep aside while its replacement runs inside the block.
 
-    inputs: the files that the new sweep reads. Raises UserError.
+    On exit, delete the old sweep if any new simulation finished, and otherwise restore it. Raises `UserError`
+    if it cannot be replaced safely.
+
+    Args:
+        inputs: The files that the new sweep reads.
     """
     check_no_array(directory)
     check_removable(directory, SWEEP_FILE)
@@ -48,7 +55,7 @@ def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
             (f"{read[0]}: the sweep reads this file, which ", FRESH, " would delete"), fix=ANOTHER_OUT
         )
     aside = directory / _ASIDE
-    shutil.rmtree(aside, ignore_errors=True)  # left by a replacement that was killed
+    shutil.rmtree(aside, ignore_errors=True)  # Left over if an earlier replacement was killed.
     _move(own, directory, aside)
     try:
         yield
@@ -61,7 +68,7 @@ def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
 
 
 def _sweep_files(directory: Path) -> list[Path]:
-    """The files that Libra wrote for a sweep, with `sweep.json` last."""
+    """Return the files that Libra wrote for a sweep, with `sweep.json` last."""
     files = [*report_files(directory), *job_files(directory), directory / MOVED_COSTS_FILE]
     for cell in (*(directory / CELLS).glob("*"), *(directory / EARLIER).glob("*/*")):
         if cell.name.startswith(".") and cell.suffix in (".partial", ".lock"):
@@ -79,4 +86,4 @@ def _move(files: list[Path], source: Path, target: Path) -> None:
         moved = target / path.relative_to(source)
         os.makedirs(moved.parent, exist_ok=True)
         shutil.move(path, moved)
-    remove(files, source)  # for the folders that are empty now
+    remove(files, source)  # Remove the directories that are now empty.

@@ -1,8 +1,9 @@
-"""Fits `cost.rollout.step_time_factors`, by simulating a recorded run until its turns take as long as they did.
+"""Fits `cost.rollout.step_time_factors` by resimulating a recorded run until the turn latencies match.
 
-The regression of `validate` measures the terms of a step in the record and in its simulation, so what it omits,
-such as contexts, drafts and experts, is omitted in both. It sets the proportions of the factors. The time per output
-token sets their level, because it includes the queueing that a real record cannot separate.
+The regression from `validate` estimates the engine step's cost terms in both the record and the simulation,
+so effects that it omits (context length, drafts, experts) are omitted from both. It sets the factors'
+proportions. The time per output token sets their overall scale, because it includes queueing, which a real
+record cannot isolate.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,22 +34,31 @@ from sim.validation._tables import (
 
 FACTORS_KEY: Final = "cost.rollout.step_time_factors"
 _ROUNDS: Final = 5
-"""Most adjustments of the factors. Slower steps mean larger batches, so one does not settle them."""
+"""The maximum number of fitting iterations. One is not enough, because slower steps lead to larger batches."""
 _SETTLED: Final = 0.005
 _LIMITS: Final = (0.01, 100.0)
 _ALIKE: Final = 1.25
-"""Terms whose errors are within this ratio keep their proportions. Two simulations of one job differ as much."""
+"""If the cost terms' errors are within this ratio of each other, all terms are scaled equally. Two
+simulations of the same job differ by as much.
+"""
 _DIVERGED: Final = 2.0
-"""A term that few turns cannot tell apart may swing ever further. Beyond this misfit, the nearest round counts."""
+"""The error ratio above which the fit falls back to its best iteration. A cost term estimated from too few
+turns can oscillate and diverge.
+"""
 _TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
 
 _Factors: TypeAlias = float | tuple[float, ...]
 _Row: TypeAlias = tuple[str, float, int, float, float, float]
-"""What was fitted, its factor, the number of turns, and its seconds as measured, before the fit and after it."""
+"""A report row: the fitted quantity, its factor, the number of turns, and its seconds as measured, as
+predicted before the fit and as predicted after it.
+"""
 
 
 class _Speed(NamedTuple):
-    """The engines of one TP size in one run. step: None if they had too few turns."""
+    """The measured speed of the engines of one TP size in one run.
+
+    `step` is None if there were too few turns to fit the step time.
+    """
 
     num_turns: int
     token_s: float
@@ -58,7 +68,11 @@ class _Speed(NamedTuple):
 def fit_engines(
     run: Run, resolved: Callable[[dict[str, Any]], Resolved]
 ) -> tuple[dict[int, _Factors], list[_Row]]:
-    """Return the setting, and rows that describe it. resolved: the run's experiment with further settings."""
+    """Fit the engine step time factors to a run, and return them by TP size along with report rows.
+
+    Args:
+        resolved: A function that returns the run's config with the given overrides.
+    """
     given = resolved({}).experiment
     measured, drafts = _speeds(run, given), _as_drafted(given)
     own = given.cost.rollout
@@ -67,7 +81,8 @@ def fit_engines(
     tried = [(setting, first)]
     for number in range(_ROUNDS):
         config = replace(own, step_time_factors=setting)
-        # Proportions are compared only once the level is about right, since they depend on the batch sizes.
+        # Fit the proportions only once the overall scale is about right, since they depend on the batch
+        # sizes.
         changes = {
             tp: _correction(measured[tp], last[tp], of_terms=number > 0) for tp in measured if tp in last
         }
@@ -85,7 +100,7 @@ def fit_engines(
 
 
 def _misfit(measured: dict[int, _Speed], simulated: dict[int, _Speed]) -> float:
-    """Return the largest factor by which a token's time is off, in either direction."""
+    """Return the largest factor, in either direction, between measured and simulated time per token."""
     ratios = [measured[tp].token_s / simulated[tp].token_s for tp in measured if tp in simulated]
     return max((max(each, 1 / each) for each in ratios), default=1.0)
 
@@ -97,9 +112,12 @@ def _simulated(resolved: Resolved) -> dict[int, _Speed]:
 
 
 def _as_drafted(experiment: ExperimentConfig) -> dict[str, Any]:
-    """Return the setting that keeps the run's draft lengths, which other costs would choose anew."""
+    """Return a config override that pins the run's speculative draft lengths.
+
+    Otherwise, the fitted costs would select different lengths.
+    """
     speculation, costs = experiment.heterogeneous_rollout.engine.speculation, experiment.rollout_costs()
-    # One schedule holds for all TP sizes, and that of a trained draft also sets its number of passes.
+    # One schedule covers all TP sizes, and a trained draft model's schedule also sets its number of passes.
     if not speculation.enabled or speculation.is_trained or len(costs) > 1:
         return {}
     (cost,) = costs.values()
@@ -107,7 +125,10 @@ def _as_drafted(experiment: ExperimentConfig) -> dict[str, Any]:
 
 
 def _speeds(run: Run, experiment: ExperimentConfig) -> dict[int, _Speed]:
-    """Measure each TP size. A token's time includes queueing and prefill, and is the median over all tokens."""
+    """Measure the time per output token and fit the step costs, for each TP size in the run.
+
+    The time includes queueing and prefill, and is the median over all tokens.
+    """
     turns: Any = run.turns
     tables, costs = (turn_columns(run), columns_of(pauses_for_loads(run))), replica_costs(experiment, run)
     is_timed = (turns["status"] == "finished") & (turns["finished_s"] > turns["started_s"])
@@ -132,7 +153,8 @@ def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
     level = np.full(len(_TERMS), real.token_s / simulated.token_s)
     if real.step is None or simulated.step is None:
         return level
-    # The simulation lacks what the run dropped or left unfinished, so the level is corrected for their loads.
+    # The simulation omits work that the run dropped or left unfinished, so correct the scale for the load
+    # difference.
     load, simulated_load = (
         [1.0, each.mean_sequences, each.mean_prefill_tokens, each.mean_resubmissions]
         for each in (real.step, simulated.step)
@@ -148,7 +170,10 @@ def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
 
 
 def _factors(config: RolloutCostConfig, tp: int) -> Floats:
-    """Return a factor for each term. Resubmissions follow the sequences unless they have their own."""
+    """Return a TP size's step time factors: per step, sequence, prefilled token and resubmission.
+
+    The resubmission factor defaults to the per-sequence factor.
+    """
     given = config.factors_at(tp)
     return np.array([*given, given[1]][: len(_TERMS)])
 

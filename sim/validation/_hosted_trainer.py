@@ -1,4 +1,4 @@
-"""Fits the trainer of a verl job to the time between its rollouts, since its record has no train steps."""
+"""Fits a verl job's trainer costs to the gaps between its rollouts, since its record has no train steps."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -24,9 +24,13 @@ _TIME_FACTOR: Final = "cost.train.time_factor"
 _FIXED: Final = "cost.train.fixed_s"
 _EFFICIENCY: Final = "cost.train.compute.trainer_efficiency"
 _SLOWDOWNS: Final = (1, 2, 4, 8, 16, 32)
-"""Of computing alone. They are tried in turn, since only computing follows the tokens, and communication may not."""
+"""Candidate slowdown factors for the trainer's compute alone. Each is tried, because compute scales with the
+token count while communication may not.
+"""
 _CLOSE: Final = 0.01
-"""Fits are alike if their errors differ by less than this share of a gap."""
+"""Two fits count as equally good if their errors differ by less than this fraction of the median gap between
+rollouts.
+"""
 _HANDOVER: Final = (
     "cost.sync.handover_fixed_s",
     "cost.sync.publish_fixed_s",
@@ -34,11 +38,11 @@ _HANDOVER: Final = (
     "cost.transition.sleep_per_gpu_s",
     "cost.transition.wake_fixed_s",
 )
-"""The constant parts of the time between two rollouts, besides the trainer's own."""
+"""The config keys of the fixed delays between two rollouts, excluding the trainer's own."""
 
 
 class GapFit(NamedTuple):
-    """The times are medians over `num_gaps` gaps."""
+    """Cost settings fitted to the gaps between rollouts, with the median measured and predicted gap."""
 
     settings: dict[str, float]
     num_gaps: int
@@ -48,7 +52,7 @@ class GapFit(NamedTuple):
 
 
 def require_fittable(record: Path) -> None:
-    """Raise UserError for the record of a verl job whose times cannot be told apart, or not be priced."""
+    """Raise `UserError` for a verl record whose rollouts overlap training, or whose engines had no cost model."""
     hosted = stored_job(record)
     if not isinstance(hosted, HostedJob):
         return
@@ -62,7 +66,11 @@ def require_fittable(record: Path) -> None:
 
 
 def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
-    """Return the fit, or None unless this is a verl job of several steps. settings: those fitted so far."""
+    """Fit a verl job's trainer costs to the time gaps between its rollouts.
+
+    Returns None unless the record is of a verl job with several steps. `settings` contains the costs fitted
+    so far.
+    """
     if stored_job(record) is None:
         return None
     steps = steps_of(record)
@@ -72,7 +80,7 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
     usual_s = float(np.median(measured_s))
     before_s, handover_s = _gap(record, settings)
     fitted: dict[str, float] = {}
-    if handover_s > usual_s / 2:  # This job hands its GPUs over faster than is assumed.
+    if handover_s > usual_s / 2:  # This job switches its GPUs between phases faster than assumed.
         fitted = dict.fromkeys(_HANDOVER, 0.0)
         handover_s = _gap(record, settings | fitted)[1]
     trainer_s = np.maximum(measured_s - handover_s, measured_s / 10)
@@ -87,7 +95,10 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
 def _fit_trainer(
     experiment: ExperimentConfig, mean_tokens: Floats, trainer_s: Floats, slowdown: float
 ) -> tuple[dict[str, float], Floats]:
-    """Return the settings of a trainer that computes so much more slowly, and its time for each step."""
+    """Fit the trainer's cost settings, assuming that its compute is `slowdown` times slower.
+
+    Returns the settings and the predicted time of each step.
+    """
     cost = experiment.cost.train
     compute = replace(cost.compute, trainer_efficiency=cost.compute.trainer_efficiency / slowdown)
     own = {_EFFICIENCY: compute.trainer_efficiency} if slowdown > 1 else {}
@@ -104,7 +115,7 @@ def _train_s(experiment: ExperimentConfig, config: TrainCostConfig, mean_tokens:
 
 
 def _gap(record: Path, settings: dict[str, Any]) -> tuple[float, float]:
-    """Simulate two steps. Returns the time between their rollouts, and the part of it that is not the trainer's."""
+    """Simulate two steps, and return the gap between their rollouts and the part of it not spent training."""
     resolved = _resolved(record, settings)
     with TemporaryDirectory() as scratch:
         simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)

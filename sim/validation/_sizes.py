@@ -1,4 +1,7 @@
-"""Reads the sizes that a fit saw from its run. `sim.runner._fitted_sizes` compares predictions with them."""
+"""Extracts the workload sizes that a calibration run covered.
+
+`sim.runner._fitted_sizes` compares later predictions with them.
+"""
 
 from typing import Any, Final
 
@@ -14,7 +17,7 @@ _QUANTILES: Final = (0.1, 0.9)
 
 
 def recorded_sizes(run: Run) -> Sizes:
-    """Return the sizes of a run's record."""
+    """Return the distributions of a recorded run's batch sizes, token counts and engine concurrency."""
     turns: Any = run.turns
     steps: Any = run.train_steps
     turns = turns[turns["started_s"] >= 0]
@@ -25,7 +28,10 @@ def recorded_sizes(run: Run) -> Sizes:
 
 
 def ranges(sizes: Sizes) -> dict[str, list[float]]:
-    """Return the value of `cost.fitted_sizes`. A range leaves out rare extremes, but always holds the mean."""
+    """Return each workload size's typical range, for `cost.fitted_sizes`.
+
+    A range excludes rare extremes, but always contains the mean.
+    """
     found: dict[str, list[float]] = {}
     for name, (values, weights) in sizes.items():
         ends = [weighted_quantile(values, weights, share) for share in _QUANTILES]

@@ -1,4 +1,4 @@
-"""What the fits read from a record, in the form that they take it."""
+"""Helpers that convert a run record's tables into inputs for cost fitting."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from libra.system.tables.names import value_at
 
 
 def columns_of(frame: Any) -> dict[str, Any]:
-    """Return a table's arrays by name. Integers that may be missing become floats."""
+    """Return a DataFrame's columns as arrays, converting numbers to floats since they may be missing."""
     return {
         name: frame[name].to_numpy(dtype=np.float64, na_value=np.nan)
         if frame[name].dtype.kind in "iuf"
@@ -22,9 +22,10 @@ def columns_of(frame: Any) -> dict[str, Any]:
 
 
 def turn_columns(run: Run) -> dict[str, Any]:
-    """Return the columns of the turns, with rows for those that were still in flight when the run ended.
+    """Return the run's turn table as arrays, adding estimated rows for turns still in flight at the end.
 
-    These have no record, but took part in the last steps. Each is taken to be like the turn before it on its replica.
+    Those turns were not recorded, but took part in the last engine steps. Each is assumed to resemble the
+    previous turn on its replica.
     """
     turns: Any = run.turns
     actions: Any = run.actions
@@ -44,22 +45,23 @@ def turn_columns(run: Run) -> dict[str, Any]:
 
 
 def weighted_quantile(values: Any, weights: Any, share: float) -> float:
-    """Return the least value that has this share of the weights at or below it."""
+    """Return the smallest value with at least the fraction `share` of the total weight at or below it."""
     order = np.argsort(values)
     below = np.cumsum(weights[order])
     return float(values[order][np.searchsorted(below, share * below[-1])])
 
 
 def replica_costs(experiment: ExperimentConfig, run: Run) -> dict[int, ReplicaCost]:
-    """Return the experiment's cost of each TP size on which the run had turns."""
+    """Return the experiment's rollout cost model for each TP size that the run used."""
     return experiment.rollout_costs(further=tuple(int(tp) for tp in run.turns["tp"].unique()))
 
 
 def pauses_for_loads(run: Run) -> Any:
-    """Return `replica_id`, `started_s` and `finished_s` of the weight loads, by the id of their action.
+    """Return `replica_id`, `started_s` and `finished_s` of each weight load's pause, indexed by action ID.
 
-    A real engine already stands still while it answers the request to pause. That takes the shortest wait before
-    any load, except in a direct sync, where every load may have waited for the trainer.
+    A real engine is already stalled while it handles the pause request, so starts are moved earlier by the
+    shortest wait before any load. This is skipped for direct sync, in which every load may have waited for
+    the trainer.
     """
     events: Any = run.events
     actions: Any = run.actions

@@ -1,4 +1,4 @@
-"""The train steps of a record: how long each took, and what the cost model charges for the same work."""
+"""The measured durations of a run's train steps, and the cost model's predictions for the same work."""
 
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -15,7 +15,10 @@ from sim.model.world.plan import TrainerPlan
 
 
 class _Part(NamedTuple):
-    """A whole step, or a part of a streamed one. num_ranks: the DP ranks that computed it, 0 for all."""
+    """A whole train step, or one chunk of a streamed step.
+
+    `num_ranks` is the number of DP ranks that computed it, or 0 for all.
+    """
 
     groups: list[Group]
     num_ranks: int
@@ -23,7 +26,7 @@ class _Part(NamedTuple):
     is_last: bool
 
     def seconds(self, plan: TrainerPlan) -> float:
-        """Return its price in a simulation."""
+        """Return the duration that the simulator predicts for this work."""
         if plan.shared_s:
             return plan.shared_s(*self)
         lengths = [length for _, members in self.groups for length in members]
@@ -33,7 +36,10 @@ class _Part(NamedTuple):
 
 
 class RecordedSteps:
-    """The seconds of each step or part, and of each publication, before the trainer's layout first changed."""
+    """The measured durations of a run's train steps, streamed chunks and weight publications.
+
+    Only those before the first change of the trainer's layout are included.
+    """
 
     def __init__(self, run: Run, experiment: ExperimentConfig) -> None:
         events: Any = run.events
@@ -45,14 +51,17 @@ class RecordedSteps:
         self.published_s: list[float] = (published["finished_s"] - published["started_s"]).tolist()
 
     def modelled_s(self, resolved: Resolved) -> list[float]:
-        """Return the seconds of each step or part under these settings."""
+        """Return the predicted duration of each train step or streamed chunk under this config."""
         world = build_world(resolved)
         plan = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
         return [part.seconds(plan) for part in self._parts]
 
 
 def _computed_groups(run: Run, experiment: ExperimentConfig) -> dict[int, Group]:
-    """Return each finished group that the trainer did not skip. Its samples share their shortest first prompt."""
+    """Return the shared prefix length and sample lengths of each finished group that the trainer did not skip.
+
+    The shared prefix is based on the group's shortest first-turn prompt.
+    """
     turns: Any = run.turns
     finished: Any = run.trajectories
     finished = finished[finished["place"].isin([Place.FINISHED, Place.TRAINING, Place.TRAINED])].set_index(
@@ -64,7 +73,7 @@ def _computed_groups(run: Run, experiment: ExperimentConfig) -> dict[int, Group]
     for group_id, members in finished.groupby("group_id"):
         if not (experiment.cost.train.skip_equal_rewards and are_equal(members["reward"].tolist())):
             lengths = [int(length) for length in members["length"]]
-            # Each member computes the prompt's last token itself.
+            # Each sample computes the prompt's last token itself.
             shared = min(int(members["prompt_tokens"].min()), min(lengths) - 1) - 1
             groups[int(group_id)] = (max(0, shared), lengths)
     return groups
@@ -82,5 +91,5 @@ def _timed_parts(events: Any, actions: Any, groups: dict[int, Group]) -> Iterato
         elif len(action["group_ids"]):
             yield _Part(new, len(action["dp_ranks"]), is_streamed=True, is_last=False), seconds
             accumulated.update(action["group_ids"])
-        else:  # the gradients were discarded
+        else:  # The gradients were discarded.
             accumulated.clear()

@@ -1,16 +1,17 @@
-"""From files of measurements to a stamped calibration: what `python -m sim calibrate` does.
+"""Fits an inference engine's cost model to measurement files, for `python -m sim calibrate`.
 
-Steps, each on what the one before left open:
+Each stage fits the coefficients that the earlier ones left undetermined:
 
-    0. warm prefixes            the front end's time per token        libra.cost.serving.fit
+    0. warm prefixes            front-end time per token              libra.cost.serving.fit
     1. grids and mixed tables   step times of a fresh engine          libra.cost.serving.fit
-    2. mixed steps              what the host needs per sequence      sim.validation.traces.fitting.fit_host
-    3. one development trace    dispersed KV, the busy front end      sim.validation.traces.fitting.fit_trace
-    or a log of requests        step times, through their latencies   sim.validation.traces.fitting.fit_requests
+    2. mixed steps              host time per sequence                sim.validation.traces.fitting.fit_host
+    3. one development trace    KV fragmentation, front-end load      sim.validation.traces.fitting.fit_trace
+    or a request log            step times, from request latencies
+        sim.validation.traces.fitting.fit_requests
 
-A model that has no mixed table or trace of its own takes the engine-wide coefficients (host, front end, dispersed KV)
-from another calibration of the same engine on the same GPU (`engine_from`). Another GPU is reached only on demand
-(`transfer`), by the analytic ratio of every coefficient.
+A model without its own mixed table or trace takes the engine-wide coefficients (host, front end, KV
+fragmentation) from another calibration of the same engine and GPU (`engine_from`). Extrapolating to another
+GPU must be requested (`transfer`), and scales every coefficient by its analytic ratio.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,17 +47,20 @@ ENGINE_WIDE: Final = (
     "dispersed_kv_factor",
     "admission_per_token_s",
 )
-"""Coefficients of engine, host and GPU rather than of the model."""
+"""The cost coefficients that depend on the engine, host and GPU rather than on the model."""
 
 _FACTS: Final = ("model", "tp", "quantity", "value")
 
 MAX_ROUNDS: Final = 3
-"""Mixed steps and trace are fitted in turn at most so often."""
+"""The maximum number of times to alternate between fitting the mixed prefill/decode steps and the trace."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a calibration is to be of. kv_capacity_tokens 0: from the analytic model of memory."""
+    """The GPU, model and engine configuration to calibrate.
+
+    If `kv_capacity_tokens` is 0, the measured capacity is used, or else the analytic memory model's.
+    """
 
     gpu: str
     model: str
@@ -76,7 +80,7 @@ class Target:
 
 @dataclass(slots=True)
 class _Files:
-    """The measurements, by kind."""
+    """The measurement files and their data, grouped by kind."""
 
     points: Points = field(default_factory=Points)
     traces: list[Path] = field(default_factory=list[Path])
@@ -92,12 +96,18 @@ def calibrate(
     engine_from: Calibration | None = None,
     use: Callable[[int], bool] = lambda index: True,
 ) -> Calibration:
-    """Fit what the files hold. `concurrency`: of the development trace. `use`: which requests of a log are fitted.
+    """Fit an inference engine's cost coefficients to the measurement files.
 
-    Raises UserError: unknown or mixed files, more than one trace, too few points, an engine_from of another engine.
+    Args:
+        concurrency: The number of concurrent trajectories in the trace file.
+        use: Selects, by index, which requests of a request log to fit.
+
+    Raises:
+        UserError: For unknown or incompatible files, several traces, too few points, or an `engine_from` of
+            another engine.
     """
     gpu = find_gpu(target.gpu)
-    target = replace(target, gpu=gpu.name)  # not the path of its file
+    target = replace(target, gpu=gpu.name)  # Store the GPU's name, not the path of its spec file.
     found = _sorted(files, target)
     model = find_model(target.model)
     require_tp(model, target.tp)
@@ -151,9 +161,7 @@ def calibrate(
 
 
 def transfer(calibration: Calibration, gpu: str, date: str) -> Calibration:
-    """The same model and engine on another GPU: every coefficient times the ratio that the analytic model gives
-    it.
-    """
+    """Extrapolate a calibration to another GPU, scaling each coefficient by the analytic model's ratio."""
     source = calibration.stamp
     if gpu == source.gpu:
         raise UserError(f"{calibration.path}: is calibrated for {gpu} already; give another --gpu")
@@ -184,7 +192,7 @@ def _ratio(new: float, old: float) -> float:
 
 
 def _sorted(files: Sequence[Path], target: Target) -> _Files:
-    """Tell the files apart by their columns."""
+    """Classify the measurement files by their columns."""
     found = _Files()
     for path in files:
         if [other.name for other in files].count(path.name) > 1:
@@ -220,7 +228,7 @@ def _sorted(files: Sequence[Path], target: Target) -> _Files:
 
 
 def _kv_capacity(path: Path, target: Target) -> int:
-    """`kv_cache_tokens` of the engine facts; 0 where they have none of this model and TP degree."""
+    """Return the measured `kv_cache_tokens` for the target's model and TP size, or 0 if the file lacks it."""
     table = read_table(path, _FACTS)
     rows = zip(
         table.text("model"), table.columns["tp"], table.text("quantity"), table.text("value"), strict=True
@@ -255,7 +263,10 @@ def _settings(target: Target, gpu: Gpu, measured_tokens: int) -> EngineSettings:
 
 
 def _engine_wide(start: ReplicaCost, known: ReplicaCost, model: Model) -> ReplicaCost:
-    """Start from another model's engine: its host's levels grow with the layers."""
+    """Copy the model-independent engine coefficients from another model's cost model into `start`.
+
+    Host launch times are scaled by the number of layers.
+    """
     layers = model.num_layers / find_model(known.model).num_layers
     felt = SHARES.process_share(start.tp) / SHARES.process_share(known.tp)
     return replace(
@@ -281,7 +292,8 @@ def _from_points(
             )
         trace = read_turn_trace(found.traces[0])
         trace_fit = fit_trace(trace, cost, settings, concurrency)
-        # The mixed steps were fitted with a front end that the trace has now corrected; look again until they agree.
+        # The trace has corrected the front-end costs that the mixed-step fit assumed, so refit until both
+        # agree.
         for _ in range(MAX_ROUNDS if found.points.mixed else 0):
             cost, errors["mixed_mean"] = fit_host(found.points.mixed, trace_fit.cost, settings)
             if cost.host_per_seq_s == trace_fit.cost.host_per_seq_s:
@@ -297,6 +309,6 @@ def _from_requests(
     found: _Files, target: Target, start: ReplicaCost, settings: EngineSettings, use: Callable[[int], bool]
 ) -> tuple[ReplicaCost, tuple[str, ...], dict[str, float]]:
     trace = read_request_log(found.requests[0], target.gpu, target.model, target.tp)
-    # Single requests leave and come too fast for their blocks to be told from a fresh engine's.
+    # Single-turn requests turn over too quickly to fragment the KV cache measurably.
     fit = fit_requests(trace, replace(start, dispersed_kv_factor=1.0, admission_per_seq_s=0.0), settings, use)
     return fit.cost, REQUEST_COEFFICIENTS, {f"requests_{name}": error for name, error in fit.errors.items()}

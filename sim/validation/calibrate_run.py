@@ -1,8 +1,8 @@
-"""Fits an experiment's `cost` settings to a recorded run: what `python -m sim calibrate --run` does.
+"""Fits an experiment's `cost` settings to a recorded run, for `python -m sim calibrate --run`.
 
-The cost models keep saying how each duration changes with layout and size. Engine steps and train steps get a factor
-for each term that the record can tell apart, and every other duration has one setting that moves it. The fits are
-robust, so that a first step that compiles kernels does not count.
+The cost models still determine how each duration scales with layout and size. Engine steps and train steps
+get one factor per term that the record can identify, and every other duration is fitted through a single
+setting. The fits are robust to outliers, such as a first step that compiles kernels.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -31,12 +31,15 @@ _TIME_FACTOR: Final = "cost.train.time_factor"
 _FIXED: Final = "cost.train.fixed_s"
 
 Model = Callable[[Resolved], Sequence[float]]
-"""The predicted seconds of each measured case, under some settings."""
+"""A function that predicts the seconds of each measured operation under a given config."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """One kind of duration. The three times are means or medians over its `count` cases."""
+    """A fitted cost setting, with the measured duration and the predictions before and after the fit.
+
+    The times are means or medians over `count` measurements.
+    """
 
     what: str
     key: str
@@ -49,20 +52,23 @@ class Fitted:
 
 @dataclass(slots=True)
 class RunCalibration:
-    """`settings` maps key paths to values, as `--set` takes them."""
+    """The cost settings fitted to a recorded run, as a mapping of `--set` key paths to values."""
 
     run: Run
     settings: dict[str, Any] = field(default_factory=dict[str, Any])
     rows: list[Fitted] = field(default_factory=list[Fitted])
 
     def resolved(self, more: dict[str, Any] | None = None) -> Resolved:
-        """The run's experiment on its own workload, with the settings so far."""
+        """Return the run's config and workload, with the settings fitted so far and `more` applied."""
         document = experiment_of(self.run).document.copy()
         apply_overrides(document, self.settings | (more or {}), "calibration")
         return resolve(document, {"sim": SimConfig})
 
     def fit(self, what: str, key: str, measured: Sequence[float], model: Model, least: float = 0.0) -> None:
-        """Solve for a setting in which `model` is linear. One that does not enter these cases is left out."""
+        """Fit the setting `key` so that `model`, which must be linear in it, matches the measured durations.
+
+        The setting is skipped if it does not affect these predictions.
+        """
         if not len(measured):
             return
         at_one, at_two = (np.array(model(self.resolved({key: value}))) for value in (1.0, 2.0))
@@ -85,7 +91,7 @@ class RunCalibration:
         self.rows += [Fitted(what, key, self.settings[key], len(measured), *times) for key in values]
 
     def _fit_train_steps(self, steps: RecordedSteps) -> None:
-        """Fit a step's fixed time, which each part of a streamed step pays, and the factor on its work."""
+        """Fit the train step's fixed overhead, which each streamed chunk also pays, and its compute time factor."""
         if not steps.seconds:
             return
         once, twice = (
@@ -93,10 +99,10 @@ class RunCalibration:
             for factor in (1.0, 2.0)
         )
         work_s = twice - once
-        if not work_s.any():  # every group was skipped
+        if not work_s.any():  # Every group was skipped.
             self.fit("train step", _FIXED, steps.seconds, steps.modelled_s)
             return
-        seconds = np.array(steps.seconds) - (once - work_s)  # No factor scales an offload.
+        seconds = np.array(steps.seconds) - (once - work_s)  # Offload time is not scaled by the factor.
         assumed_s = self.resolved().experiment.cost.train.fixed_s
         fixed_s, factor = overhead_and_factor(work_s, seconds, assumed_s)
         values = {_TIME_FACTOR: factor, _FIXED: fixed_s / factor}
@@ -104,7 +110,10 @@ class RunCalibration:
 
 
 def calibrate_run(directory: Path) -> RunCalibration:
-    """Fit what the run has done. directory: a record, or the folder of a real run. Raises UserError."""
+    """Fit cost settings to the operations recorded in a run, raising `UserError` if the run is unsuitable.
+
+    `directory` is a run record or a training job's folder.
+    """
     made = RunCalibration(open_verified(directory))
     if not len(made.run.turns):
         raise UserError(f"{directory}: has no turn to fit costs to; give a run that generated something")
@@ -171,7 +180,11 @@ def _engine_transitions(run: Run, *, pauses: bool) -> Iterator[tuple[str, str, l
 
 
 def _trainer_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Model]]:
-    """The trainer's pauses. A change of the replicas on loan is a join or a leave; any other is a restart."""
+    """Yield the measured pauses and the cost model for each kind of trainer resize.
+
+    A resize that changes the number of borrowed rollout replicas is a join or a leave. Any other is a
+    restart.
+    """
     events: Any = run.events
     actions: Any = run.actions
     asked = actions[actions["type"] == "ResizeTrainer"].set_index("action_id")

@@ -1,4 +1,7 @@
-"""The figures that tell how far a simulation is from what it simulates: one code for both worlds, signed errors."""
+"""Metrics and signed errors that show how far a simulation is from the real run.
+
+The same code computes the metrics for both.
+"""
 
 import math
 from dataclasses import dataclass
@@ -15,7 +18,7 @@ _UNITS: Final = {"output_tokens_per_s": "tokens/s", "num_train_steps": "1", "num
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One figure in both worlds, in `unit`."""
+    """One metric's real and simulated values, in `unit`."""
 
     name: str
     unit: str
@@ -24,14 +27,20 @@ class Figure:
 
     @property
     def error_percent(self) -> float:
-        """Simulated over real - 1, in %; nan where one is not known or the real one is 0 and the other is not."""
+        """The simulated value's signed error, as a percentage of the real value.
+
+        It is NaN if either value is unknown, or if only the real value is 0.
+        """
         if self.real == self.simulated:
             return 0.0
         return 100.0 * (self.simulated / self.real - 1.0) if self.real else math.nan
 
 
 def compared(run: Run, simulated: Run, notes: list[str]) -> list[Figure]:
-    """Makespan first. A run that was cut off counts to the end of its last train step (or turn) in both worlds."""
+    """Return the real and simulated value of each metric, makespan first, and append caveats to `notes`.
+
+    If either run was cut off, both makespans end at the last train step (or turn).
+    """
     whole = all(each.manifest["exit_reason"] in FINISHED for each in (run, simulated))
     if not whole:
         reasons = f"{run.manifest['exit_reason']} and {simulated.manifest['exit_reason']}"
@@ -45,9 +54,13 @@ def compared(run: Run, simulated: Run, notes: list[str]) -> list[Figure]:
 
 
 def figures_of(run: Run, *, whole: bool) -> dict[str, float]:
-    """What is compared, by name with its unit. Turn times count from ready to end, of finished turns.
+    """Return the metrics used to compare a real run with its simulation, keyed by names that include the unit.
 
-    whole: the makespan is that of the run, else it ends with the last train step, or turn where nothing is trained.
+    Turn latency is measured from ready to finished, over completed turns.
+
+    Args:
+        whole: Use the run's full makespan. Otherwise it ends at the last train step, or the last turn if
+            nothing was trained.
     """
     turns: Frame = run.turns[run.turns["status"] == "finished"]
     steps = step_times(run)

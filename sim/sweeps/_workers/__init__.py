@@ -1,1 +1,1 @@
-"""Where the cells of a sweep run: in local processes, in a Slurm array, or on Ray."""
+"""Backends that run a sweep's simulations in local processes, as a Slurm job array or on Ray."""

@@ -1,4 +1,4 @@
-"""Chooses where the cells of a sweep or a search run."""
+"""Selects the backend (local, Slurm or Ray) that runs the simulations of a sweep or search."""
 
 import sys
 
@@ -17,9 +17,15 @@ from sim.sweeps.inputs import Inputs
 def open_backend(
     chosen: ChosenBackend, jobs: int, document: Document, inputs: Inputs, *, follows: bool = True
 ) -> Backend:
-    """jobs: 0 for the backend's default. follows: see `SlurmArray`. Raises UserError where cells cannot run."""
+    """Create the local, Slurm or Ray backend for a sweep, raising `UserError` if it is unavailable.
+
+    Args:
+        jobs: The parallelism, or 0 for the backend's default.
+        follows: If False, Slurm only submits the work and does not wait.
+    """
     if chosen.kind == "slurm":
-        document = document.copy()  # The cells' own job files keep the experiment's site, which has GPUs.
+        # Copy it, so that the exported training configs keep the original Slurm settings, which request GPUs.
+        document = document.copy()
         apply_overrides(document, chosen.overrides, "backend=")
         site = validate(SlurmConfig, document.tree.get("slurm") or {}, document, ("slurm",))
         return SlurmArray(site, jobs, inputs, lambda line: Bar.write(line, file=sys.stderr), follows=follows)

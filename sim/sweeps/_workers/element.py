@@ -1,7 +1,8 @@
-"""One element of a sweep's job array: `python -m sim.sweeps._workers.element FOLDER` runs its share of the cells.
+"""The entry point of one Slurm array task, which runs its part of a sweep's simulations.
 
-It reads them as they were submitted, not from the experiment file, which may be edited while the job waits. Results
-go to the sweep's directory, so it needs no submitter. Status 0 means that each cell has a result, good or bad.
+Usage: `python -m sim.sweeps._workers.element FOLDER`. It reads the simulations as submitted, because the
+config file may be edited while the job is queued. Results go to the sweep's directory, so the submitting
+process is not needed. Exit status 0 means that every simulation has a result, even if that is a failure.
 """
 
 import os
@@ -17,13 +18,13 @@ from sim.sweeps.inputs import Inputs
 
 
 def write_share(folder: Path, index: int, output: Output, inputs: Inputs, cells: Sequence[Cell]) -> None:
-    """Store what element `index` is to do."""
+    """Write the files that assign these simulations to Slurm array task `index`."""
     (folder / f"{index}.pickle").write_bytes(pickle.dumps((output, inputs, cells)))
     (folder / f"{index}.cells").write_text("".join(f"{cell.name}\n" for cell in cells), encoding="utf-8")
 
 
 def cell_names(folder: Path, index: int) -> list[str]:
-    """Of the element's share; none where its folder was removed."""
+    """Return the names of the simulations assigned to an array task, or [] if its folder was removed."""
     try:
         return (folder / f"{index}.cells").read_text(encoding="utf-8").split()
     except FileNotFoundError:
@@ -31,11 +32,14 @@ def cell_names(folder: Path, index: int) -> list[str]:
 
 
 def run_share(folder: Path, index: int) -> None:
-    """Run the cells of the share that are not finished. Raises UserError."""
+    """Run the unfinished simulations assigned to Slurm array task `index`.
+
+    Raises `UserError` if the code or input files changed after submission.
+    """
     path = folder / f"{index}.pickle"
     try:
         output, inputs, cells = pickle.loads(path.read_bytes())
-        inputs.check_unchanged(cells)  # the code's hash among the inputs is this file's version
+        inputs.check_unchanged(cells)  # The code hash in `inputs` doubles as the pickle's format version.
     except (ImportError, AttributeError) as error:
         raise UserError(
             f"{path}: was submitted by another version of Libra ({error}); "

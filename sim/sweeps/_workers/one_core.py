@@ -1,4 +1,4 @@
-"""Adapts `slurm.options`, which may describe the experiment's real run, to an array element of one process."""
+"""Adapts `slurm.options`, which may be sized for the training job, to a single-process simulation."""
 
 import re
 from collections.abc import Sequence
@@ -14,9 +14,10 @@ from libra.system.slurm._options import (
 
 
 def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
-    """Return the options without requests for GPUs, whole nodes or several tasks, and the requests left out.
+    """Remove requests for GPUs, whole nodes or multiple tasks, and return the kept and removed options.
 
-    Cores that are asked for beside such a request are the real run's too. Other entries stay as they were written.
+    If there is such a request, CPU core requests also belong to the training job and are removed. Other
+    entries are kept verbatim.
     """
     has_real_size = any(map(_is_for_real_run, parse_options(options)))
     kept: list[str] = []
@@ -37,7 +38,7 @@ def _is_for_real_run(option: SbatchOption) -> bool:
 
 
 def _split_off_gpus(option: SbatchOption) -> list[SbatchOption]:
-    """Return `--gres=gpu:8,scratch:10` as two options, so that the other resources can stay."""
+    """Split an option like `--gres=gpu:8,scratch:10` in two, so that the non-GPU resources can be kept."""
     entries = option.value.split(",")
     gpus = [each for each in entries if names_gpu(option.name, each)]
     others = [each for each in entries if each not in gpus]

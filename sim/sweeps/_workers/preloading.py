@@ -1,9 +1,9 @@
-"""What the fork server of a sweep does once, so that no worker does it again. Importing this module does it."""
+"""Warms up a sweep's fork server on import, so that its workers need not repeat the setup."""
 
 import gc
 from contextlib import suppress
 
-# The collector would walk the modules again and again, and in each worker it would copy their pages.
+# The garbage collector would rescan the modules repeatedly, and trigger copy-on-write in each worker.
 gc.disable()
 try:
     import numpy.ma  # noqa: F401
@@ -17,7 +17,7 @@ try:
     from sim.model.config import SimConfig
 
     for block in (ExperimentConfig, SimConfig):
-        with suppress(UserError):  # The first validation builds pydantic's model, whatever it finds.
+        with suppress(UserError):  # The first validation builds the pydantic model, even if it fails.
             validate(block, {}, Document())
 finally:
     gc.freeze()

@@ -1,10 +1,10 @@
-"""Worker processes of a sweep, and how they and their parent end.
+"""A pool of local sweep workers that shuts down cleanly on Ctrl-C or failure.
 
-- Ctrl-C is the parent's: it reaches every process of the terminal, so workers and the process that forks them are
-  deaf to it. While the workers start, the parent only notes it: a worker that lost its parent half-way through its
-  start would print a traceback over the one line that the user is owed.
-- A parent that is interrupted, or fails, ends its workers and waits for them. One that is killed cannot; its workers
-  notice and end by themselves.
+- Only the parent handles Ctrl-C. The signal reaches every process in the terminal, so the workers and the
+  fork server ignore it. The parent defers it while workers start, because a worker orphaned during startup
+  would print a traceback over the one-line message for the user.
+- If the parent is interrupted or fails, it terminates its workers and waits for them. If it is killed, the
+  workers notice and exit by themselves.
 """
 
 import os
@@ -36,12 +36,15 @@ _MANAGER_TIMEOUT_S = 5.0
 def worker_pool(
     num_workers: int, preload: str, *, import_main: bool = False
 ) -> Iterator[ProcessPoolExecutor]:
-    """A pool whose workers are up, each having imported the module `preload` once for all.
+    """Yield a process pool whose workers are already running, forked after a single import of `preload`.
 
-    import_main: workers run the parent's script again, as is usual, so that needs an `if __name__` guard.
+    Args:
+        import_main: Let workers re-import the parent's script as usual, which requires an `if __name__`
+            guard.
     """
     context = get_context("forkserver")
-    context.set_forkserver_preload([] if is_shadowed() else [preload])  # It would search the current folder.
+    # If the current directory shadows Libra's packages, preloading would import from there.
+    context.set_forkserver_preload([] if is_shadowed() else [preload])
     with _start_method_kept(), _main_hidden():
         _start_fork_server()
     with _start_method_kept(), nullcontext() if import_main else _main_hidden(), _interrupts_noted():
@@ -54,7 +57,7 @@ def worker_pool(
     try:
         yield pool
     except BaseException:
-        # No public way to either before Python 3.14.
+        # There is no public API for either before Python 3.14.
         workers = list((pool._processes or {}).values())
         manager: Any = pool._executor_manager_thread
         pool.shutdown(wait=False, cancel_futures=True)
@@ -62,7 +65,8 @@ def worker_pool(
             process.terminate()
         for process in workers:
             process.join()
-        if manager is not None:  # at exit it would be woken by a pipe that it may just be closing
+        # Otherwise the exit handler would wake the thread through a pipe that it may be closing.
+        if manager is not None:
             manager.join(_MANAGER_TIMEOUT_S)
         raise
     pool.shutdown()
@@ -70,7 +74,10 @@ def worker_pool(
 
 @contextmanager
 def _start_method_kept() -> Iterator[None]:
-    """Starting a process in any context fixes the default one, which the program may not have chosen yet."""
+    """Restore multiprocessing's default start method after the block.
+
+    Starting a process in any context locks in the default, which the program may not have chosen yet.
+    """
     chosen = get_start_method(allow_none=True)
     try:
         yield
@@ -80,7 +87,7 @@ def _start_method_kept() -> Iterator[None]:
 
 @contextmanager
 def _main_hidden() -> Iterator[None]:
-    """Processes that start meanwhile do not import the parent's script."""
+    """Hide `__main__`, so that processes started within the block do not import the parent's script."""
     main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
     try:
         yield
@@ -89,12 +96,15 @@ def _main_hidden() -> Iterator[None]:
 
 
 def _start_fork_server() -> None:
-    """Its imports take seconds, for which Ctrl-C does not wait: it has no workers yet."""
+    """Start the fork server and wait for its imports, which take seconds.
+
+    Ctrl-C kills it immediately, since it has no workers yet.
+    """
     try:
         with _interrupts_noted():
             forkserver.ensure_running()
         first = get_context("forkserver").Process()
-        first.start()  # returns when the imports are done
+        first.start()  # This returns once the imports are done.
         first.join()
     except KeyboardInterrupt:
         if pid := cast(Any, forkserver)._forkserver._forkserver_pid:
@@ -104,14 +114,17 @@ def _start_fork_server() -> None:
 
 @contextmanager
 def _interrupts_noted() -> Iterator[None]:
-    """Hold Ctrl-C back, here and in the processes started meanwhile; raise KeyboardInterrupt at the end."""
+    """Defer Ctrl-C until the block ends, then raise `KeyboardInterrupt` if one arrived.
+
+    Processes started within the block inherit the blocked signal.
+    """
     if threading.current_thread() is not threading.main_thread():
-        yield  # signals are the main thread's
+        yield  # Only the main thread can handle signals.
         return
-    resource_tracker.ensure_running()  # its own start would lift the mask below
+    resource_tracker.ensure_running()  # Starting it later would unblock SIGINT.
     noted: list[int] = []
     before: Any = signal.signal(signal.SIGINT, lambda number, _: noted.append(number))
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # what a started process inherits
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # Child processes inherit the mask.
     try:
         yield
     finally:
@@ -130,6 +143,9 @@ def _start_worker(all_started: Any) -> None:
 
 
 def _end_with(sentinel: int) -> None:
-    """A parent that was killed cannot end its workers; they would wait for it, and hold its cells, for ever."""
+    """Exit this worker when its parent process dies.
+
+    A killed parent cannot terminate its workers, which would wait forever and keep their simulations locked.
+    """
     wait([sentinel])
     os._exit(1)

@@ -1,4 +1,4 @@
-"""Starts a Ray instance for one sweep. It listens on loopback only, and asks no cloud's metadata service."""
+"""Starts a private Ray instance for one sweep, on loopback only and without cloud metadata requests."""
 
 import os
 import site
@@ -13,8 +13,11 @@ _VARIABLES: Final = os.environ  # noqa: TID251 - Ray's daemons take their settin
 
 
 def start_instance(ray: Any, stack: ExitStack) -> None:
-    """Start Ray and connect to it. The stack ends it, and leaves this process's settings as they were."""
-    # Even with usage statistics off, Ray asks the clouds where it runs, unless its home has this file.
+    """Start a local Ray instance and connect to it.
+
+    Closing `stack` shuts it down, and leaves this process's settings as they were.
+    """
+    # Even with usage statistics off, Ray queries cloud metadata services unless its home has this file.
     home = stack.enter_context(tempfile.TemporaryDirectory(prefix="libra-ray-"))
     Path(home, "ray_bootstrap_config.yaml").write_text("{}\n", encoding="utf-8")
     # The daemons must have the same authentication token as the workers, which keep the real home.
@@ -29,7 +32,7 @@ def start_instance(ray: Any, stack: ExitStack) -> None:
     of_workers = {"HOME": str(Path.home())}
     of_daemons = {
         "HOME": home,
-        "PYTHONUSERBASE": site.getuserbase(),  # Ray itself may be installed in the real home.
+        "PYTHONUSERBASE": site.getuserbase(),  # Ray may be installed under the real home.
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # On Linux too, this makes 127.0.0.1 the node's address.
         "RAY_USAGE_STATS_ENABLED": "0",
     }
@@ -40,7 +43,7 @@ def start_instance(ray: Any, stack: ExitStack) -> None:
             "local",
             logging_level="error",
             include_dashboard=False,
-            resources={"TPU": 0},  # Ray would ask the metadata service about any that it finds.
+            resources={"TPU": 0},  # Ray would query the metadata service about any TPU it detects.
             runtime_env={"env_vars": of_workers},
             _node_ip_address="127.0.0.1",
         )

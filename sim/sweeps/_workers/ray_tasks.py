@@ -1,6 +1,7 @@
-"""The cells of a sweep as Ray tasks, for users who have a Ray cluster with a shared file system.
+"""Runs a sweep's simulations as Ray tasks, on a cluster with a shared file system.
 
-Ray is an extra, imported only when it is asked for. It runs a task again whose worker died, which a cell allows.
+Ray is an optional dependency, imported on demand. It retries a task whose worker died, which is safe for a
+simulation.
 """
 
 import importlib
@@ -22,9 +23,13 @@ from sim.sweeps.inputs import Inputs
 
 
 class RayTasks:
-    """The `Backend`. address: as `ray.init` takes it. jobs: tasks at a time; 0 for one per core of the cluster.
+    """A sweep backend that runs each simulation as a Ray task.
 
-    A connection that is already open is used, and stays open. Raises UserError where Ray is not installed.
+    An existing Ray connection is reused and left open. Raises `UserError` if Ray is not installed.
+
+    Args:
+        address: The address for `ray.init`.
+        jobs: The maximum concurrent tasks, or 0 for one per cluster core.
     """
 
     def __init__(self, address: str, jobs: int, inputs: Inputs) -> None:
@@ -37,7 +42,7 @@ class RayTasks:
         self._inputs = inputs
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
-        """See `Backend`."""
+        """Run the simulations on Ray, and yield the results as they complete."""
         ray, cells = self._ray, with_policies(cells)
         with ExitStack() as stack:
             self._connect(stack)
@@ -55,7 +60,7 @@ class RayTasks:
                     ray.cancel(each)
 
     def _connect(self, stack: ExitStack) -> None:
-        """Connect unless the user has. The stack closes what is opened here."""
+        """Connect to Ray unless already connected, and register the cleanup on `stack`."""
         ray = self._ray
         if ray.is_initialized():
             if self._address != "auto":
@@ -88,13 +93,17 @@ class RayTasks:
 
 
 def run_task(working_directory: Path, output: Output, inputs: Inputs, cell: Cell) -> CellResult:
-    """One cell in a worker. working_directory: the submitter's, to which the experiment's paths are relative."""
+    """Run one sweep simulation in a Ray worker.
+
+    Args:
+        working_directory: The submitter's directory, to which the config's paths are relative.
+    """
     if not (working_directory.is_dir() and (working_directory / output.directory / SWEEP_FILE).exists()):
         return CellResult(
             cell.name,
             f"a Ray worker does not see {output.directory} from {working_directory}; use a shared file system",
         )
-    with chdir(working_directory):  # The worker may go on to run the user's own tasks.
+    with chdir(working_directory):  # The worker may run the user's own tasks afterwards.
         try:
             inputs.check_unchanged([cell])
         except UserError as error:

@@ -1,8 +1,8 @@
-"""The cells of a sweep as a Slurm job array, on a file system that all nodes share.
+"""Runs a sweep's simulations as a Slurm job array, on a file system that all nodes share.
 
-Results are read from the sweep's directory; Slurm is asked only whether an element still lives, so no accounting is
-needed. A sweep knows its elements by the path of their script, not by a stored job id: whenever a submitter dies, the
-next one finds what it has queued and follows that.
+Results are read from the sweep's directory. Slurm is only queried for whether a task is still active, so
+accounting is not needed. Tasks are identified by their script's path instead of a stored job ID, so if the
+submitting process dies, the next one finds and monitors its queued tasks.
 """
 
 import re
@@ -35,27 +35,35 @@ from sim.sweeps.inputs import Inputs
 
 ARRAYS: Final = "slurm"
 _FILE_DELAY_S: Final = 60.0
-"""How long another node's files may take to show: NFS caches a directory this long by default (acdirmax)."""
+"""How long files written on another node may take to appear. This is NFS's default directory cache time
+(acdirmax).
+"""
 _GONE: Final = "no longer in the queue"
 _ENDED: Final = ENDED_STATES | {_GONE}
 
 
 @dataclass(frozen=True, slots=True)
 class Element:
-    """One job of an array. folder: the array's, with its script, shares and logs."""
+    """One task of a Slurm job array, whose script, work assignments and logs are in `folder`."""
 
     folder: Path
     index: int
 
     @property
     def log(self) -> Path:
-        """Slurm makes it when the element starts."""
+        """The path of the task's log, which Slurm creates when the task starts."""
         return self.folder / f"{self.index}.log"
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What squeue says of an element. job_id: the array's. reason: why it is pending. cluster: "" for this one."""
+    """An array task's status, as reported by `squeue`.
+
+    Attributes:
+        job_id: The ID of the whole array.
+        reason: Why the task is pending.
+        cluster: Empty for the local cluster.
+    """
 
     job_id: str
     state: str
@@ -64,10 +72,14 @@ class Status:
 
 
 class SlurmArray:
-    """The `Backend`. jobs: elements at most, one core each; 0 for the default. note: gets lines for the user.
+    """A sweep backend that runs the simulations as a Slurm job array.
 
-    follows: with False, `map` only queues the cells, and yields nothing.
-    Raises UserError where there is no Slurm, or it would refuse the job.
+    Raises `UserError` if Slurm is unavailable or would reject the job.
+
+    Args:
+        jobs: The maximum number of single-core array tasks, or 0 for the default.
+        note: A callback for messages to the user.
+        follows: If False, `map` only submits the simulations and yields nothing.
     """
 
     def __init__(
@@ -90,7 +102,8 @@ class SlurmArray:
                 "a sweep sets --array itself", key="slurm.options", fix=("give its size as ", option("jobs"))
             )
         options, self._left_out = for_one_core(site.options)
-        self._site = replace(site, nodes="", options=options)  # Each element would take a real run's nodes.
+        # Otherwise each task would request the training job's nodes.
+        self._site = replace(site, nodes="", options=options)
         self._inputs = inputs
         self._note, self._follows = note, follows
         self._max_elements = min([jobs or DEFAULT_ELEMENTS, *_array_limits(clusters_asked(options))])
@@ -101,7 +114,10 @@ class SlurmArray:
         script.check(self._site, self._script(Path(), 1))
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
-        """See `Backend`. A cell whose element ends without its result has failed."""
+        """Run the simulations on Slurm, and yield the results as they complete.
+
+        A simulation counts as failed if its array task exits without a result.
+        """
         output = replace(output, directory=output.directory.resolve())
         try:
             owners = self._adopt(output.directory, cells)
@@ -126,7 +142,7 @@ class SlurmArray:
             self._note(f"cancelled job {_ids(statuses)}")
 
     def _submit(self, output: Output, cells: Sequence[Cell]) -> dict[str, Element]:
-        """Queue one array; which element has each cell."""
+        """Submit one job array, and return the array task assigned to each simulation."""
         cells = with_policies(cells)
         arrays = output.directory / ARRAYS
         arrays.mkdir(exist_ok=True)
@@ -134,11 +150,11 @@ class SlurmArray:
         count = min(len(cells), self._max_elements)
         owners: dict[str, Element] = {}
         for index in range(count):
-            share = cells[index::count]  # neighbours in the grid cost alike, so they go to different elements
+            share = cells[index::count]  # Adjacent cells have similar costs, so spread them over the tasks.
             program.write_share(folder, index, output, self._inputs, share)
             owners |= {cell.name: Element(folder, index) for cell in share}
         for cell in cells:
-            forget_failure(output.directory, cell)  # it would be taken for this array's result
+            forget_failure(output.directory, cell)  # An old error would be mistaken for this array's result.
         file = folder / "job.sbatch"
         file.write_text(self._script(folder, count), encoding="utf-8")
         if self._left_out:
@@ -151,7 +167,7 @@ class SlurmArray:
     def _script(self, folder: Path, num_elements: int) -> str:
         options = [f"--array=0-{num_elements - 1}", "--ntasks=1", "--cpus-per-task=1", "--requeue"]
         if not option_values(self._site.options, *MEMORY_OPTIONS):
-            options.append("--mem=4G")  # Slurm's own default is all memory of a node
+            options.append("--mem=4G")  # Slurm's default is a node's entire memory.
         log = Path(str(folder).replace("%", "%%")) / "%a.log"
         argv = [*module_command(sys.executable, program.__name__), str(folder)]
         return script.render(self._site, "libra-sweep", log, options, argv)
@@ -160,11 +176,11 @@ class SlurmArray:
 def _follow(
     directory: Path, owners: Mapping[str, Element], note: Callable[[str], None]
 ) -> Generator[CellResult, None, None]:
-    """Until each cell has its result and each element has ended."""
+    """Poll Slurm and yield results until every simulation has one and every array task has exited."""
     awaited, elements = dict(owners), set(owners.values())
     ended_s: dict[Element, float] = {}
     pending = PendingReasons(note)
-    # The queue is read before the files, so an element that had ended has written its own.
+    # The queue is read before the files, so any task seen as ended has already written its results.
     for known in poll(lambda: _queue(directory), "the job continues, and the same command follows it again"):
         statuses = {each: known.get(each, Status("", _GONE, "")) for each in elements}
         now_s = time.monotonic()
@@ -183,14 +199,14 @@ def _follow(
 
 
 def report_pending(statuses: Iterable[Status], pending: PendingReasons) -> None:
-    """Say why elements are pending. Raises UserError if they can never start."""
+    """Report why array tasks are pending, raising `UserError` if they can never start."""
     for each in statuses:
         if each.state == "PENDING":
             pending.report(each.job_id, each.reason, each.cluster, "has pending elements")
 
 
 def cancel_arrays(statuses: Iterable[Status]) -> None:
-    """Cancel the arrays of these elements. Raises UserError."""
+    """Cancel the job arrays that these tasks belong to, raising `UserError` on failure."""
     for cluster, job_id in sorted({(each.cluster, each.job_id) for each in statuses}):
         ask(["scancel", *on_cluster(cluster), "--quiet", job_id])
 
@@ -200,7 +216,7 @@ def _ids(statuses: Iterable[Status]) -> str:
 
 
 def check_no_array(directory: Path) -> None:
-    """Raise UserError where a job may still write into the sweep's directory."""
+    """Raise `UserError` if a Slurm job may still write to the sweep's directory."""
     if live := live_elements(directory):
         job_id = live[0].job_id
         scancel = " ".join(["scancel", *on_cluster(live[0].cluster), job_id])
@@ -208,14 +224,20 @@ def check_no_array(directory: Path) -> None:
 
 
 def live_elements(directory: Path) -> list[Status]:
-    """The status of each element of the sweep that is queued or running. Raises UserError."""
+    """Return the status of each of the sweep's queued or running Slurm array tasks.
+
+    Raises `UserError` if `squeue` fails.
+    """
     if not ((directory / ARRAYS).is_dir() and is_here()):
         return []
     return [status for status in _queue(directory.resolve()).values() if status.state not in _ENDED]
 
 
 def failures_of_arrays(directory: Path) -> list[CellResult]:
-    """The cells that were submitted and have failed or were lost, once their files have had time to show."""
+    """Return the simulations submitted to Slurm that failed or left no result.
+
+    This first waits for delayed result files to appear.
+    """
     owners: dict[str, Element] = {}
     for share in sorted(
         (directory.resolve() / ARRAYS).glob("*/*.cells"), key=lambda path: path.stat().st_mtime
@@ -229,14 +251,14 @@ def failures_of_arrays(directory: Path) -> list[CellResult]:
 
 
 def _array_limits(clusters: str) -> list[int]:
-    """The clusters' bounds on the elements of one array whose indices begin at 0."""
-    names = [""] if clusters == "all" else clusters.split(",")  # scontrol asks one cluster at a time.
+    """Return the clusters' limits on the size of a zero-indexed job array."""
+    names = [""] if clusters == "all" else clusters.split(",")  # scontrol queries one cluster at a time.
     config = "\n".join(ask(["scontrol", *on_cluster(name), "show", "config"]) for name in names)
     return [int(limit) for limit in re.findall(r"\b(?:MaxArraySize|max_array_tasks)\s*=\s*(\d+)", config)]
 
 
 def _queue(directory: Path) -> dict[Element, Status]:
-    """This user's elements in the sweep's directory, also those that ended in the last minutes."""
+    """Return the status of this user's array tasks for the sweep, including those that ended minutes ago."""
     found: dict[Element, Status] = {}
     for cluster in sorted({stored_cluster(folder) for folder in (directory / ARRAYS).glob("*")}):
         found |= _queue_of(cluster, directory)
@@ -256,7 +278,10 @@ def _queue_of(cluster: str, directory: Path) -> dict[Element, Status]:
 
 
 def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Element], set[Status]]:
-    """Those of the cells that an element may still run, with that element; and the statuses of these elements."""
+    """Find which of these simulations are assigned to a queued or running Slurm array task.
+
+    Returns the task of each such simulation, by name, and the statuses of those tasks.
+    """
     names = {cell.name for cell in cells}
     owners: dict[str, Element] = {}
     statuses: set[Status] = set()
@@ -269,13 +294,17 @@ def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Ele
 
 
 def _patience_s(element: Element, state: str) -> float:
-    """How long results may still show after its end. Slurm forgets at once one that is cancelled while pending."""
+    """Return how long to wait for an ended array task's result files to appear.
+
+    Slurm immediately forgets a task that is cancelled while pending, so a vanished task without a log gets no
+    wait.
+    """
     may_be_done = state == "COMPLETED" or (state == _GONE and element.log.exists())
     return _FILE_DELAY_S if may_be_done else 0.0
 
 
 def _loss(element: Element, state: str) -> str:
-    """Why a cell has no result, with the last line of its element's log."""
+    """Explain why an array task left no result for a simulation, quoting its last log line."""
     log = element.log
     said = "it left no log: it never started, or its node does not see the sweep's directory"
     with suppress(OSError):
