@@ -6,8 +6,7 @@ Each stage fits the coefficients that the earlier ones left undetermined:
     1. grids and mixed tables   step times of a fresh engine          libra.cost.serving.fit
     2. mixed steps              host time per sequence                sim.validation.traces.fitting.fit_host
     3. one development trace    KV fragmentation, front-end load      sim.validation.traces.fitting.fit_trace
-    or a request log            step times, from request latencies
-        sim.validation.traces.fitting.fit_requests
+    or a request log            step times, from request latencies    sim.validation.traces.fitting.fit_requests
 
 A model without its own mixed table or trace takes the engine-wide coefficients (host, front end, KV
 fragmentation) from another calibration of the same engine and GPU (`engine_from`). Extrapolating to another
