@@ -1,4 +1,4 @@
-"""The job of another RL framework: its settings, verl's reader, and its price as a Libra experiment.
+"""Parsing of other RL frameworks' job configs, notably verl's, and their cost models.
 
-Advice, the hooks in a verl job and the simulation of its record all read verl's settings here. They run nothing.
+Shared by `libra advise`, the verl hooks and the simulation of recorded verl jobs. No user code is executed.
 """

@@ -1,4 +1,4 @@
-"""A job's learning algorithm, and the settings that give Libra's executor the same one."""
+"""An external job's RL algorithm, and its translation into settings for Libra's executor."""
 
 import math
 from collections.abc import Mapping
@@ -26,7 +26,7 @@ _OBJECTIVE: Final = (
     "epsilon_high",
     "beta",
 )
-"""The settings of TRL without which a job would be another algorithm."""
+"""The TRL settings that define the algorithm, and so cannot be dropped in translation."""
 _LOSSES: Final = {
     "vanilla": "clipped",
     "default": "clipped",
@@ -34,16 +34,19 @@ _LOSSES: Final = {
     "gspo_token": "gspo",
     "cispo": "cispo",
 }
-"""With `_ESTIMATORS`, the executor's names for those of the frameworks."""
+"""The executor's name for each framework loss. `_ESTIMATORS` does the same for advantage estimators."""
 
 
 @dataclass(frozen=True, slots=True)
 class Algorithm:
-    """The estimator and the loss in the framework's words. None of it affects time.
+    """A job's advantage estimator and loss, as its framework names them. No field affects timing.
 
-    by_std: GRPO divides by the group's standard deviation. clip: how far the ratio may go below and above 1.
-    per_token: every token weighs the same, not every trajectory. omitted: terms that the executor lacks.
-    trl: the values of a job of TRL, which take the place of the other fields.
+    Attributes:
+        by_std: Whether GRPO divides by the group's standard deviation.
+        clip: How far the probability ratio may go below and above 1.
+        per_token: Whether the loss weights tokens equally, rather than trajectories.
+        omitted: The terms that Libra's executor does not implement.
+        trl: A TRL job's settings, which replace the other fields.
     """
 
     estimator: str = "grpo"
@@ -56,7 +59,10 @@ class Algorithm:
     trl: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
 
     def translated(self, num_updates: int = 1) -> Translation:
-        """Return the loss and the optimizer of a job of TRL, as `executor.train` runs them; else nothing."""
+        """Translate a TRL job's loss and optimizer settings for `executor.train`.
+
+        The result is empty for other frameworks.
+        """
         translation = Translation(self.trl)
         if self.trl:
             translation.add_loss()
@@ -64,7 +70,11 @@ class Algorithm:
         return translation
 
     def for_executor(self) -> dict[str, Any]:
-        """Return the section `executor.trainer.grpo`. Raises UserError if the executor lacks the algorithm."""
+        """Return this algorithm as the `executor.trainer.grpo` config section.
+
+        Raises:
+            UserError: If Libra's executor does not support the algorithm.
+        """
         if self.trl:
             translation = self.translated()
             if refused := [why for name, why in translation.refused.items() if name in _OBJECTIVE]:
@@ -82,7 +92,7 @@ class Algorithm:
             "advantage": advantage,
             **({"normalize_advantage_std": self.by_std} if advantage == "grpo" else {}),
             "loss": _LOSSES[self.loss],
-            "clip": min(1.0, self.clip[0]),  # a ratio is positive, so 1 already means no bound
+            "clip": min(1.0, self.clip[0]),  # Ratios are positive, so 1 already means no lower bound.
             "clip_high": self.clip[1],
             "loss_aggregation": "token_mean" if self.per_token else "sequence_mean",
             "kl_coef": self.kl_coef,
@@ -90,10 +100,13 @@ class Algorithm:
 
 
 def coefficient(settings: Settings, key: str, default: float) -> float:
-    """Return a number that affects no time. One that is not known is NaN, since the advice does not need it."""
+    """Read a numeric hyperparameter, returning NaN if it cannot be parsed.
+
+    It does not affect timing, so `libra advise` can proceed without it.
+    """
     return to_number(settings.setting(key) or default)
 
 
 def is_true(settings: Settings, key: str, default: bool = False) -> bool:
-    """Return a switch that affects no time."""
+    """Read a boolean setting that does not affect timing, returning `default` if it cannot be parsed."""
     return {"true": True, "false": False}.get(settings.setting(key).lower(), default)

@@ -1,5 +1,5 @@
 # pyright: standard
-"""What tells a framework's files and logs from those of others, and how its settings are written."""
+"""Descriptions of each RL framework's command-line, config and log formats."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,17 +14,22 @@ RESPONSE: Final = r"response.*len|(new|completion|gen|output)[_-](len|tokens)|ma
 ALGORITHM: Final = r"estimator|algo(rithm)?([._-](name|type))?$"
 MODEL: Final = r"model([._-](path|name|dir|id))?$|pretrain"
 NODES: Final = r"nodes$|gpus|world[_-]size"
-"""With those above it, the names by which an unknown key could set that property of a job."""
+"""A regex for unknown keys that could set the cluster size. `BATCH` to `MODEL` do so for other properties."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metrics:
-    """A framework's log.
+    """The format of the metrics in a framework's training log.
 
-    names: for each figure of `Log`, its names; the first that a step has counts. training: stages that add up to
-    training, where the first of them is logged. line: a console line of metrics, whose group is the step's number.
-    pair: a name and its value in such a line. prefixes: what a dashboard puts before a name. signs: each such line
-    holds one of these texts, which are far quicker to find. per_update: a logged step is one optimizer step.
+    Attributes:
+        names: The logged names for each `Log` field. The first one present is used.
+        training: Groups of stages that sum to the training time. A group applies if its first stage is
+            logged.
+        line: A regex for a console line of metrics, capturing the step number.
+        pair: A regex for a name and value in such a line.
+        prefixes: The prefixes that dashboards add to names.
+        signs: Substrings, one of which is in every such line, for fast prefiltering.
+        per_update: Whether a logged step is one optimizer step.
     """
 
     names: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -38,45 +43,45 @@ class Metrics:
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """How a framework is started and configured. All patterns are regular expressions."""
+    """How an RL framework is launched and configured. All patterns are regular expressions."""
 
     title: str
     profile: str
-    """The cost profile that prices it."""
+    """The name of the cost model profile for this framework."""
     program: str
-    """Matches the word of a command that starts training."""
+    """A regex for the training entry point in a command line."""
     harmless: str
-    """Found in each key that is known not to affect speed or memory."""
+    """A regex for config keys known not to affect speed or memory."""
     sizes: Mapping[str, str]
-    """For each key of the job's size, model or algorithm, what is found in an unknown key that could replace it."""
+    """For each config key of the job's size, model or algorithm, a regex for unknown keys that could override it."""
     own_programs: str = ".*"
-    """Matches the programs that are known to step like the framework's own."""
+    """A regex for entry points known to use the framework's standard training loop."""
     choices: Mapping[str, str] = field(default_factory=dict)
-    """For each key that selects how rollout runs, matches the values that the framework itself has."""
+    """For each config key that selects how rollout runs, a regex for the framework's built-in values."""
     mark: str = NOTHING
-    """Matches an argument that only this framework has, by which a program of the user's own is recognised."""
+    """A regex for an argument unique to this framework, used to recognize custom entry points."""
     needs_mark: str = ".*"
-    """Where the program's name is too common to decide, matches a weaker argument that will do instead of `mark`."""
+    """A regex for a less distinctive argument, required if `mark` is absent and the entry point's name is generic."""
     yaml_mark: str = NOTHING
-    """Matches a key, or the name of a base file, that only this framework's YAML files have."""
+    """A regex for a key or base file name unique to this framework's YAML configs."""
     flags: bool = False
-    """Settings are `--name value`, and otherwise `name=value`."""
+    """Whether settings are written as `--name value` rather than `name=value`."""
     underscores: bool = False
-    """Within a flag's name, a hyphen stands for an underscore."""
+    """Whether hyphens in flag names are equivalent to underscores."""
     switches: bool = False
-    """A flag without a value is given or not, and takes neither true nor false."""
+    """Whether boolean flags are set by their presence alone, and take no true or false value."""
     batch_per_gpu: bool = False
-    """The batch is given for each GPU, so it grows with the cluster."""
+    """Whether the batch size is per GPU, so that the global batch grows with the cluster."""
     launcher_flags: tuple[str, ...] = ()
-    """Flags before the program that are settings of the job."""
+    """The launcher's flags, which precede the entry point, that count as job settings."""
     config_keys: tuple[str, ...] = ()
-    """The key that names a YAML file, and then those that name its folder."""
+    """The argument that specifies a YAML config file, followed by those that specify its directory."""
     has_groups: bool = False
-    """An argument may choose a file of one of Hydra's groups."""
+    """Whether arguments can select options from Hydra config groups."""
     own_configs: str = NOTHING
-    """Matches the framework's own base files, whose defaults are built in."""
+    """A regex for the framework's standard base configs, whose defaults are built into Libra."""
     inherits: bool = False
-    """A changed YAML file names the original under `defaults`; otherwise it is a copy."""
+    """Whether a rewritten YAML config inherits from the original through `defaults`, instead of copying it."""
     open_sections: tuple[str, ...] = ()
-    """Hydra needs `++` for keys below these, which a default configuration may lack."""
+    """The config sections whose keys need Hydra's `++` prefix, because the default config may lack them."""
     metrics: Metrics = Metrics()

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Reads users' text files within a limit, and finds the files that a script names."""
+"""Size-limited reading of users' text files, and lookup of the files that a script references."""
 
 import codecs
 import os
@@ -30,12 +30,16 @@ def require_file(path: Path) -> None:
 
 
 def is_file(path: Path) -> bool:
-    """Return whether `path` is a regular file; a name that the system refuses is none."""
+    """Return whether `path` is a regular file, treating an invalid path as False."""
     return os.path.isfile(path)
 
 
 def read_text(path: Path) -> str:
-    """Return a file's text with LF line ends. Bytes that are not UTF-8 survive as surrogates. Raises UserError."""
+    """Read a text file, normalizing line endings to LF and keeping invalid UTF-8 as surrogates.
+
+    Raises:
+        UserError: If the file is unreadable or too large.
+    """
     require_file(path)
     try:
         with path.open("rb") as file:
@@ -52,14 +56,18 @@ def read_text(path: Path) -> str:
 
 
 def parse_yaml(path: Path) -> Document:
-    """Read a YAML file as it stands, without the keys that a Libra experiment expands. Raises UserError."""
+    """Parse a YAML file as written, without expanding the special keys of Libra experiments.
+
+    Raises:
+        UserError: If the file is unreadable or invalid.
+    """
     document = parse_file(path)
     document.source = str(path)
     return document
 
 
 def roots_of(folders: Iterable[Path]) -> Iterator[Path]:
-    """Yield the folders and those above them, up to the root of their repository."""
+    """Yield each directory and its ancestors, up to the root of its Git repository."""
     for folder in map(Path.resolve, folders):
         for root in (folder, *folder.parents):
             yield root
@@ -68,7 +76,7 @@ def roots_of(folders: Iterable[Path]) -> Iterator[Path]:
 
 
 def _tails(name: str) -> list[str]:
-    """Return a name without a start that only the running script knows: `$(pwd)`, `<path>` or `/root/slime`."""
+    """Return candidate relative paths, dropping a runtime prefix like `$(pwd)`, `<path>` or `/root/slime`."""
     parts = name.split("/")
     known_from = max((i + 1 for i, part in enumerate(parts) if set(part) & set("$`)>~")), default=0)
     if name.startswith("/") and not known_from:
@@ -77,7 +85,7 @@ def _tails(name: str) -> list[str]:
 
 
 def locate(name: str, folders: Iterable[Path]) -> Path | None:
-    """Find the file that a script calls `name`, in one of `folders`, above it, or in the current folder."""
+    """Find a file that a script references, searching `folders`, their ancestors and the working directory."""
     if name.startswith("/") and is_file(Path(name)):
         return Path(name)
     roots = [root for folder in folders for root in (folder, *folder.resolve().parents)]
@@ -85,9 +93,10 @@ def locate(name: str, folders: Iterable[Path]) -> Path | None:
 
 
 def search(name: str, folders: Sequence[Path]) -> Path | None:
-    """Find a file anywhere near the top of the repository, since a script may be started in any of its folders.
+    """Find a file in the repository's top few levels, since a script may be run from any directory.
 
-    Of several, it is the one that shares most of its path with one of `folders`, or none if they differ.
+    Prefer the match that shares the longest path prefix with one of `folders`. Return None if tied matches
+    differ in content.
     """
     top = next((root for root in roots_of(folders) if (root / ".git").exists()), None)
     if top is None:
@@ -111,20 +120,20 @@ def search(name: str, folders: Sequence[Path]) -> Path | None:
 
 
 def program_file(program: str, folders: Sequence[Path]) -> Path | None:
-    """Find the source of a Python file or module that a script starts."""
+    """Find the source file of a Python script or module that a command runs."""
     name = program if program.lower().endswith(".py") else f"{program.replace('.', '/')}.py"
-    installed = f"{name.partition('/')[0]}/{name}"  # a package in a repository of the same name
+    installed = f"{name.partition('/')[0]}/{name}"  # A package inside a repository of the same name.
     return (locate(name, folders) or locate(installed, folders) or search(name, folders)) if program else None
 
 
 def default_config_file(program: Path | None) -> Path | None:
-    """Return the YAML file in `configs` that a program of NeMo RL reads without `--config`, if it is there."""
+    """Return the YAML config that a NeMo RL program loads without `--config`, or None if not found."""
     named = program and re.search(r"""["']configs["'],\s*["']([\w./-]+\.yaml)["']""", read_text(program))
     return path if program and named and is_file(path := program.parent / "configs" / named[1]) else None
 
 
 def hydra_call(program: Path | None) -> tuple[str, str]:
-    """Return the name and the folder of the configuration in a program's `hydra.main`. It is read as text."""
+    """Extract the config name and path from the `hydra.main` call in a program's source text."""
     call = program and re.search(r"(?m)^[^#\n]*hydra\.main\(([^@]*?)\bdef ", read_text(program))
     named = dict(re.findall(r"""config_(path|name) *= *["']([\w.:/-]+)["']""", call[1])) if call else {}
     return named.get("name", ""), named.get("path", "")
@@ -133,7 +142,10 @@ def hydra_call(program: Path | None) -> tuple[str, str]:
 def config_file(
     program: Path | None, folders: Sequence[Path], name: str = "", folder: str = ""
 ) -> Path | None:
-    """Find a program's YAML file. name, folder: as its command gives them; otherwise those of its `hydra.main`."""
+    """Find a program's YAML config file.
+
+    `name` and `folder` come from the command line, and default to those in the program's `hydra.main` call.
+    """
     own_name, own_folder = hydra_call(program)
     if not (name := name or own_name):
         return None

@@ -1,4 +1,7 @@
-"""The costs that are fitted to published runs. `python -m benchmarks.advice_runs` fits them, and describes each."""
+"""Cost model constants fitted to published training runs.
+
+`python -m benchmarks.advice_runs` fits and describes each one.
+"""
 
 from typing import Any, Final
 
@@ -22,22 +25,25 @@ COSTS: Final = {
     "reallocation_s": 1.14,
 }
 _OLD_VLLM_TOKEN_S: Final = {2: 200e-6, 3: 130e-6}
-"""By verl's minor version, the host's time for each generated token, from logs of sources that are not scored."""
+"""Host seconds per generated token, by verl minor version, from logs outside the scored benchmark runs."""
 
 
 def eager_factor(model: Model, tp: int) -> float:
-    """Return `cost.rollout.eager_factor`. On an H200, launching a layer took 0.48 ms at TP 1 and 0.54 at TP 2."""
+    """Return `cost.rollout.eager_factor`, the multiplier on kernel launch time without CUDA graphs.
+
+    On an H200, launching a layer took 0.48 ms at TP 1 and 0.54 ms at TP 2.
+    """
     return COSTS["eager" if model.qk_norm else "eager_plain"] * (0.54 / 0.48 if tp > 1 else 1)
 
 
 def verl_host() -> HostCosts:
-    """Return what the stages of verl and its forks spend on the host."""
+    """Return the host-side overheads of the training stages in verl and its forks."""
     padded_s, offloaded_s = COSTS["padded_token_s"], COSTS["offloaded_byte_s"]
     return HostCosts(padded_s, offloaded_s, COSTS["layer_s"], True, reallocation_s=COSTS["reallocation_s"])
 
 
 def verl_costs(minor: int, *, fsdp: bool, is_sglang: bool = False) -> dict[str, Any]:
-    """Return the experiment's keys for this minor version of verl."""
+    """Return the fitted cost model settings for a verl minor version, by dotted config key."""
     token_s = 0.0 if is_sglang else (_OLD_VLLM_TOKEN_S | {4: COSTS["token_s"]}).get(minor, 0.0)
     slowness = COSTS["old_trainer" if minor < 5 else "fsdp" if fsdp else "megatron"]
     return {

@@ -1,4 +1,4 @@
-"""Reads and changes the options of vLLM and SGLang that limit or disable CUDA graphs, in any framework's keys."""
+"""Parsing and editing of vLLM's and SGLang's CUDA graph options in any framework's config."""
 
 import re
 from dataclasses import replace
@@ -13,7 +13,7 @@ _SWITCHES: Final = r"(disable.cuda.graph|(vllm|vllm_kwargs)\.enforce_eager)$"
 
 
 def _keys(settings: Settings, engines: Engines, pattern: str) -> list[str]:
-    """Return the keys that match, and that are meant for this kind of engine."""
+    """Return the CUDA graph config keys that match `pattern` and apply to this engine (vLLM or SGLang)."""
     found = (key for key in settings.entries if "graph" in key or "eager" in key)
     return [key for key in found if re.search(pattern, key) and ("sglang" in key) == engines.is_sglang]
 
@@ -25,7 +25,10 @@ def _disabling(settings: Settings, engines: Engines) -> list[str]:
 
 
 def with_graphs(engines: Engines, settings: Settings) -> Engines:
-    """Return the engines with these options. A list of sizes beats a largest one, and an unknown one stays unread."""
+    """Return a copy of `engines` with the CUDA graph options in `settings` applied.
+
+    A list of capture sizes overrides a maximum size. Unparsable values are ignored.
+    """
     limit, disabling = 0, _disabling(settings, engines)
     keys = _keys(settings, engines, _LARGEST) + _keys(settings, engines, _LISTS)
     for key in keys:
@@ -38,7 +41,11 @@ def with_graphs(engines: Engines, settings: Settings) -> Engines:
 
 
 def graph_changes(settings: Settings, given: Engines, wanted: Engines, limit_key: str = "") -> Changes:
-    """Return the settings that give the engines the wanted graphs. limit_key: of SGLang's largest batch."""
+    """Return the config changes that switch the CUDA graph options from `given` to `wanted`.
+
+    Args:
+        limit_key: The key for SGLang's largest captured batch size.
+    """
     keys = _disabling(settings, given) if given.eager and not wanted.eager else []
     if wanted.graph_limit != given.graph_limit:
         keys += _keys(settings, given, f"{_LARGEST}|{_LISTS}")

@@ -1,4 +1,4 @@
-"""What the record of a verl job keeps of that job in `job.json`, and the job that verl's reader makes of it."""
+"""Storage and parsing of `job.json`, which holds a verl job's config in its run record."""
 
 import json
 from dataclasses import asdict, dataclass, replace
@@ -15,19 +15,25 @@ from libra.cost.hardware import find_model
 from libra.system.attempts import HOST_JOB_FILE
 
 POLL_S: Final = 1.0
-"""How often a router in a verl job gets the engines' counters."""
+"""The interval at which Libra's router in a verl job polls engine metrics."""
 _WHOLE: Final = ("hardware_config", "model_arch_config")
 _NOT_TAKEN: Final = ("workload.", "heterogeneous_rollout.scheduling.", "cost.rollout.step_time_factors")
 _VERSION_KEY: Final = "schema_version"
 _VERSION: Final = 2
-"""Version 1 has no such key, and holds a few settings of an experiment by key path."""
+"""The schema version of `job.json`. Version 1 has no version key, and stores a few experiment settings by
+dotted key.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HostedJob:
-    """config: verl's own, resolved and without secrets. hardware, model: as in an experiment; None if unknown.
+    """The description of a verl job that is stored in its run record.
 
-    is_priced: the record's manifest describes the job's engines, and not stand-ins for them.
+    Attributes:
+        config: verl's resolved config, without secrets.
+        hardware: The GPU, as in a Libra experiment, or None if unknown.
+        model: The model architecture, likewise.
+        is_priced: Whether the record's manifest describes the actual engines rather than placeholders.
     """
 
     verl_version: str
@@ -37,11 +43,11 @@ class HostedJob:
     is_priced: bool = True
 
     def stored(self) -> dict[str, Any]:
-        """Return the content of `job.json`."""
+        """Serialize the job as a dict for `job.json`."""
         return {_VERSION_KEY: _VERSION, **asdict(self)}
 
     def settings(self) -> Settings:
-        """Return the configuration as verl's reader takes it."""
+        """Return the config as flat `Settings` for Libra's verl config parser."""
         place = "verl's settings"
         entries = flat_entries(self.config, place)
         settings = Settings(place, entries, release=Release(base=entries))
@@ -49,17 +55,21 @@ class HostedJob:
         return settings
 
     def job(self) -> Job:
-        """Return the job. Raises UserError."""
+        """Parse the stored verl config into a `Job`, raising `UserError` if it is invalid."""
         job = verl.read(self.settings())
-        return replace(job, max_model_len=job.max_model_len + 1)  # A sample may fill both of its limits.
+        # A sample may reach both its prompt and response limits.
+        return replace(job, max_model_len=job.max_model_len + 1)
 
     @property
     def has_counters(self) -> bool:
-        """Whether the engines serve their counters."""
+        """Whether the rollout engines expose their metrics."""
         return self.settings().peek(f"{ROLLOUT}disable_log_stats").lower() == "false"
 
     def pricing(self, job: Job, mean_tokens: float = 0.0) -> Pricing:
-        """Return the pricing of the job. A critic or reward model has the policy's shape. Raises UserError."""
+        """Return the job's cost model, raising `UserError` if the GPU or model is unknown.
+
+        A critic or reward model is assumed to have the policy's architecture.
+        """
         if self.hardware is None:
             raise UserError("the job's GPU is not known", key="hardware_config", fix="name it, as in H100")
         if self.model is None:
@@ -73,14 +83,20 @@ class HostedJob:
 
 
 def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of a priced experiment that describe a verl job, which has its own workload and router."""
+    """Flatten an experiment config into dotted keys that describe a verl job.
+
+    Workload and routing settings are dropped, because the job has its own.
+    """
     settings = {".".join(path): value for path, value in leaves(tree) if path[0] not in _WHOLE}
     settings |= {key: tree[key] for key in _WHOLE} | {"name": "verl"}
     return {key: value for key, value in settings.items() if not key.startswith(_NOT_TAKEN)}
 
 
 def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:
-    """Return a record's job, its settings if it is of version 1, or None for any other record. Raises UserError."""
+    """Load a run record's `job.json`, or return None if it has none.
+
+    A version 1 file is returned as a dict of settings. An unreadable or newer one raises `UserError`.
+    """
     path = record / HOST_JOB_FILE
     if not path.is_file():
         return None
@@ -99,7 +115,7 @@ def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:
 
 
 def unreadable(path: Path, error: Exception) -> UserError:
-    """Return the error for a damaged `job.json`."""
+    """Build the error for a corrupt `job.json`."""
     return UserError(
         f"cannot be read ({type(error).__name__})", place=path, fix="give a record as it was written"
     )

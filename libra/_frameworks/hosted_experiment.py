@@ -1,4 +1,4 @@
-"""The experiment under which the simulator plays the record of a verl job, and what that experiment assumes."""
+"""Construction of the experiment config that simulates a recorded verl job, and its caveats."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -15,15 +15,20 @@ from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder
 
 _USUAL: Final = ("validation", "checkpoints", "kernel, sharding")
-"""Nearly every job has these unpriced settings, so they get a note and no warning."""
+"""Unmodelled features that nearly every job uses, so they get a note instead of a warning."""
 
 
 def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
-    """Return the experiment by key path. Raises UserError."""
+    """Return the Libra experiment settings that simulate a recorded verl job, by dotted key.
+
+    Raises:
+        UserError: If the record is unusable, or no cost model can be built for the job.
+    """
     steps = steps_of(record)
     try:
         job = as_it_ran(hosted.job(), steps)
-        # The first step sizes the micro-batches, so that costs which were fitted early in a job hold for all of it.
+        # Size the micro-batches from the first step, so that costs fitted early in a job stay valid for all
+        # of it.
         tree = hosted.pricing(job, float(steps.mean_tokens[0])).experiment(job)
     except UserError as error:
         raise UserError(error, place=record) from None
@@ -36,18 +41,22 @@ def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
 
 
 def as_it_ran(job: Job, steps: Steps) -> Job:
-    """Return the job with the sizes that only its record shows."""
-    # An agent's last turn may begin just below the limit, and verl cuts it only afterwards.
+    """Return the job with its length, batch and concurrency limits adjusted to the recorded steps."""
+    # An agent's last turn may start just below the limit, and verl truncates it only afterwards.
     job = replace(job, max_model_len=max(job.max_model_len, steps.longest_tokens + 1))
     if not job.filters:
         return job
-    # The groups that verl has filtered out cost the engines as much as the others.
+    # Groups that verl filtered out take as much engine time as the others.
     generated = max(job.batch_size, int(steps.sizes.mean()) // job.n_samples * job.n_samples)
     return replace(job, generated=generated, max_in_flight=steps.most_in_flight)
 
 
 def played_job(resolved: Resolved) -> tuple[HostedJob, Path] | None:
-    """Return the job and the folder of the verl record that an experiment plays as that job. Raises UserError."""
+    """Return the recorded verl job that an experiment simulates and its record directory, or None.
+
+    Raises:
+        UserError: If the record cannot be read.
+    """
     workload = resolved.experiment.workload
     if not isinstance(workload, RunWorkload) or resolved.tree().get("sim", {}).get("host") != "verl":
         return None
@@ -57,7 +66,10 @@ def played_job(resolved: Resolved) -> tuple[HostedJob, Path] | None:
 
 
 def hosted_notes(resolved: Resolved) -> list[str]:
-    """Return what is assumed of the recorded job, and how long its steps took if no fit has used that."""
+    """Return notes on the assumptions made in simulating a recorded verl job.
+
+    If the costs are uncalibrated, they include the recorded step time.
+    """
     if (played := played_job(resolved)) is None:
         return []
     hosted, record = played
@@ -79,7 +91,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
 
 
 def hosted_warnings(resolved: Resolved) -> list[str]:
-    """Return where the simulated job differs from the recorded one."""
+    """Return warnings about how the simulation differs from the recorded verl job."""
     if (played := played_job(resolved)) is None:
         return []
     job = played[0].job()
@@ -97,5 +109,5 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
 
 def _unpriced(hosted: HostedJob) -> list[str]:
     settings = hosted.settings()
-    verl.read(settings)  # Only what it leaves unread can be unpriced.
+    verl.read(settings)  # Only the settings that the parser leaves unread can be unmodelled.
     return settings.matching(verl.NOT_MODELLED)

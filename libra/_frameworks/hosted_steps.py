@@ -1,7 +1,10 @@
-# pandas and pyarrow ship no types: what comes out of them is unknown to the type checker in this file.
+# pandas and pyarrow ship no type stubs, so their return types are unknown in this file.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownVariableType=false
 # pyright: reportUnknownArgumentType=false
-"""The steps of a verl job, as its record shows them. It has no train steps, only the weights that each sample met."""
+"""Reconstruction of a verl job's training steps from its run record.
+
+The record contains no train steps, only the weight versions that each sample used.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,10 +21,15 @@ Floats = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True)
 class Steps:
-    """A value for each step. began_s: its first request. ended_s: the end of its last one.
+    """The rollout statistics of a recorded verl job, with one array element per step.
 
-    sizes: its finished rollouts. mean_tokens: of their whole sequences. most_in_flight, longest_tokens: of
-    all steps.
+    Attributes:
+        began_s: When the step's first request started.
+        ended_s: When its last request finished.
+        sizes: The number of finished rollouts.
+        mean_tokens: Their mean total sequence length.
+        most_in_flight: The peak concurrency over all steps.
+        longest_tokens: The longest sequence over all steps.
     """
 
     began_s: Floats
@@ -33,19 +41,22 @@ class Steps:
 
     @property
     def gaps_s(self) -> Floats:
-        """The time from each step's rollout to the next, in which a synchronous job trains."""
+        """The time between consecutive rollout phases, during which a synchronous job trains."""
         return self.began_s[1:] - self.ended_s[:-1]
 
     @property
     def steps_s(self) -> Floats:
-        """The whole time of each step but the last."""
+        """The total duration of each step except the last."""
         return np.diff(self.began_s)
 
 
 def steps_of(record: Path) -> Steps:
-    """Return the steps of a record, by the weights that finished each group. Raises UserError.
+    """Reconstruct a recorded run's steps, grouping rollouts by the weight version that finished their group.
 
-    A last step that the job did not complete is left out, unless it is the only one.
+    An incomplete last step is dropped, unless it is the only one.
+
+    Raises:
+        UserError: If the record is unreadable or no trajectory finished.
     """
     rows = _read(
         record, "trajectories", ["trajectory_id", "group_id", "arrival_s", "finished_s", "version_last"]

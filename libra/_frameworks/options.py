@@ -1,4 +1,4 @@
-"""The options of `advise` that its errors name."""
+"""The `libra advise` options that error messages refer to."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -16,12 +16,12 @@ SET: Final = option("set")
 
 
 def number_of(name: str) -> Option:
-    """Return an option with N for its value."""
+    """Format an option with the placeholder value N, for use in an error message."""
     return Option(f"{option(name)} N", f"{name}=N")
 
 
 def setting(names: str | Iterable[str], value: str = "VALUE") -> Option:
-    """Return the option that sets these keys or variables of the job."""
+    """Format the `--set NAME=VALUE` options for these keys or variables, for use in an error message."""
     bare = [name.lstrip("-") for name in ([names] if isinstance(names, str) else names)]
     pairs = ", ".join(f"{name!r}: {value}" for name in bare)
     return Option(" ".join(f"--set {name}={value}" for name in bare), f"set={{{pairs}}}")

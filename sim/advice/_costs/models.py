@@ -1,4 +1,4 @@
-"""Finds the model to price from what a script gives: a hub id, a path on the cluster, or Megatron's flags."""
+"""Identification of a job's model architecture from a hub ID, a checkpoint path or Megatron flags."""
 
 import math
 import re
@@ -22,7 +22,12 @@ _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}
 
 @dataclass(frozen=True, slots=True)
 class PricedModel:
-    """config: the value of `model_arch_config`. is_guess: another model of about its size stands in."""
+    """The model architecture used to predict a job's time and memory.
+
+    Attributes:
+        config: The value of `model_arch_config`.
+        is_guess: Whether this is a similarly sized substitute for an unknown model.
+    """
 
     config: str | dict[str, Any]
     note: str = ""
@@ -30,7 +35,7 @@ class PricedModel:
 
 
 def named_model(name: str) -> PricedModel:
-    """Return the model of `--model`. Raises UserError."""
+    """Resolve the `--model` option to an architecture, raising `UserError` if it is unknown."""
     try:
         exact = {each.lower(): each for each in model_names()}.get(name.lower(), name)
         config = locate_model(str(Path(name).resolve()) if Path(name).exists() else exact, Path())
@@ -41,7 +46,10 @@ def named_model(name: str) -> PricedModel:
 
 
 def scorer_of(scorer: Scorer | None, job: Job, policy: PricedModel) -> PricedModel | None:
-    """Return a critic or a reward model. One that is not known has the policy's shape."""
+    """Return the architecture of a critic or reward model, or None if `scorer` is None.
+
+    An unknown model is replaced by one of similar size, or else by the policy model.
+    """
     if scorer is None:
         return None
     path = scorer.model
@@ -57,7 +65,11 @@ def scorer_of(scorer: Scorer | None, job: Job, policy: PricedModel) -> PricedMod
 
 
 def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) -> PricedModel:
-    """Return the job's model. logged: its `config.json` in a log. Raises UserError if nothing tells which it is."""
+    """Identify the job's model architecture, raising `UserError` if that is impossible.
+
+    Args:
+        logged: The model's `config.json`, as printed in a training log.
+    """
     path = job.model
     if path and is_file(Path(path) / "config.json"):
         return PricedModel(_readable(str(Path(path).resolve())))
@@ -105,7 +117,10 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
 
 
 def _readable(config: str | dict[str, Any]) -> str | dict[str, Any]:
-    """Accept an approximate shape for an architecture that no family describes; results then warn of it."""
+    """Validate a model config, marking it approximate if its architecture is unsupported.
+
+    Results then warn about the approximation.
+    """
     try:
         find_model(config)
     except UserError:
@@ -120,14 +135,17 @@ def _last_part(path: str) -> str:
 
 
 def _tokens(name: str) -> str:
-    """Return the name in a form in which `Qwen2_5-7b` and `qwen2.5-7B-Instruct` have the same beginning."""
+    """Normalize a model name, so that `Qwen2_5-7b` and `qwen2.5-7B-Instruct` share a prefix."""
     name = re.sub(r"(?<=[a-z]\d)_(?=\d[-_])", ".", re.sub(r"(?<=\db)(?=a\d+b)", "-", name.lower()))
     name = re.sub(r"\b(llama|glm|gemma)-(?=\d)", r"\1", re.sub(r"[^a-z\d.]+|\.(?!\d)", "-", name))
     return f"-{name.replace('qwen2-', 'qwen2.5-').replace('qwen3.6-', 'qwen3.5-')}-"
 
 
 def _by_name(parts: Iterable[str]) -> str:
-    """Return the catalogue's model whose name or alias is the longest within the first part that has one."""
+    """Return the catalogue model named in the first path component that contains one, or "".
+
+    The longest matching name or alias wins.
+    """
     names = {
         _tokens(alias): name
         for name, entry in catalogue("models").items()
@@ -140,7 +158,7 @@ def _by_name(parts: Iterable[str]) -> str:
 
 
 def _in_precision(name: str, tokens: str) -> str:
-    """Return the catalogue's model in the precision that the tokens of a checkpoint's name imply."""
+    """Append `-INT4` or `-FP8` to a model's name if the checkpoint's name, `tokens`, implies it."""
     model, released = find_model(name), catalogue("models")[name].get("released_in_int4", ())
     if model.num_experts and ("-int4-" in tokens or any(tokens.endswith(_tokens(each)) for each in released)):
         return f"{name}-INT4"
@@ -160,7 +178,10 @@ def _by_shape(shape: Mapping[str, Any], name: str) -> PricedModel:
 
 
 def _by_size(path: str, job: Job) -> str:
-    """Return the plain model nearest to the size in a name such as `MiMo-7B` or `X-30B-A3B`, within a factor of 2."""
+    """Return the catalogue model closest to the size in a name such as `MiMo-7B` or `X-30B-A3B`.
+
+    Only models with uniform layers qualify. Return "" if none is within about a factor of 2.
+    """
     path = re.sub(
         r"(/(actor|huggingface|hf|merged|snapshots/\w+|(global_)?step_?\d+|checkpoint-\d+))+/?$", "", path
     )

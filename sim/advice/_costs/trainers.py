@@ -1,4 +1,7 @@
-"""Finds the fastest trainer of a framework's job that fits, keeps the loss, and passes the framework's assertions."""
+"""A search for a job's fastest trainer configuration.
+
+Candidates must fit in memory, preserve the loss and pass the framework's assertions.
+"""
 
 import math
 import operator
@@ -22,14 +25,14 @@ from sim.advice._readers.source import Source
 from sim.advice._steps import StepTimer
 
 SAFE_MEMORY_SHARE: Final = 0.9
-"""A trainer may take this share of a GPU, or as much as a given one that fits."""
+"""The fraction of GPU memory that a trainer may use, unless the user's own trainer fits and uses more."""
 DEGREES: Final = (1, 2, 4, 8, 16, 32, 64)
 _NEAR: Final = 1.015
-"""Of the trainers within this factor of the fastest, the one with the fewest changes is taken."""
+"""Trainers within this factor of the fastest count as tied, and the one with the fewest changes wins."""
 _WORTH_BUDGETS: Final = 1.2
-"""Larger token budgets are tried in the layouts within this factor of the best that takes no more memory."""
+"""Larger token budgets are tried for layouts within this factor of the fastest that needs no extra memory."""
 _SAME_WEIGHT: Final = 1.05
-"""A loss counts as unchanged while the weight of the longest responses stays within this factor."""
+"""The loss counts as unchanged if the token weight of the longest responses changes by at most this factor."""
 _NEED_PACKING: Final = frozenset({jobs.DYNAMIC, jobs.DYNAMIC_PASSES, jobs.FUSED})
 _SAVERS: Final = ((), (jobs.OFFLOADED,), (jobs.FUSED,), (jobs.OFFLOADED, jobs.FUSED))
 Switches = frozenset[str]
@@ -37,10 +40,12 @@ Timed = dict[Trainer, float]
 
 
 class Trainers:
-    """Searches the trainer's switches and layout for each number of GPUs.
+    """A search over the trainer's parallelism and optional optimizations, for any GPU count.
 
-    least_gain_s: what a change must save in a step before it may take more memory than the given setup.
-    fits: the given setup is estimated to fit, or a log shows that it ran.
+    Attributes:
+        least_gain_s: The time per step that a change must save to justify using more memory than the user's
+            setup.
+        fits: Whether the user's setup is estimated to fit, or a log shows that it ran.
     """
 
     def __init__(
@@ -64,7 +69,7 @@ class Trainers:
         free_gib = (SAFE_MEMORY_SHARE - given.engines.memory_share * (not self._job.engines_sleep)) * gib
         self._limits_gib, self._given_gibs = [free_gib, math.inf], [0.0, 0.0]
         self.fits, self.given_weight, self._most_gib = has_run, None, gib
-        with suppress(UserError):  # the given trainer cannot be built
+        with suppress(UserError):  # The user's trainer layout may be invalid.
             self._given_gibs = self._gibs(given.trainer, given.train_gpus)
             self.given_gib, self._limits_gib[1] = self._given_gibs[0], max(free_gib, self._given_gibs[1])
             self.given_weight = self.weight(given.trainer, given.train_gpus)
@@ -78,11 +83,15 @@ class Trainers:
             self._limits_gib = list(map(min, self._limits_gib, self._given_gibs))
 
     def pricing(self, switches: Switches) -> Pricing:
-        """Return the pricing of the job with these switches. Raises UserError."""
+        """Return the job's cost model with the optional optimizations in `switches` enabled.
+
+        Raises:
+            UserError: If the resulting settings are invalid.
+        """
         return self._switched(switches)[1]
 
     def _switch(self, switches: Switches) -> tuple[Job, Pricing]:
-        """Return the job that the file gives with these switches, and its pricing."""
+        """Return the job and its cost model with the named optimizations enabled."""
         if not (switches and self._source):
             return self._job, self._pricing
         job = self._source.framework.read(self._applied(self._source.settings, switches))
@@ -94,30 +103,44 @@ class Trainers:
         )
 
     def changed(self, framework: Framework, settings: Settings, setup: Deployment) -> Settings:
-        """Return the user's settings with this deployment. Raises UserError."""
+        """Return a copy of the user's settings, edited to use the deployment `setup`.
+
+        Raises:
+            UserError: If the framework does not support that deployment.
+        """
         settings = self._applied(settings, setup.trainer.switches)
         job = self.pricing(setup.trainer.switches).job
         return settings.changed(framework.changes(settings.changed({}), job, setup))
 
     def layout(self, trainer: Trainer, num_gpus: int) -> TrainLayout:
-        """Return the trainer on so many GPUs. Raises UserError."""
+        """Return the trainer's parallel layout on `num_gpus` GPUs, raising `UserError` if it is invalid."""
         return self.pricing(trainer.switches).layout(trainer, num_gpus)
 
     def train_s(self, trainer: Trainer, num_gpus: int) -> float:
-        """Return the time of a train step, whether or not the trainer fits. Raises UserError."""
+        """Predict the duration of a train step, whether or not the trainer fits in memory.
+
+        Raises:
+            UserError: If the trainer's layout is invalid.
+        """
         return self.pricing(trainer.switches).train_s(self.layout(trainer, num_gpus))
 
     def resident_gib(self, layout: TrainLayout, switches: Switches = frozenset()) -> float:
-        """Return what a colocated trainer keeps on each GPU during rollout."""
+        """Return the memory that a colocated trainer keeps on each GPU during rollout."""
         return self.pricing(switches).stages.resident_gib(layout)
 
     def _memory_gibs(self, trainer: Trainer, num_gpus: int) -> list[float]:
-        """Return the likely memory, and that without a special kernel for the loss, which a job may lack."""
+        """Return two peak memory estimates: the likely one, and one without a specialized loss kernel."""
         pricing, layout = self.pricing(trainer.switches), self.layout(trainer, num_gpus)
         return [pricing.memory(layout, whole_logits=each).total_gib for each in (False, True)]
 
     def need_gibs(self, setup: Deployment) -> tuple[float, float]:
-        """Return what a trainer's GPU holds in training and in rollout, with its engine. Raises UserError."""
+        """Return the memory used on a trainer GPU during training and during rollout, in GiB.
+
+        Both values include any colocated rollout engine.
+
+        Raises:
+            UserError: If the trainer's layout is invalid.
+        """
         job, peak_gib = self._job, self._gibs(setup.trainer, setup.train_gpus)[0]
         if "engines" in job.fixed or not job.shares_gpus(setup.mode):
             return peak_gib, 0.0
@@ -129,11 +152,23 @@ class Trainers:
         )
 
     def holds(self, setup: Deployment) -> bool:
-        """Return whether a setup is estimated to fit, or to need no more than one that ran. Raises UserError."""
+        """Return whether a deployment is estimated to fit in GPU memory.
+
+        A deployment also counts as fitting if it needs no more memory than one that is known to have run.
+
+        Raises:
+            UserError: If the trainer's layout is invalid.
+        """
         return max(self.need_gibs(setup)) <= self._most_gib
 
     def weight(self, trainer: Trainer, num_gpus: int) -> float:
-        """Return the weight that the loss gives a token of the longest responses. Raises UserError."""
+        """Return the weight that the loss gives a token of the longest responses.
+
+        The weight depends on micro-batching, and is 1 for an exact mean over all tokens.
+
+        Raises:
+            UserError: If the trainer's layout is invalid.
+        """
         stages = self.pricing(trainer.switches).stages
         return stages.long_weight(self.layout(trainer, num_gpus), self._long_tokens)
 
@@ -145,9 +180,10 @@ class Trainers:
     def seconds(
         self, trainer: Trainer, num_gpus: int, colocate: bool, any_loss: bool = False
     ) -> float | None:
-        """Return the time of a train step; None if the trainer cannot be built, may not fit or changes the loss.
+        """Predict the train step time, or None if the trainer is invalid, may not fit or alters the loss.
 
-        colocate: its GPUs hold engines too.
+        Args:
+            colocate: Whether rollout engines share the trainer's GPUs.
         """
         with suppress(UserError):
             if any_loss or self._keeps_loss(trainer, num_gpus):
@@ -155,7 +191,7 @@ class Trainers:
         return None
 
     def takes_more_memory(self, trainer: Trainer, num_gpus: int, than: Deployment | None = None) -> bool:
-        """Return whether a trainer needs more of a GPU than the given one, or than that of another setup."""
+        """Return whether a trainer needs more GPU memory than `than`, by default the user's deployment."""
         others = self._gibs(than.trainer, than.train_gpus) if than else self._given_gibs
         pairs = zip(self._gibs(trainer, num_gpus), others, strict=True)
         grows = any(own > 1.01 * other for own, other in pairs)
@@ -163,7 +199,7 @@ class Trainers:
         return grows or (self.pricing(trainer.switches).job.stays_on_gpu and not other.stays_on_gpu)
 
     def new_refusals(self, settings: Settings, job: Job) -> list[str]:
-        """Return the framework's assertions that these settings fail, and the given ones do not."""
+        """Return the framework's assertions that these settings fail but the original settings pass."""
         refusals = self._source.framework.refusals(settings, job) if self._source else []
         return [each for each in refusals if each not in self._refused]
 
@@ -183,7 +219,10 @@ class Trainers:
         return pricing.train_s(layout)
 
     def _best(self, num_gpus: int, colocate: bool, any_loss: bool = False) -> Trainer | None:
-        """Return the fastest trainer. Switches that only save memory are first tried where nothing else fits."""
+        """Return the fastest valid trainer configuration, or None.
+
+        The initial search uses memory-saving optimizations only if nothing else fits.
+        """
         place, timed, fastest = (num_gpus, colocate, any_loss), Timed(), None
         free = self._offered & {jobs.UNPADDED, jobs.DYNAMIC_PASSES}
         for saver in dict.fromkeys(self._offered & set(each) for each in _SAVERS):
@@ -191,7 +230,7 @@ class Trainers:
                 timed |= self._timed(place, saver | batching)
                 lean = (each for each in timed if not self.takes_more_memory(each, num_gpus))
                 if any(self._is_accepted(each, num_gpus) for each in lean):
-                    break  # the later ones are slower
+                    break  # The remaining batching options are slower.
             if fastest := self._fastest(timed, num_gpus):
                 break
         if fastest is None:
@@ -208,9 +247,13 @@ class Trainers:
         return self._fastest(lean, num_gpus) or fastest
 
     def _timed(self, place: tuple[int, bool, bool], switches: Switches, like: Trainer | None = None) -> Timed:
-        """Time each layout with its smallest token budget, and those that come near the best with every budget.
+        """Predict the step time of each candidate layout at its smallest micro-batch token budget.
 
-        place: the arguments of `best`. like: a trainer whose parallelism is kept.
+        Layouts close to the fastest are also timed at every larger budget.
+
+        Args:
+            place: The arguments of `best`.
+            like: A trainer whose parallelism to keep.
         """
         num_gpus = place[0]
         is_padded = self._job.padded and jobs.UNPADDED not in switches
@@ -230,12 +273,12 @@ class Trainers:
             is_near = lean is None or timed[first] <= _WORTH_BUDGETS * timed[lean]
             for each in layouts[first][1:] if is_near or replace(first, tokens_per_gpu=0) == given else ():
                 if (seconds := self.seconds(each, *place)) is None:
-                    break  # a larger budget takes still more memory
+                    break  # A larger budget needs even more memory.
                 timed[each] = seconds
         return timed
 
     def _fastest(self, timed: Timed, num_gpus: int) -> Trainer | None:
-        """Of the fastest trainers that the framework accepts, return the one with the fewest changes."""
+        """Return the fastest trainer that the framework accepts, breaking near ties by fewest changes."""
         given, ranked = astuple(self._job.deployment.trainer)[:-1], sorted(timed, key=timed.__getitem__)
         first = next((each for each in ranked if self._is_accepted(each, num_gpus)), None)
         near = [each for each in ranked if first and timed[first] <= timed[each] <= _NEAR * timed[first]]
@@ -252,10 +295,10 @@ class Trainers:
             changed = self.changed(framework, self._source.settings, wanted)
             return not self.new_refusals(changed, framework.read(changed))
         except UserError:
-            return True  # the GPUs are refused, which the whole setup decides
+            return True  # The GPU count was rejected, but that depends on the whole deployment.
 
     def _candidates(self, num_gpus: int, switches: Switches, like: Trainer | None) -> Iterator[list[Trainer]]:
-        """Yield each layout with its token budgets, the smallest first."""
+        """Yield, for each parallel layout, its trainers in ascending order of micro-batch token budget."""
         job, model = self._switched(switches)[0], self._pricing.model
         given, is_plain = job.deployment.trainer, self._is_plain
         open_values: dict[str, list[Any]] = {

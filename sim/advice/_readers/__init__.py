@@ -1,1 +1,4 @@
-"""Readers of launch scripts, configuration files and logs. They run nothing, and import no simulator."""
+"""Parsers for launch scripts, config files and logs.
+
+They execute nothing and do not import the simulator.
+"""

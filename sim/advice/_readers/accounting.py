@@ -1,4 +1,4 @@
-"""Accounts for every key of a file: it was read, it does not affect speed, it is not modelled, or it is unknown."""
+"""Classification of a job's config keys as used, irrelevant to speed, not modelled or unknown."""
 
 import difflib
 import re
@@ -18,9 +18,12 @@ OTHER_PURPOSE: Final = (
 
 
 def unknown_keys(read: Settings, framework: Framework) -> list[str]:
-    """Return the keys that are not understood. read: settings from which the job has been read.
+    """Return the config keys that Libra does not recognize.
 
-    A complete configuration has hundreds of unset options, so those count only where a command gives them.
+    Disabled options count only if given on the command line, since a full config has hundreds.
+
+    Args:
+        read: Settings that have already been parsed into a job.
     """
     patterns = split_outside("|".join(framework.NOT_MODELLED.values()), "|")
     topics = (pattern.partition("=")[0] for pattern in patterns)
@@ -37,28 +40,35 @@ def unknown_keys(read: Settings, framework: Framework) -> list[str]:
 
 
 def suspects(read: Settings, framework: Framework) -> list[str]:
-    """Return the unknown keys that are switched on, and that are not about evaluation or another model."""
+    """Return the unrecognized config keys that are enabled, except those for evaluation or other models."""
     switched_on = filter(read.is_on, unknown_keys(read, framework))
     return [key for key in switched_on if not re.search(OTHER_PURPOSE, key)]
 
 
 def is_foreign(read: Settings, framework: Framework) -> bool:
-    """Return whether the job starts a program that the framework does not have."""
+    """Return whether the job's entry point is a custom program rather than one of the framework's."""
     return ENTRY in read and not re.fullmatch(framework.DIALECT.own_programs, read.peek(ENTRY))
 
 
 def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequence[str]) -> list[str]:
-    """Raise UserError if a default gives the job's size, model or algorithm although something unknown could.
+    """Check that it is safe to use defaults for the job's size, model and algorithm.
 
-    unread: the files that the job names and that were not found. Returns warnings about unknown keys that may
-    multiply what the file gives.
+    Args:
+        unread: Messages about referenced files that were not found.
+
+    Returns:
+        Warnings about unknown keys that may multiply the configured sizes.
+
+    Raises:
+        UserError: If an unknown key, a missing file or the program itself could override such a default.
     """
     unknown = suspects(read, framework)
     doubts: dict[str, str] = {}
     warnings: list[str] = []
     for key, hint in framework.DIALECT.sizes.items():
         rival = next((each for each in unknown if re.search(hint, each) and not _is_slip(each, key)), "")
-        # An algorithm that compares the samples of a prompt needs several, so a fork makes them another way.
+        # Group-relative algorithms need several samples per prompt, so a fork must be generating them another
+        # way.
         compares = re.search("g[rs]po|rloo|dapo", job.algorithm) is not None
         is_lone = compares and hint == SAMPLES and job.n_samples == 1
         if is_lone and not rival and not any(_is_slip(each, key) for each in read.entries if each != key):
@@ -93,14 +103,17 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
 
 
 def _namesake(read: Settings, unknown: Sequence[str], key: str) -> str:
-    """Return an unknown argument that gives another value under the key's last name, which is not a vague one."""
+    """Return an unknown argument that has the same last component as `key` but another value, or "".
+
+    Single-word components are too vague to match.
+    """
     name = key.rpartition(".")[2]
     found = (each for each in unknown if each.endswith(f".{name}") and "_" in name and read.words(each))
     return next((each for each in found if read.peek(each) != read.peek(key)), "")
 
 
 def misspellings(read: Settings) -> list[str]:
-    """Name each unread key that is one slip away from a key whose default stood in."""
+    """Return a warning for each unused key that looks like a typo of a key left at its default."""
     unread = [key for key in read.entries if key not in read.asked]
     return [
         f"{read.place(key)}: {key} is not read, so {meant} is {default}; did you mean that key?"
@@ -111,7 +124,10 @@ def misspellings(read: Settings) -> list[str]:
 
 
 def _is_slip(key: str, meant: str) -> bool:
-    """Whether two keys differ by one letter or one swap. Kinds of parallelism, such as dp and ep, are no slips."""
+    """Return whether two keys differ by one letter or one transposition.
+
+    Different kinds of parallelism, such as dp and ep, do not count.
+    """
     if abs(len(key) - len(meant)) > 1 or _PARALLELISM.sub("", key) == _PARALLELISM.sub("", meant):
         return False
     blocks = difflib.SequenceMatcher(None, key, meant).get_matching_blocks()

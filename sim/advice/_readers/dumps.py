@@ -1,4 +1,4 @@
-"""Finds the configuration that a framework prints at its start, and the model's `config.json`, in a log's lines."""
+"""Extraction of the framework's startup config and the model's `config.json` from a training log."""
 
 import ast
 import json
@@ -15,7 +15,7 @@ _START: Final = re.compile(
     r"""(\(\w[^()]*pid=[^()]*\) )?(Model config after override: \w+ )?(\{(?:'\w+': .*)?)\s*"""
 )
 _COMMAND: Final = re.compile(r"(?:\++|.*Running entrypoint for job \S+:) (.*)\s*")
-"""A command as `set -x` or Ray prints it."""
+"""A regex for a command as echoed by `set -x` or Ray."""
 _NEXT_MESSAGE: Final = re.compile(r"(?<=.)(?=\([\w.: ]{0,80}pid=\d)")
 _VALUE: Final = re.compile(r"""['"\[\]{}(,:]|(-?\d[\d.e+-]*|None|True|False|null|true|false)[\]},]*\s*$""")
 _CONTINUED: Final = re.compile(rf"\s+(?:{_VALUE.pattern})")
@@ -33,10 +33,15 @@ class Dump:
 
 
 class DumpFinder:
-    """Takes a log's lines. Ray puts a process's name before each, and lines of other processes come in between.
+    """An incremental parser that finds the config printed in a training log.
 
-    dump: the last configuration. model: the `config.json` of the last run's first model. changed: the keys in which
-    the configurations of restarts differ. command: the last one that starts training.
+    It handles Ray's process-name prefixes and interleaved output from other processes.
+
+    Attributes:
+        dump: The last config found.
+        model: The `config.json` of the last run's first model.
+        changed: The keys whose values differ between restarts.
+        command: The last command that launched training.
     """
 
     def __init__(self, path: Path) -> None:
@@ -51,11 +56,11 @@ class DumpFinder:
 
     @property
     def is_open(self) -> bool:
-        """Whether a dump has begun and not ended."""
+        """Whether the parser is partway through a printed config."""
         return bool(self._lines)
 
     def take(self, line: str, number: int) -> None:
-        """Take the next line, which may hold the messages of several processes."""
+        """Parse the next log line, which may contain messages from several processes."""
         if (match := _COMMAND.fullmatch(line)) and framework_of_command(match[1].split(), []):
             self.command = match[1]
         for message in _NEXT_MESSAGE.split(line):
@@ -73,7 +78,7 @@ class DumpFinder:
                 self._lines = []
             elif _CONTINUED.match(text := line[len(self._prefix) :]):
                 self._add(text)
-            elif _VALUE.match(text):  # Ray cut the line in two, or the dump ends
+            elif _VALUE.match(text):  # Ray split the line in two, or the dump ends here.
                 self._depth -= _opened(start := self._lines.pop())
                 self._add(start + text)
 
@@ -101,13 +106,13 @@ class DumpFinder:
 
 
 def _opened(text: str) -> int:
-    """Return the braces that a line opens and does not close."""
+    """Return the number of opening minus closing braces outside string literals."""
     bare = _STRING.sub("", text)
     return bare.count("{") - bare.count("}")
 
 
 def _parsed(text: str) -> dict[str, Any]:
-    """Return a Python literal or a JSON object; empty if it is neither."""
+    """Parse a Python dict literal or JSON object, returning `{}` on failure."""
     for parse in (ast.literal_eval, json.loads):
         try:
             tree: Any = parse(text)

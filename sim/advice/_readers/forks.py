@@ -1,4 +1,4 @@
-"""Decides what the keys and the code that a fork adds to its framework mean for a job's samples and turns."""
+"""Heuristics for how a framework fork's extra config keys and code affect sample and turn counts."""
 
 import ast
 import re
@@ -17,7 +17,7 @@ from sim.advice._readers.trainers import Loop, loop_of, parse_python
 _TURNS: Final = r"[._-](max|n|num|total)[_-](\w+[_-])?turns?(_num)?$|turn[_-]limit$|hops$"
 _CALLS: Final = r"max[_-][\w-]*(calls?|search(es)?)([_-](times|num|count))?$|(llm|tool)_calls|call[_-]limit$"
 _STEPS: Final = r"rounds?(_num)?$|turns?$|(env|agent|rollout|tool).*max[_-](steps|iter\w*|interactions)$"
-"""Limits that count turns only in a job that has tools or an environment."""
+"""A regex for keys that limit turns only if the job has tools or an environment."""
 _TOOLS: Final = (
     r"tools?|agents?|agentic|envs?(?![_-](vars?|variables))|environment|search|retriev\w+|sandbox|interact\w*|"
     r"multi[_-]?(turn|step)|mt(rl)?|actions?|obs|episodes?|tir|workflows?"
@@ -30,7 +30,12 @@ _SWITCH: Final = (
 
 @dataclass(slots=True)
 class Fork:
-    """roles: as in `Release`. doubts: what is not understood and could give a trajectory several turns."""
+    """What a fork of an RL framework appears to add to a job.
+
+    Attributes:
+        roles: The config keys that limit "turns" and tool "calls".
+        doubts: Messages about unrecognized features that could make trajectories multi-turn.
+    """
 
     roles: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
@@ -38,7 +43,12 @@ class Fork:
 
 
 def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None) -> Fork:
-    """Return what a fork adds. read: settings from which `job` has been read. program: the source that it starts."""
+    """Infer how a fork's extra config keys and code change the job's turns and samples.
+
+    Args:
+        read: The settings that `job` was parsed from.
+        program: The entry point's source file.
+    """
     fork, loop = Fork(), loop_of(program, read)
     both = replace(read, entries={**read.release.base, **read.entries}, asked=set(read.asked))
     unknown = suspects(both, framework)
@@ -62,7 +72,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
             _add_turns(fork, both, limits, read, has_tools=bool(signs or on) or job.turns.most != 1)
         fork.doubts = [*(f"{both.place(key)}: {key} is not understood" for key in limits), *signs]
     fork.warnings += _samples(both, framework, job, loop, unknown)
-    if job.turns.most != 1 and loop.generations:  # the workers see their own section alone
+    if job.turns.most != 1 and loop.generations:  # The workers see only their own config section.
         fork.warnings += [
             f"{read.place(key)}: the training loop at {loop.generations[0]} does not read {key}; if that is for "
             "validation alone, give --mean-turns 1"
@@ -70,7 +80,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
             if re.fullmatch(r"((data|trainer)\.)?max_turns", key) and key not in loop.live
         ]
     has_turns = job.turns.most != 1 or fork.roles.keys() & {"turns", "calls"}
-    # A split trainer generates ahead.
+    # A disaggregated trainer generates ahead, so several calls are expected there.
     if len(loop.generations) > 1 and job.deployment.colocated and not has_turns:
         fork.warnings.append(
             f"{loop.generations[-1]}: the trainer may generate more than once in a step, and once is priced"
@@ -79,7 +89,10 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
 
 
 def _switches(both: Settings, framework: Framework) -> tuple[list[str], list[str]]:
-    """Return a fork's keys that switch tools on, and those that switch them off, as `use_tool_reward` does not."""
+    """Return the fork's config keys that enable tool use, and those that disable it.
+
+    A narrower option such as `use_tool_reward` never counts as disabling.
+    """
     found = {
         key: match
         for key in list(both.entries)
@@ -98,9 +111,10 @@ def _is_limit(key: str) -> bool:
 
 
 def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *, has_tools: bool) -> None:
-    """Take the key that limits the turns: the job's own before a default, and a count of turns before others.
+    """Choose the config key that limits a trajectory's turns, and record it in `fork`.
 
-    The job must give the key or have tools, and for a vague name it must do both.
+    Explicit keys win over defaults, and turn counts over other limits. The job must set the key or use tools,
+    or both if the key's name is vague.
     """
     for is_given in (True, False):
         for role, pattern in (("turns", _TURNS), ("calls", _CALLS), ("turns", _STEPS)):
@@ -117,7 +131,11 @@ def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *,
 
 
 def _samples(both: Settings, framework: Framework, job: Job, loop: Loop, unknown: list[str]) -> list[str]:
-    """Warn of the keys by which the trainer may copy prompts. Raises UserError if only those could make a group."""
+    """Return warnings about unknown config keys that may multiply the samples per prompt.
+
+    Raises:
+        UserError: If the algorithm needs groups and only such a key could set their size.
+    """
     own = next(key for key, hint in framework.DIALECT.sizes.items() if hint == SAMPLES)
     counts = [
         key for key in unknown if key in loop.live and both.peek(key).isdecimal() and both.peek(key) != "1"
@@ -134,7 +152,7 @@ def _samples(both: Settings, framework: Framework, job: Job, loop: Loop, unknown
 
 
 def _signs(read: Settings, framework: Framework, program: Path | None, loop: Loop) -> Iterator[str]:
-    """Yield what points to tools, other than unknown keys."""
+    """Yield a message for each sign that the job uses tools, other than unknown keys."""
     title = framework.DIALECT.title
     for key, values in framework.DIALECT.choices.items():
         if (value := read.setting(key)) and "$" not in value and not re.fullmatch(values, value):
@@ -147,13 +165,14 @@ def _signs(read: Settings, framework: Framework, program: Path | None, loop: Loo
         if program is None or any(re.search(_AGENT, each) for each in (entry, *_imports(program))):
             why = "may use tools" if program else "was not found"
             yield f"{read.place(ENTRY)}: {entry[:60]} is not {title}'s own program and {why}"
-    elif program and framework.DIALECT.batch_per_gpu:  # such a framework is a library for the user's program
+    # Such a framework is a library that the user's program imports.
+    elif program and framework.DIALECT.batch_per_gpu:
         for name in [each for each in _imports(program) if re.search(_AGENT, each)][:1]:
             yield f"{read.place(ENTRY)}: {entry[:60]} imports {name[:60]}"
 
 
 def _imports(program: Path) -> Iterator[str]:
-    """Yield the modules and the names that a program imports, except those for rewards, in lower case."""
+    """Yield the modules and names in a program's `from` imports in snake case, skipping reward modules."""
     for node in ast.walk(parse_python(program)):
         if isinstance(node, ast.ImportFrom) and "reward" not in (node.module or ""):
             for name in (node.module or "", *(each.name for each in node.names)):

@@ -1,4 +1,7 @@
-"""The frameworks whose jobs are read. To add one, write a module that follows `Framework` and list it here."""
+"""Detection of which supported RL framework a command or config file uses.
+
+To add a framework, implement `Framework` in a module and list it here.
+"""
 
 import re
 from collections.abc import Collection, Sequence
@@ -14,28 +17,29 @@ from libra.core.errors import UserError
 from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl
 
 FRAMEWORKS: Final[tuple[Framework, ...]] = (easyr1, verl, slime, trl, nemo_rl)
-"""The first that recognises a file reads it, so a fork stands before its origin."""
+"""The supported frameworks. The first match wins, so a fork must precede its upstream project."""
 TITLES: Final = ", ".join(sorted((each.DIALECT.title for each in FRAMEWORKS), key=str.lower))
 _LAUNCHERS: Final = (
     r"^(torch\.distributed|accelerate|deepspeed|ray|debugpy|pdb|cProfile)(\.|$)|(^|/)launch(er)?\.py$"
 )
 _RUNNERS: Final = r"python|torchrun|accelerate|deepspeed|\b(uv|trl)$|^-m$|^--module$|^[$`]"
-"""Found in a word that can run a program, unlike `pgrep` or `cp`, which only name it."""
+"""A regex for commands that run a program, unlike `pgrep` or `cp`, which only mention it."""
 _OTHER_PROGRAMS: Final = r"(^|_)(eval|sft|dpo|generat|infer|merge|convert|preprocess)"
-"""Found in the names of programs that take the same arguments and do not train with RL."""
+"""A regex for names of programs that take the same arguments but do no RL training."""
 
 
 def framework_of_keys(keys: Collection[str]) -> Framework | None:
-    """Return the framework whose YAML files have one of these keys or base files."""
+    """Identify the RL framework from a YAML config's keys or base file names, or return None."""
     return next(
         (each for each in FRAMEWORKS if any(re.fullmatch(each.DIALECT.yaml_mark, key) for key in keys)), None
     )
 
 
 def framework_of_command(texts: Sequence[str], folders: Sequence[Path]) -> tuple[Framework, int] | None:
-    """Return the framework that a command starts, and the index of its program among the words."""
+    """Return the RL framework that a command launches and the index of its entry point in `texts`."""
     found = _by_words(texts)
-    if found is None or "--config" in " ".join(texts).replace("=", " ").split():  # several have that flag
+    # Several frameworks have this flag.
+    if found is None or "--config" in " ".join(texts).replace("=", " ").split():
         found = _by_config(texts, folders) or found
     if found is None or (found[1] and not any(re.search(_RUNNERS, each) for each in texts[: found[1]])):
         return None
@@ -49,7 +53,7 @@ def _by_words(texts: Sequence[str]) -> tuple[Framework, int] | None:
         dialect = framework.DIALECT
         mark = next((i for i, text in enumerate(texts) if re.fullmatch(dialect.mark, text, re.S)), 0)
         program = next((i for i in names if re.fullmatch(dialect.program, texts[i])), None)
-        if program is None and mark:  # a program of the user's own
+        if program is None and mark:  # The user's own program.
             program = next((i for i in names if i < mark and _is_program(texts, i)), None)
         if program is not None and (mark or any(re.fullmatch(dialect.needs_mark, each) for each in texts)):
             return framework, program
@@ -57,7 +61,7 @@ def _by_words(texts: Sequence[str]) -> tuple[Framework, int] | None:
 
 
 def _by_config(texts: Sequence[str], folders: Sequence[Path]) -> tuple[Framework, int] | None:
-    """Recognise a program of the user's own by the keys of its YAML file, or by the trainer that it imports."""
+    """Identify a custom program's framework from its YAML config's keys or the trainer it imports."""
     at = next((i for i, text in enumerate(texts) if "=" not in text and _is_program(texts, i)), None)
     if at is None:
         return None
@@ -76,12 +80,16 @@ def _by_config(texts: Sequence[str], folders: Sequence[Path]) -> tuple[Framework
 
 
 def imports_trl(program: Path) -> bool:
-    """Return whether a Python file takes a trainer for RL, or its configuration, from TRL. Raises UserError."""
+    """Return whether a Python file imports an RL trainer or its config from TRL.
+
+    Raises:
+        UserError: If the file cannot be read.
+    """
     pattern = r"(?m)^\s*from trl\b.* import \(?[\w\s,]*(PO(?<!DPO)|RLOO)\w*(Trainer|Config)|\btrl\.[\w.]*GRPO"
     return bool(re.search(pattern, read_text(program)))
 
 
 def _is_program(texts: Sequence[str], i: int) -> bool:
-    """Whether a word names a Python file or module, other than a launcher."""
+    """Return whether `texts[i]` is a Python file or module other than a launcher."""
     is_module = i > 0 and texts[i - 1] == "-m"
     return (is_module or texts[i].lower().endswith(".py")) and not re.search(_LAUNCHERS, texts[i])

@@ -1,6 +1,6 @@
-"""Reads stage times, lengths and the configuration from a training log: console output, or a table of metrics.
+"""A parser for the stage times, sequence lengths and config in console logs and metrics tables.
 
-A log is streamed, and a bounded number of its steps is kept.
+Logs are streamed, and only a bounded number of steps is kept.
 """
 
 import gzip
@@ -47,19 +47,30 @@ Step = dict[str, float]
 
 
 class NoLog(UserError):
-    """A file has no figures of a run."""
+    """The error raised if a file contains neither training metrics nor a config."""
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Medians over the steps of a log; None for what it lacks. steps_s: the time of each step.
+    """A summary of a training log, mostly as medians over steps. Missing metrics are None.
 
-    longest_tokens: of a step's responses. turns: of the model in a trajectory. tool_s: what a trajectory waits for
-    tools. rounds: mean generation batches of a step. peak_gib: the most that a trainer rank allocated. reward_s: the
-    time of the reward function after generation. steps: the figures of each step that counts.
-    decoding_s, reshard_s: within generation. gpus, trajectories: as the log's throughput and tokens imply them.
-    rollout_s: of a whole batch, even where it overlaps training. command: the last launch that the log shows.
-    profile: of the framework that wrote it, unless it is a table. recorded: the job, if `path` is its record.
+    Attributes:
+        steps_s: The duration of each step.
+        longest_tokens: The length of a step's longest response.
+        turns: Model turns per trajectory.
+        tool_s: Tool wait time per trajectory.
+        rounds: Mean generation batches per step.
+        peak_gib: The most memory that a trainer rank allocated.
+        steps: The metrics of each included step.
+        decoding_s: The decoding part of generation.
+        reshard_s: The resharding part of generation.
+        reward_s: Reward function time after generation.
+        gpus: The GPU count implied by throughput and token counts.
+        trajectories: The batch size implied by token counts.
+        rollout_s: Rollout time for a whole batch, including any overlap with training.
+        command: The last logged launch command.
+        profile: The framework's cost profile, or "" for a table.
+        recorded: The verl job, if `path` is its run record.
     """
 
     path: Path
@@ -98,7 +109,10 @@ class Log:
 
 
 class _Steps:
-    """Collects steps by number. A repeated step replaces the earlier one, and a run's first step is left out."""
+    """A collector of logged metrics by step number.
+
+    A repeated step replaces the earlier one, and each run's first step is excluded as warm-up.
+    """
 
     def __init__(self) -> None:
         self._steps: dict[int, Step] = {}
@@ -107,13 +121,13 @@ class _Steps:
         self.profile = ""
 
     def add(self, number: int | None, values: Step) -> None:
-        """Add metrics to a step. Without a number, a name that comes again begins the next step."""
+        """Add metrics to a step. If `number` is None, a repeated metric name starts the next step."""
         current = self._steps.get(self._last, {})
         if number is None:
             number = max(0, self._last + (not current.keys().isdisjoint(values)))
         is_repeated = not self._steps.get(number, {}).keys().isdisjoint(values)
         if is_repeated and self._steps[number] | values == self._steps[number]:
-            return  # the same line twice
+            return  # A duplicate line.
         if is_repeated:
             self._restarts += 1
             self._steps = {each: step for each, step in self._steps.items() if each < number}
@@ -128,7 +142,7 @@ class _Steps:
             self._steps = dict(list(self._steps.items())[::-2][::-1])
 
     def counted(self) -> tuple[list[Step], list[str]]:
-        """Return the figures of the steps that count, and what the user should know of them."""
+        """Return the metrics of the steps after warm-up, and caveats for the user."""
         figures = {number: found for number, step in self._steps.items() if (found := _figures(step))}
         steady = [step for number, step in figures.items() if number not in self._warm_ups]
         facts = {
@@ -140,7 +154,10 @@ class _Steps:
 
 
 def read_log(path: Path) -> Log:
-    """Read a log. The first of several steps is left out, because it includes warm-up. Raises UserError."""
+    """Parse a training log into summary metrics, raising `UserError` if it is unusable.
+
+    The first step is excluded as warm-up, unless it is the only one.
+    """
     require_file(path)
     finder, found = DumpFinder(path), _Steps()
     notes = [] if path.suffix.lower() in _TABLES[:2] else _read_console(path, finder, found)
@@ -168,7 +185,7 @@ def summary(
     dump: Dump | None = None,
     model: dict[str, Any] | None = None,
 ) -> Log:
-    """Return the log of these steps. Raises UserError."""
+    """Aggregate per-step metrics into a `Log`, raising `UserError` for implausible values."""
     known = (*_FIGURES, "training_s", "gpus", "trajectories")
     names = (name for name in Log.__dataclass_fields__ if name in known)
     columns = {name: values for name in names if (values := [step[name] for step in steps if name in step])}
@@ -178,7 +195,8 @@ def summary(
             raise UserError(f"{path}: the logged {name} is {value:g}, which no run has; check the file")
     if "peak_gib" in columns:
         figures["peak_gib"] = max(columns["peak_gib"])
-    if len(set(columns.get("rounds", ()))) > 1:  # a median would be that of the usual number of batches only
+    # Use means, because a median would reflect only the most common number of generation batches.
+    if len(set(columns.get("rounds", ()))) > 1:
         varying = ("rounds", "generation_s", "step_s")
         figures |= {name: sum(columns[name]) / len(columns[name]) for name in varying if name in columns}
     steps_s = tuple(value for value in columns.get("step_s", ()) if value > 0)
@@ -193,11 +211,11 @@ def _figures(step: Mapping[str, float]) -> Step:
     }
     if stages := next((names for names in _TRAINING if names[0] in step), None):
         found["training_s"] = sum(step.get(name, 0.0) for name in stages)
-    if "timing/gen" in step and "training_s" in found:  # the first releases of verl time only the stages
+    if "timing/gen" in step and "training_s" in found:  # Early verl releases time only the stages.
         found.setdefault("step_s", found["generation_s"] + found["training_s"])
     if "total_tokens" in found and "response_tokens" in found:
         found.setdefault("prompt_tokens", max(1.0, found["total_tokens"] - found["response_tokens"]))
-    if "messages" in found:  # the prompt, and each turn of the model or of a tool
+    if "messages" in found:  # Messages count the prompt and each model or tool turn.
         found["turns"] = max(1.0, found["messages"] / 2)
     trained = found.get("update_tokens_per_s", 0.0) * found.get("update_s", 0.0)
     if tokens := found.get("batch_tokens", trained):
@@ -206,7 +224,8 @@ def _figures(step: Mapping[str, float]) -> Step:
         if found.get("prompt_tokens") and found.get("response_tokens"):
             found["trajectories"] = tokens / (found["prompt_tokens"] + found["response_tokens"])
     for figure in ("validation_s", "saving_s"):
-        # Some versions time these inside the step and some after it. They are inside if the step has room for them.
+        # Some versions include these in the step time and others do not. Assume that they are included if
+        # they fit.
         staged_s = found.get("generation_s", 0.0) + found.get("training_s", 0.0)
         if found.get("step_s", 0.0) - staged_s >= found.get(figure, math.inf) - 0.01:
             found["step_s"] -= found[figure]
@@ -249,15 +268,18 @@ def _read_lines(file: TextIO, finder: DumpFinder, steps: _Steps) -> list[str]:
 
 @lru_cache(_MOST_STEPS)
 def _known_name(label: str) -> str:
-    """Return the metric of a column, or empty. Weights & Biases puts the run's name before a column's."""
+    """Return the metric name for a column label, or "" if it is unknown.
+
+    The run name that Weights & Biases prepends is ignored.
+    """
     name = label.rpartition(" - ")[2].strip().lower()
     bare = (name.removeprefix(prefix) for prefix in _PREFIXES)
     return next((each for each in bare if each in _NAMES or each in _STEP_COLUMNS), "")
 
 
 def _read_table(path: Path, steps: _Steps) -> list[str]:
-    """Read a CSV, JSON Lines or Parquet file."""
-    from libra.system.tables.reader import TableFile  # pyarrow is slow to load
+    """Add the metrics in a CSV, JSON Lines or Parquet file to `steps`, and return warnings."""
+    from libra.system.tables.reader import TableFile  # pyarrow is slow to import.
 
     try:
         file = TableFile(path, [prefix + name for name in sorted(_NAMES) for prefix in _PREFIXES])
@@ -273,8 +295,9 @@ def _read_table(path: Path, steps: _Steps) -> list[str]:
     if is_flat and not metrics:
         return []
     rows = (record for _, record in file.records())
-    if is_flat and path.stat().st_size < _LARGE_TABLE_BYTES:  # whole columns show how numbers are spelled
-        with suppress(BadRecord):  # The rows are then read one by one.
+    # Reading whole columns reveals the number format.
+    if is_flat and path.stat().st_size < _LARGE_TABLE_BYTES:
+        with suppress(BadRecord):  # Fall back to reading row by row.
             table = file.read()
             columns = {label: table.floats(label, required=False).tolist() for label in labels}
             rows = (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
@@ -291,7 +314,7 @@ def _read_table(path: Path, steps: _Steps) -> list[str]:
 
 
 def _numbers(record: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
-    """Yield the finite numbers of a record, with the names of nested ones joined by slashes."""
+    """Yield each finite number in a nested mapping with its slash-separated key path."""
     for path, value in leaves(record):
         if math.isfinite(number := to_number(value)):
             yield "/".join(path), number

@@ -1,4 +1,4 @@
-"""Finds the job that wrote a log, so that the log's times are never fitted to a job that has changed since."""
+"""Matching of a log to the job config that produced it, so that calibration never uses a changed job."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -15,16 +15,18 @@ from sim.advice._readers.source import Source, priced_job
 from sim.advice._readers.syntax.shell import ORIGIN_MARK
 
 _FACTS: Final = ("zero_stage", "vllm_server_gpus", "logging_steps")
-"""With these, `--set` says what lies outside the file, and changes nothing."""
+"""`--set` keys that supply facts from outside the job's file, rather than changing the job."""
 _BEFORE_ADVICE: Final = "may be older than this advised file (if it is not, remove the line `Written by`)"
 
 
 def logged_job(
     source: Source, log: Log, sets: Mapping[str, str], reopen: Callable[..., Source | None]
 ) -> Source | None:
-    """Return the job of the log's configuration or command, or else the file without the changes of `--set`.
+    """Reconstruct the job config that produced a training log, or return None if none matches.
 
-    It is `source` where no priced setting differs, and None if no job matches. The source is warned of either.
+    Use the log's config or launch command, or else the user's file without the `--set` overrides. Return
+    `source` itself if no setting that affects predictions differs. Differences and mismatches are added to
+    `source.warnings`.
     """
 
     def opened(sets: Mapping[str, str], command: str = "") -> Source | None:
@@ -40,11 +42,13 @@ def logged_job(
     logged = opened(facts, log.command) if log.command else None
     if log.dump or (logged and logged.framework is not source.framework):
         return _unmatched(source, log, "is of another framework")
-    source.is_presumed = logged is None or len(logged.files) > 1  # a file that it names may have changed
+    # A file that the command references may have changed since.
+    source.is_presumed = logged is None or len(logged.files) > 1
     if logged is None:
         if not source.is_log and ORIGIN_MARK in read_text(source.path):
             return _unmatched(source, log, _BEFORE_ADVICE)
-        for name in [each for each in sets if each not in facts]:  # only the answers to questions stay
+        # Keep only the `--set` values without which the file cannot be read.
+        for name in [each for each in sets if each not in facts]:
             fewer = {key: value for key, value in sets.items() if key != name}
             sets = fewer if opened(fewer) else sets
         logged = next((each for each in (opened(sets), source) if each and not _misfit(each, log)), None)
@@ -58,7 +62,7 @@ def _unmatched(source: Source, log: Log, why: str) -> None:
 
 
 def _misfit(source: Source, log: Log) -> str:
-    """Return why the job cannot have written the log; empty if it can."""
+    """Return why the job cannot have produced the log, or "" if it could have."""
     job = source.framework.read(source.settings.changed({}))
     if log.profile not in ("", source.framework.DIALECT.profile):
         return "is of another framework"
@@ -72,12 +76,17 @@ def _misfit(source: Source, log: Log) -> str:
     is_cut = log.longest_tokens and (log.truncated_share or 0.0) * job.batch_size > 2
     if longest > job.max_new_tokens or (is_cut and longest <= job.max_new_tokens / 2):
         return f"has responses of {longest:,.0f} tokens, and the job a limit of {job.max_new_tokens:,}"
-    given = source.settings.changed({}).peek("--logging_steps")  # else TRL's default, or each update
+    # If unset, try TRL's default and an interval of 1.
+    given = source.settings.changed({}).peek("--logging_steps")
     return _other_batch(job, log, given or "1") and _other_batch(job, log, given or "10")
 
 
 def _other_batch(job: Job, log: Log, interval: str) -> str:
-    """Compare the batch with TRL's running count of tokens. interval: the updates between two lines."""
+    """Return a message if TRL's logged token counts contradict the job's batch size, or else "".
+
+    Args:
+        interval: The number of optimizer updates between log lines.
+    """
     seen = [step["seen_tokens"] for step in log.steps if "seen_tokens" in step]
     if not (seen[1:] and interval.isdecimal() and log.profile and log.step_s and log.response_tokens):
         return ""
@@ -89,11 +98,11 @@ def _other_batch(job: Job, log: Log, interval: str) -> str:
 
 
 def _differs(source: Source, logged: Settings, log: Log) -> bool:
-    """Warn of each setting whose logged value gives other step times, and return whether there is one."""
+    """Warn about each changed setting that affects step time, and return whether there are any."""
     source.framework.read(own := source.settings.changed({}))
     job, found = _step_of(source, own), list[str]()
     for key, text in own.differences(logged).items():
-        if log.dump and key not in own:  # the log supplies defaults, which hide a setting that was removed
+        if log.dump and key not in own:  # The log supplies the defaults, which would hide a removed setting.
             usual = replace(own.release, base={k: each for k, each in own.release.base.items() if k != key})
             if key in own.asked and job != _step_of(source, replace(own, release=usual)):
                 source.warnings.append(f"{key} is not set here, so it is {text} as in {log.path} (--set)")

@@ -1,4 +1,4 @@
-"""Reads the record of a verl job as a log: its configuration, its lengths and the times of its steps."""
+"""Conversion of a verl job's run record into a log summary: config, lengths and step times."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from sim.advice._readers.logs import Log
 
 
 def read_record(path: Path) -> Log:
-    """Return the log that a record stands for. Raises UserError."""
+    """Summarize a verl job's run record as a `Log`, raising `UserError` for any other record."""
     attempts_of(path)  # This rebuilds the record of a job that was killed.
     folder = record_folder(path)
     hosted = stored_job(folder)
@@ -30,7 +30,7 @@ def read_record(path: Path) -> Log:
     steps_s = steps.steps_s
     generation_s = training_s = step_s = None
     if job.deployment.mode.staleness:
-        steps_s = np.diff(steps.ended_s)  # Its samples begin several steps ahead.
+        steps_s = np.diff(steps.ended_s)  # Use end times, as asynchronous samples start several steps ahead.
         step_s = float(np.median(steps_s)) if len(steps_s) else None
     else:
         generation_s = float(np.mean(steps.ended_s - steps.began_s))

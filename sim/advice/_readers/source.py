@@ -1,4 +1,4 @@
-"""Opens a user's script, program or YAML file as the settings of its framework, and writes it again with changes."""
+"""Parsing and rewriting of a user's launch script, Python program or YAML config."""
 
 import difflib
 import os
@@ -58,11 +58,17 @@ Version = tuple[int, int]
 
 @dataclass(slots=True)
 class Source:
-    """A user's file. written: its own settings. settings: with those of `--set`. launch: None for YAML.
+    """A user's launch script, program or config file, parsed into its RL framework's settings.
 
-    unread: sentences about files that could hold settings and were not found. is_log: the file cannot be rewritten.
-    program: the source of what the script starts, if it lies beside it. python: that program, if it holds the
-    arguments that advice changes. is_presumed: the job's log does not show all of its settings.
+    Attributes:
+        written: The settings in the file itself.
+        settings: `written` with the `--set` overrides applied.
+        launch: The launch command, if the file is a script.
+        unread: Messages about missing files that could contain settings.
+        is_log: Whether the file is a log, which cannot be rewritten.
+        program: The entry point's source file, if found nearby.
+        python: The parsed entry point, if it contains the arguments to rewrite.
+        is_presumed: Whether the job's log leaves some settings unconfirmed.
     """
 
     path: Path
@@ -93,11 +99,17 @@ def open_source(
     command: str = "",
     has_steps: bool = False,
 ) -> Source | None:
-    """Read a script, a YAML file or a log; None if it is a Libra experiment. Raises UserError.
+    """Parse a launch script, program, YAML config or log into framework settings.
 
-    sets: variables and keys. num_gpus: stands in for a cluster size that the script leaves to its environment.
-    version: of the framework. dump: the configuration in the job's log, which may be `path` itself.
-    command: from a log; it is read in place of the file's text. has_steps: `--steps` is given.
+    Return None for a Libra experiment, and raise `UserError` for invalid input.
+
+    Args:
+        sets: The `--set` overrides of variables and config keys.
+        num_gpus: The cluster size, if the script takes it from its environment.
+        version: The framework's version.
+        dump: The config printed in the job's log, which may be `path` itself.
+        command: A logged launch command to parse instead of the file.
+        has_steps: Whether the user passed `--steps`.
     """
     if dump is not None and dump.path == path:
         settings = Settings(str(path), dict(dump.entries))
@@ -147,12 +159,12 @@ def open_source(
 
 
 def is_yaml(path: Path) -> bool:
-    """Return whether `path` is a YAML file, or the name of a shipped experiment."""
+    """Return whether `path` is a YAML file or could be the name of a bundled experiment."""
     return path.suffix.lower() in (".yaml", ".yml") or not (path.suffix or path.exists())
 
 
 def _apply_sets(source: Source, sets: Mapping[str, str], num_gpus: int | None) -> Changes:
-    """Give the source its settings with the keys of `--set`, and return those."""
+    """Apply the `--set` overrides to `source.settings`, and return those that are config keys."""
     dialect = source.framework.DIALECT
     keys: Changes = {
         (f"--{name.lstrip('-')}" if dialect.flags else name.lstrip("+")): (
@@ -174,7 +186,11 @@ def _apply_sets(source: Source, sets: Mapping[str, str], num_gpus: int | None) -
 
 
 def _put_program(source: Source, *, has_steps: bool) -> None:
-    """Add the values of a program of TRL to those of its command. Raises UserError."""
+    """Merge the settings found in a TRL program's code into those from its command line.
+
+    Raises:
+        UserError: If the program has a circular value, or was given alone but needs command-line settings.
+    """
     written, words = source.written, source.launch.words if source.launch else []
     start = words.index(written.entries[ENTRY].value) + 1 if words else 0
     try:
@@ -206,7 +222,7 @@ def _open_program(path: Path) -> Source:
 
 
 def _open_yaml(path: Path, sets: Mapping[str, str]) -> Source | None:
-    tree = parse_yaml(path).tree if is_file(path) else {}  # otherwise it names a shipped experiment
+    tree = parse_yaml(path).tree if is_file(path) else {}  # Otherwise the path names a bundled experiment.
     sections = [key for name in tree for key in (name, f"{name}.")]
     has_section = tree.keys() & {"defaults", "policy", "hydra"} or isinstance(tree.get("data"), dict)
     if not (has_section or framework_of_keys(sections)):
@@ -230,14 +246,15 @@ def _open_yaml(path: Path, sets: Mapping[str, str]) -> Source | None:
 
 
 def _as_arguments(entries: dict[str, Entry], framework: Framework) -> dict[str, Entry]:
-    """Spell the keys of a YAML file as the framework's command line does."""
+    """Prefix YAML keys with `--` if the framework's command line uses flags."""
     return {f"--{key}": each for key, each in entries.items()} if framework.DIALECT.flags else entries
 
 
 def _note_absent(source: Source, absent: Sequence[tuple[str, str]]) -> None:
-    """A missing base file is an error, unless it is the framework's own, whose defaults are built in.
+    """Record the missing base configs, raising `UserError` if one is required.
 
-    Those and Hydra's groups are kept under `defaults`, where the framework's reader finds them.
+    The framework's own base configs are optional, because their defaults are built in. They and Hydra config
+    groups are listed under `defaults` for the framework's parser.
     """
     dialect = source.framework.DIALECT
     for name, place in absent:
@@ -287,14 +304,20 @@ def _open_script(text: str, path: Path, sets: Mapping[str, str]) -> Source:
 
 
 def _differs(source: Source, other: Source) -> bool:
-    """Whether two readings of a script give other jobs. A program of TRL may take its settings from any flag."""
+    """Return whether two interpretations of a script produce different jobs.
+
+    For TRL, all flags are compared, since its programs may take settings from any flag.
+    """
     if source.framework is trl or not (job := priced_job(source.framework, source.written)):
         return bool(source.written.differences(other.written))
     return job != priced_job(other.framework, other.written)
 
 
 def priced_job(framework: Framework, settings: Settings) -> Job | None:
-    """Return the job without what affects no time, to compare two readings; None if it cannot be read."""
+    """Parse settings into a job for comparison, clearing the fields that do not affect speed.
+
+    Return None if the settings are invalid.
+    """
     try:
         job = framework.read(settings.changed({}))
     except UserError:
@@ -337,7 +360,7 @@ def _from_launch(path: Path, text: str, reading: Reading) -> Source:
 def _put_flags(
     settings: Settings, words: Sequence[Word], dialect: Dialect, *, takes_lists: bool
 ) -> list[Word]:
-    """Read `--flag value` and `--flag=value`, and return the other words."""
+    """Store `--flag value` and `--flag=value` arguments in `settings`, and return the other words."""
     groups: list[list[Word]] = []
     others: list[Word] = []
     for word in words:
@@ -353,7 +376,7 @@ def _put_flags(
         name, equals, text = flag.text.partition("=")
         name = name[:2] + name[2:].replace("-", "_") if dialect.underscores else name
         value = replace(flag, text=text) if equals or not values else values[0]
-        if name.endswith("cuda-graph-bs") and values:  # the one list whose last value matters
+        if name.endswith("cuda-graph-bs") and values:  # The only list whose last value matters.
             value = replace(value, text=" ".join(each.text for each in values))
         else:
             values, others = values[:1], others + values[1:]
@@ -362,7 +385,11 @@ def _put_flags(
 
 
 def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Path | None:
-    """Put the YAML file that the command or its program names below the arguments in `named`, and return it."""
+    """Merge the job's YAML config into the settings at lowest precedence, and return its path.
+
+    Args:
+        named: The command-line settings. If they specify no config, the program's default is used.
+    """
     dialect, settings = source.framework.DIALECT, source.written
     key, *folder_keys = dialect.config_keys or ("",)
     name, folder = named.peek(key), next(filter(None, map(named.peek, folder_keys)), "")
@@ -374,7 +401,8 @@ def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Pa
     elif is_built_in and not is_foreign(settings, source.framework):
         return path
     if path is not None:
-        if name or path.resolve().parts[-4:] != _CHECKOUT:  # that is read as the checkout's defaults
+        # That file is read separately, as the verl checkout's defaults.
+        if name or path.resolve().parts[-4:] != _CHECKOUT:
             absent: list[tuple[str, str]] = []
             base = read_yaml(path, lambda name, place: absent.append((name, place)), source.files)
             settings.entries = _as_arguments(base.entries, source.framework) | settings.entries
@@ -391,7 +419,7 @@ def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Pa
 
 
 def shown(source: Source, changes: Changes) -> list[str]:
-    """Return the changes in the framework's own words: the arguments to give first, then those to remove."""
+    """Format config changes in the framework's own syntax: arguments to set, then those to remove."""
     if source.python is not None:
         own = _own_arguments(source, changes)
         return [
@@ -406,7 +434,7 @@ def shown(source: Source, changes: Changes) -> list[str]:
 
 
 def _own_arguments(source: Source, changes: Changes) -> Changes:
-    """Return the changes that a program's configuration takes, unlike its launcher, its server and its model."""
+    """Return the changes that belong in a TRL program's config, not its launcher, server or model."""
     others = (*source.framework.DIALECT.launcher_flags, TRAINER_KEY, trl.MODEL_KEY, *_OUTSIDE_CONFIG)
     return {key: text for key, text in changes.items() if not key.startswith(others)}
 
@@ -423,7 +451,11 @@ def _arguments(source: Source, key: str, value: str) -> list[str]:
 
 
 def rewritten(source: Source, changes: Changes, folder: Path) -> str | None:
-    """Return the file with these changes, for a place in `folder`; None if they cannot be written into it."""
+    """Return the text of the user's file with the changes applied, or None if it cannot be edited.
+
+    Args:
+        folder: The directory where the new file will be saved.
+    """
     if source.is_log:
         return None
     if source.python is not None:
@@ -433,7 +465,8 @@ def rewritten(source: Source, changes: Changes, folder: Path) -> str | None:
     if source.launch is None:
         return _rewritten_yaml(source, changes, folder)
     if source.framework.DIALECT.batch_per_gpu:
-        # These are the launcher's flags. A script without them would pass them on to a trainer that refuses them.
+        # These are launcher flags. Added to a script that lacks them, they would reach the trainer, which
+        # rejects them.
         absent = [key for key in source.framework.CLUSTER_KEYS if not source.written.words(key)]
         if source.framework.CLUSTER_KEYS[1] in absent:
             changes = {key: value for key, value in changes.items() if key not in absent}
@@ -452,7 +485,7 @@ def rewritten(source: Source, changes: Changes, folder: Path) -> str | None:
 
 
 def _edits_in_place(source: Source, changes: Changes) -> list[tuple[Span, str]] | None:
-    """Change each argument where it is written, and add new ones to the end of the command."""
+    """Return text edits that replace existing arguments and append new ones, or None if impossible."""
     assert source.launch is not None
     edits: list[tuple[Span, str]] = []
     added: list[str] = []
@@ -472,7 +505,10 @@ def _edits_in_place(source: Source, changes: Changes) -> list[tuple[Span, str]] 
 
 
 def _edits_of_command(source: Source, changes: Changes) -> list[tuple[Span, str]] | None:
-    """Write the command out in full, for arguments that come from a string or from another file."""
+    """Return a text edit that replaces the whole launch command, or None if impossible.
+
+    This handles arguments that come from a string or another file.
+    """
     launch = source.launch
     if launch is None or launch.span is None:
         return None
@@ -495,20 +531,21 @@ def _quoted(text: str) -> str:
 
 
 def _with_origin(text: str, path: Path) -> str:
-    """End the script with a line that names its original. At the end, it leaves the line numbers alone."""
+    """Append a comment with the original script's path. Appending preserves the line numbers."""
     if ORIGIN_MARK in text or "\n" in str(path.resolve()):
         return text
     return f"{text.rstrip().removesuffix(chr(92))}\n\n{ORIGIN_MARK}{path.resolve()}\n"
 
 
 def _is_group(path: Path, source: Source) -> bool:
-    """Whether a file below the source's folder is one of Hydra's groups, which a copy goes on naming."""
+    """Return whether a file is a Hydra config group option, which a rewritten config still references."""
     return f"{path.parent.name}/{path.stem}" not in read_text(source.path) and ".." not in path.parts
 
 
 def _rewritten_yaml(source: Source, changes: Changes, folder: Path) -> str:
-    """Return a file that inherits from the original, or a copy with its base files merged in."""
-    from libra.config.unchecked import value_at  # it loads the policies, which reading does not need
+    """Return the changed YAML config, either inheriting from the original or with its bases inlined."""
+    # Imported late because it loads the policies, which parsing does not need.
+    from libra.config.unchecked import value_at
 
     document = Document({"defaults": os.path.relpath(source.path.resolve(), folder.resolve())})
     if not source.framework.DIALECT.inherits:
@@ -521,7 +558,7 @@ def _rewritten_yaml(source: Source, changes: Changes, folder: Path) -> str:
         named = [each for path in files for each in parse_yaml(path).tree.get("defaults") or []]
         kept = [each for each in named if Path(str(each)).name not in local and each != "_self_"]
         document.tree.pop("defaults", None)
-        if ENTRY in changes:  # from an experimental trainer to the standard one
+        if ENTRY in changes:  # Switching from an experimental trainer to the standard one.
             kept = ["ppo_trainer"] * bool(kept)
             document.tree.pop("rollout", None)
             document.tree.pop("async_training", None)

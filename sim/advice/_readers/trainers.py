@@ -1,6 +1,7 @@
-"""Finds the trainer that a fork's program imports, and what its training loop names. Nothing is executed.
+"""Static analysis of the training loop in a fork of an RL framework.
 
-The loop is the method `fit` with the methods that it calls. No condition is evaluated, so no value is read from it.
+The loop is the trainer's `fit` method and the methods it calls. Nothing is executed and no condition is
+evaluated, so no values are extracted.
 """
 
 import ast
@@ -18,15 +19,20 @@ from libra.core.errors import UserError
 _OTHER_WORK: Final = r"(^|_)(val|eval|test|save|load|dump)"
 _MOST_FILES: Final = 10
 _STEP_LOOPS: Final = 2
-"""A step lies within the loops over epochs and batches."""
+"""The number of loops around a train step: one over epochs and one over batches."""
 
 
 @dataclass(slots=True)
 class Loop:
-    """What a training loop does. live: the keys that it names. dead and copies stay empty.
+    """The config keys and calls found in a training loop's source. Locations are `file:line`.
 
-    repeats: the place of each key that it names where it copies prompts. calls: the place of each name that is
-    called. generations: the places at which one step may generate; a place in an inner loop stands twice.
+    Attributes:
+        live: The config keys that the loop references.
+        dead: Always empty.
+        repeats: The location of each key used in replicating prompts.
+        copies: Always empty.
+        calls: The location of each call, by function name.
+        generations: The locations where a step may generate. Those in inner loops appear twice.
     """
 
     live: set[str] = field(default_factory=set)
@@ -38,7 +44,7 @@ class Loop:
 
 
 def parse_python(path: Path | None) -> ast.Module:
-    """Return the syntax tree of a file; an empty one if it cannot be read."""
+    """Parse a Python file, returning an empty module on failure."""
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(read_text(path) if path else "")
@@ -47,7 +53,7 @@ def parse_python(path: Path | None) -> ast.Module:
 
 
 def loop_of(program: Path | None, settings: Settings) -> Loop:
-    """Return what the program's training loop names; nothing if it is not found."""
+    """Find the config keys and calls in the program's training loop. The result is empty without one."""
     loop, conditional = Loop(), list[str]()
     keys = {key.rpartition(".")[2]: key for key in (*settings.release.base, *settings.entries)}
     added = {key for key in settings.entries.keys() - settings.asked if "." in key and settings.is_on(key)}
@@ -63,7 +69,7 @@ def loop_of(program: Path | None, settings: Settings) -> Loop:
         if isinstance(node, ast.Assign) and re.search(r"\.repeat\(|\.rollout\.n\b", ast.unparse(node)):
             loop.repeats |= dict.fromkeys(named(node), place)
         if re.search(r"\..*\.generate_sequences\w*$", call):
-            # A branch counts if its condition names a key that the job adds and switches on.
+            # A branch counts as taken if its condition references an unrecognized key that the job enables.
             is_taken = all(named(each.test) & added for each in outer if isinstance(each, ast.If))
             is_inner = sum(isinstance(each, ast.For | ast.While) for each in outer) > _STEP_LOOPS
             (loop.generations if is_taken else conditional).extend([place] * (1 + is_inner))
@@ -72,10 +78,10 @@ def loop_of(program: Path | None, settings: Settings) -> Loop:
 
 
 def _training_nodes(program: Path | None) -> Iterator[tuple[str, ast.AST, list[ast.AST]]]:
-    """Yield each node of `fit` and of the methods that it calls, with its place and the nodes around it."""
+    """Yield (location, AST node, enclosing nodes) for the trainer's `fit`, `__init__` and their callees."""
     methods: dict[str, tuple[Path, ast.AST]] = {}
     for path in trainer_files(program):
-        for owner in reversed(parse_python(path).body):  # a class comes after its base
+        for owner in reversed(parse_python(path).body):  # Subclasses follow their bases, so overrides win.
             for each in owner.body if isinstance(owner, ast.ClassDef) else ():
                 methods.setdefault(getattr(each, "name", ""), (path, each))
     first = methods.keys() & {"fit", "__init__"} if "fit" in methods else ()
@@ -89,7 +95,7 @@ def _training_nodes(program: Path | None) -> Iterator[tuple[str, ast.AST, list[a
 
 
 def trainer_files(program: Path | None) -> list[Path]:
-    """Return a program's file and those from which it imports a trainer, directly or through others."""
+    """Return the program's file and those it imports a trainer class from, directly or transitively."""
     paths = [program.resolve()] if program else []
     wanted: dict[Path, set[str]] = {}
     for path in paths:
@@ -100,7 +106,11 @@ def trainer_files(program: Path | None) -> list[Path]:
 
 
 def _imported(node: ast.ImportFrom, path: Path, wanted: dict[Path, set[str]]) -> Path | None:
-    """Return the file of an import that has a trainer. wanted: the names that are taken from each file."""
+    """Return the source file that a statement imports a trainer class from, or None.
+
+    Args:
+        wanted: The names imported from each file, updated in place.
+    """
     names = {
         each.name
         for each in node.names

@@ -1,1 +1,1 @@
-"""The settings of each framework."""
+"""Config parsers and editors for individual RL frameworks."""

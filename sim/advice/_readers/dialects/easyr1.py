@@ -1,6 +1,6 @@
-"""Reads and changes the settings of EasyR1, a fork of verl with keys of its own.
+"""Parsing and editing of configs for EasyR1, a verl fork with its own keys.
 
-Keys and defaults are those of its `config.py` files in July 2026.
+Keys and defaults follow its `config.py` files as of July 2026.
 """
 
 from collections.abc import Sequence
@@ -65,12 +65,12 @@ _RECOMPUTE: Final = "model.enable_gradient_checkpointing"
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the version whose keys are read. Raises UserError if the user names one."""
+    """Return the only supported EasyR1 release, raising `UserError` if `version` is given."""
     return jobs.only_release("EasyR1", version)
 
 
 def read(settings: Settings) -> Job:
-    """Return the job. Raises UserError."""
+    """Parse EasyR1 settings into a job, raising `UserError` if they are invalid."""
     prompts, n_samples = settings.count("data.rollout_batch_size", 512), settings.count(f"{_ROLLOUT}n", 1)
     response = settings.count("data.max_response_length", 512, jobs.MAX_TOKENS)
     longest = settings.count("data.max_prompt_length", 512, jobs.MAX_TOKENS) + response
@@ -126,7 +126,10 @@ def read(settings: Settings) -> Job:
 
 
 def _micro_batches(settings: Settings, section: str, longest: int) -> tuple[MicroBatch, MicroBatch]:
-    """Return those of the update and of forward passes. Copies from before dynamic batching lack its key."""
+    """Return the micro-batch sizes for the update and for forward-only passes.
+
+    Versions that predate dynamic batching lack its key.
+    """
     update = settings.count(f"{section}micro_batch_size_per_device_for_update", 4)
     forward = settings.count(f"{section}micro_batch_size_per_device_for_experience", 16)
     if settings.flag(f"{section}dynamic_batching", f"{_ACTOR}dynamic_batching" in settings):
@@ -191,7 +194,7 @@ def _objective(settings: Settings, estimator: str) -> Algorithm:
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:
-    """Return EasyR1's own assertions that these settings fail."""
+    """Return a message for each EasyR1 assertion that the settings would fail."""
     dp = max(1, job.deployment.train_gpus // job.deployment.trainer.cp)
     micro = settings.count(f"{_ACTOR}micro_batch_size_per_device_for_update", 4)
     is_uneven = job.batch_size // job.mini_batches % (dp * micro)
@@ -199,12 +202,12 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the modes with this staleness bound that EasyR1 offers."""
+    """Return the rollout/training scheduling modes that EasyR1 supports at this staleness bound."""
     return [] if staleness else [Mode(True)]
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the settings that set the job up as `wanted`."""
+    """Return the config changes that give the job the `wanted` deployment."""
     given, found = job.deployment, jobs.changed_fields(job.deployment.engines, wanted.engines, _ENGINE_KEYS)
     if wanted.train_gpus != given.train_gpus:
         nodes, each = jobs.nodes_of(wanted.train_gpus, job.gpus_per_node)

@@ -1,4 +1,7 @@
-"""Reads and changes the settings of NeMo RL. Keys and defaults are those of `grpo_math_1B.yaml` at v0.7.0."""
+"""Parsing and editing of NeMo RL configs.
+
+Keys and defaults follow `grpo_math_1B.yaml` at v0.7.0.
+"""
 
 import math
 from collections.abc import Sequence
@@ -109,7 +112,7 @@ _NO_ASYNC: Final = (
     "data.use_multiple_dataloader",
 )
 _OPEN_ENDED_STEPS: Final = 100_000
-"""Recipes give at least so many steps to mean that the epochs end the run."""
+"""A step limit at least this large means that the epoch count ends the run instead."""
 
 
 def _backend(settings: Settings) -> str:
@@ -117,7 +120,7 @@ def _backend(settings: Settings) -> str:
 
 
 def _budget_key(settings: Settings) -> str:
-    """Return the key of the micro-batch's token budget; empty if it counts samples."""
+    """Return the config key of the micro-batch token budget, or "" if micro-batches count samples."""
     for name, default in (("dynamic_batching", False), ("sequence_packing", True)):
         if settings.flag(f"policy.{name}.enabled", default):
             return f"policy.{name}.train_mb_tokens"
@@ -125,12 +128,12 @@ def _budget_key(settings: Settings) -> str:
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the version whose keys are read."""
+    """Return the only supported NeMo RL release."""
     return jobs.only_release("NeMo RL 0.7.0", version)
 
 
 def read(settings: Settings) -> Job:
-    """Return the job. Raises UserError."""
+    """Parse NeMo RL settings into a job, raising `UserError` if they are invalid."""
     n_samples = settings.count("grpo.num_generations_per_prompt", 16)
     batch_size = settings.count("grpo.num_prompts_per_step", 32) * n_samples
     longest = settings.count("policy.max_total_sequence_length", 512, jobs.MAX_TOKENS)
@@ -209,7 +212,7 @@ def _engines(settings: Settings, trainer: Trainer) -> Engines:
             raise settings.error(
                 key, f"NeMo RL needs a multiple of the engines' TP size, {tp}; give one, or 1"
             )
-        dp = max(1, ep // tp)  # It spreads the experts beyond a TP group by vLLM's data parallelism.
+        dp = max(1, ep // tp)  # NeMo RL uses vLLM's data parallelism to spread experts beyond a TP group.
         return Engines(
             tp * dp * settings.degree(f"{_VLLM}pipeline_parallel_size"),
             settings.number(_ENGINE_KEYS["memory_share"], 0.6, 1),
@@ -323,7 +326,7 @@ def _excludes_async(settings: Settings) -> bool:
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:
-    """Return NeMo RL's own assertions that these settings fail."""
+    """Return a message for each NeMo RL assertion that the settings would fail."""
     setup, trainer = job.deployment, job.deployment.trainer
     dp = max(1, setup.train_gpus // (trainer.tp * trainer.pp * trainer.cp))
     is_async, has_async_engine = setup.mode.staleness > 0, settings.flag(f"{_VLLM}async_engine")
@@ -339,7 +342,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the modes with this staleness bound that NeMo RL offers for the job."""
+    """Return the rollout/training scheduling modes that NeMo RL supports at this staleness bound."""
     if _backend(settings) != "vllm" or any(key.startswith("async_rl.") for key in settings.entries):
         return []
     if not staleness:
@@ -348,7 +351,11 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the settings that set the job up as `wanted`. Raises UserError for a split that NeMo RL refuses."""
+    """Return the config changes that give the job the `wanted` deployment.
+
+    Raises:
+        UserError: If NeMo RL would reject that division of GPUs.
+    """
     given, mode = job.deployment, wanted.mode
     nodes, per_node = jobs.nodes_of(wanted.num_gpus, job.gpus_per_node)
     found: Changes = {}

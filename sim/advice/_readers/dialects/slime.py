@@ -1,4 +1,7 @@
-"""Reads and changes the flags of slime. Flags and defaults are those of `slime/utils/arguments.py` at v0.3.1."""
+"""Parsing and editing of slime's command-line flags.
+
+Flags and defaults follow `slime/utils/arguments.py` at v0.3.1.
+"""
 
 import re
 from collections.abc import Sequence
@@ -100,7 +103,7 @@ _PRICED_WITH_RANKS: Final = (
     "--sglang-moe-a2a-backend",
     "--sglang-deepep-mode",
 )
-"""Data-parallel attention is priced as these options usually set it up."""
+"""Flags whose usual values the cost model already assumes for data-parallel attention."""
 _SHAPE: Final = {
     "hidden_size": "--hidden-size",
     "num_attention_heads": "--num-attention-heads",
@@ -130,12 +133,12 @@ def _has(settings: Settings, flag: str) -> bool:
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the version whose flags are read."""
+    """Return the only supported slime release."""
     return jobs.only_release("slime 0.3.1", version)
 
 
 def read(settings: Settings) -> Job:
-    """Return the job. Raises UserError."""
+    """Parse slime flags into a job, raising `UserError` if they are invalid."""
     if settings.peek("--loss-type") == "sft_loss" or "--debug-train-only" in settings:
         raise settings.error("--loss-type", "this job has no rollouts; give the script of an RL job")
     n_samples = settings.count("--n-samples-per-prompt", 1)
@@ -272,7 +275,10 @@ def _priced(settings: Settings, mini_batches: int) -> dict[str, Any]:
 
 
 def _objective(settings: Settings, estimator: str) -> Algorithm:
-    """slime selects the losses of GSPO and CISPO as if they were estimators."""
+    """Return the job's advantage estimator and loss.
+
+    slime selects the GSPO and CISPO losses through its estimator flag.
+    """
     loss = estimator if estimator in ("gspo", "cispo") else "vanilla"
     low, is_reinforce = coefficient(settings, "--eps-clip", 0.2), "reinforce" in estimator
     omitted = {
@@ -294,7 +300,7 @@ def _objective(settings: Settings, estimator: str) -> Algorithm:
 
 
 def _shape(settings: Settings) -> dict[str, Any]:
-    """Return the keys of a `config.json` that Megatron's model flags give; empty without them."""
+    """Translate Megatron's model flags into `config.json` keys, or return `{}` if they are missing."""
     if {"--num-layers", "--hidden-size", "--num-attention-heads", "--vocab-size"} - settings.entries.keys():
         return {}
     shape: dict[str, Any] = {name: settings.count(flag) for name, flag in _SHAPE.items() if flag in settings}
@@ -303,7 +309,7 @@ def _shape(settings: Settings) -> dict[str, Any]:
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:
-    """Return slime's own assertions that these flags fail."""
+    """Return a message for each slime assertion that the flags would fail."""
     setup, trainer = job.deployment, job.deployment.trainer
     dp = max(1, setup.train_gpus // (trainer.tp * trainer.pp * trainer.cp))
     at_once = dp * (1 if trainer.tokens_per_gpu else job.micro_batch_size)
@@ -318,8 +324,8 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the modes with this staleness bound that slime offers for the job."""
-    if job.deployment.mode.in_flight:  # that rollout function runs under train_async.py only
+    """Return the rollout/training scheduling modes that slime supports at this staleness bound."""
+    if job.deployment.mode.in_flight:  # Fully asynchronous rollout runs only under train_async.py.
         return []
     if staleness:
         is_own = re.search(r"\btrain(_async)?\.py$", settings.peek(ENTRY))
@@ -328,7 +334,7 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the flags that set the job up as `wanted`."""
+    """Return the flag changes that give the job the `wanted` deployment."""
     given, mode = job.deployment, wanted.mode
     found: Changes = {}
     if mode != given.mode:

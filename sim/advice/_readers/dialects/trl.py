@@ -1,7 +1,7 @@
-"""Reads and changes the arguments of TRL's GRPO trainer, from a command line, a YAML file or a program.
+"""Parsing and editing of TRL GRPO arguments from a command line, YAML file or Python program.
 
-Defaults are those of `trl/trainer/grpo_config.py` from v0.14 on. A step is one generation batch with its updates.
-The asynchronous trainer is that of v1.20.
+Defaults follow `trl/trainer/grpo_config.py` from v0.14 on, and the asynchronous trainer follows v1.20. A step
+is one generation batch and its updates.
 """
 
 import json
@@ -33,7 +33,7 @@ _PROCESSES: Final = "--num_processes"
 _PER_NODE: Final = ("--nproc_per_node", "--num_gpus")
 _ACCUMULATION: Final = "--gradient_accumulation_steps"
 _SERVER_GPUS: Final = "--vllm_server_gpus"
-"""No argument of TRL, whose server is another command; `--set` takes it."""
+"""A Libra-only `--set` key for the vLLM server's GPU count, since TRL starts the server separately."""
 CLUSTER_KEYS: tuple[str, str] = ("--nnodes", "--nproc_per_node")
 NOT_MODELLED: dict[str, str] = {
     "a reward model": r"^--reward_model_name_or_path=",
@@ -106,9 +106,9 @@ _ENGINE_KEYS: Final = {"tp": "--vllm_tensor_parallel_size", "memory_share": "--v
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the version: the user's word, the repository's pin, or one that fits the arguments.
+    """Determine the TRL version from `version`, a vendored trainer, a dependency pin or the arguments.
 
-    It also reads the launcher's own files, and leaves the number of GPUs open where nothing gives it.
+    Also read the launcher's config files, and mark the GPU count as unknown if nothing specifies it.
     """
     if version is not None and version < (0, 14):
         raise UserError("TRL has GRPO from 0.14 on; give that or a later one", place=VERSION)
@@ -125,7 +125,10 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
 
 
 def _own_trainer(settings: Settings, program: Path | None) -> tuple[tuple[int, int], str] | None:
-    """Recognise a copy of TRL's first trainer that the program imports. It has no sampler that repeats prompts."""
+    """Return version 0.14 and the reason if the program imports a copy of that TRL trainer, or None.
+
+    That trainer is recognized by its lack of a sampler that repeats prompts.
+    """
     texts = {path: read_text(path) for path in trainer_files(program)}
     copies = [
         path
@@ -155,7 +158,7 @@ def _by_arguments(settings: Settings) -> tuple[tuple[int, int], str]:
 
 
 def _launcher_defaults(settings: Settings, folders: Sequence[Path]) -> dict[str, Entry]:
-    """Return the processes and the ZeRO stage that the files of accelerate and DeepSpeed give."""
+    """Read the process count and ZeRO stage from the accelerate and DeepSpeed config files."""
     base: dict[str, Entry] = {}
     for key in ("--config_file", "--deepspeed"):
         name, entries = settings.peek(key), dict[str, Entry]()
@@ -187,7 +190,7 @@ def _is_async(settings: Settings) -> bool:
 
 
 def _backend(settings: Settings) -> str:
-    """Return `transformers`, or where vLLM runs: `colocate` or `server`."""
+    """Return the generation backend: `transformers`, or vLLM in `colocate` or `server` mode."""
     version = settings.release.version
     if _is_async(settings):
         return "server"
@@ -198,14 +201,14 @@ def _backend(settings: Settings) -> str:
 
 
 def read(settings: Settings) -> Job:
-    """Return the job. Raises UserError."""
-    settings.asked.add("--logging_steps")  # a log is matched by it
+    """Parse TRL arguments into a job, raising `UserError` if they are invalid."""
+    settings.asked.add("--logging_steps")  # Used to match a log to the job.
     has_lora = settings.peek("--use_peft").lower() == "true"
     needed = (*SIZES, "use_peft", "fsdp", "reward_model_name_or_path")
     keys = (f"--{name}" for name in (*needed, *["lora_r", "lora_alpha", "lora_target_modules"] * has_lora))
     words = {key[2:]: settings.entries[key].value for key in keys if key in settings}
     if names := [name for name, word in words.items() if word.missing and not word.variable]:
-        first = words[names[0]]  # one question takes all that its line leaves open
+        first = words[names[0]]  # One error asks for all the unknown values on that line.
         answers = setting(name for name in names if words[name].place == first.place)
         raise UserError(first.missing, fix=("give ", answers))
     if _is_async(settings):
@@ -215,7 +218,10 @@ def read(settings: Settings) -> Job:
 
 
 def _switches(settings: Settings, job: Job) -> dict[str, Changes]:
-    """Trade accumulation for larger micro-batches, where that keeps the generation batch and the loss."""
+    """Return optional config changes that trade gradient accumulation for larger micro-batches.
+
+    They are offered only if the generation batch and the loss stay the same.
+    """
     version, accumulation = settings.release.version, settings.count(_ACCUMULATION, 1)
     loss = settings.peek("--loss_type") or ("dapo" if version >= (0, 24) else "bnpo")
     keeps_loss = loss in ("grpo", "dr_grpo", "dapo")
@@ -232,7 +238,7 @@ def _switches(settings: Settings, job: Job) -> dict[str, Changes]:
 
 
 def _read_async(settings: Settings) -> Job:
-    """Read `AsyncGRPOTrainer`, whose ranks each pack a budget of tokens for every accumulation step."""
+    """Parse an `AsyncGRPOTrainer` job, where each rank fills a token budget per accumulation step."""
     if not settings.peek("--token_budget"):
         raise UserError(
             f"{settings.source}: the batch of {TRAINERS[1]} follows the max_model_len of its vLLM server",
@@ -248,7 +254,7 @@ def _read_async(settings: Settings) -> Job:
         mode=Mode(False, bound, True, interval),
         trainer=replace(deployment.trainer, tokens_per_gpu=budget),
     )
-    settings.asked.add("--per_device_train_batch_size")  # the budget takes its place
+    settings.asked.add("--per_device_train_batch_size")  # The token budget replaces it.
     priced = _priced(settings, stage, needs_old=False) | {"cost.train.recompute_logprobs": False}
     job = Job(
         model=settings.peek(MODEL_KEY),
@@ -305,7 +311,7 @@ def _assumptions(settings: Settings, backend: str) -> tuple[str, ...]:
 def _read_sync(settings: Settings) -> Job:
     version, ranks, backend = settings.release.version, _num_processes(settings), _backend(settings)
     n_samples, accumulation = settings.count("--num_generations", 8), settings.count(_ACCUMULATION, 1)
-    # In 0.14 a device's batch counts prompts, and before 0.17 each micro-batch is generated by itself.
+    # In 0.14 the per-device batch counts prompts. Before 0.17 each micro-batch is generated separately.
     micro = settings.count("--per_device_train_batch_size", 8) * (n_samples if version < (0, 15) else 1)
     batch_size = settings.count("--generation_batch_size", 0)
     batch_size = batch_size or micro * ranks * (settings.count("--steps_per_generation", 0) or accumulation)
@@ -397,7 +403,7 @@ def _priced(settings: Settings, stage: int, *, needs_old: bool) -> dict[str, Any
 
 
 def _objective(settings: Settings) -> Algorithm:
-    """Read the settings that the table of `executor.train` has for loss and optimizer."""
+    """Collect the TRL loss and optimizer settings that `executor.train` can translate."""
     version = settings.release.version
     values: dict[str, Any] = {
         "loss_type": "grpo" if version < (0, 17) else "dapo",
@@ -410,7 +416,10 @@ def _objective(settings: Settings) -> Algorithm:
 
 
 def _value(settings: Settings, name: str) -> Any:
-    """Return an argument as TRL's parser would. One that is not known stays text, and is refused by name."""
+    """Parse an argument's value as TRL would.
+
+    An unrecognized value stays a string, so that it is later rejected by name.
+    """
     written, text = settings.entries[f"--{name}"].value.text, settings.peek(f"--{name}")
     if not text:
         return written.lower() if name == "scale_rewards" and written else None if written else True
@@ -421,7 +430,7 @@ def _value(settings: Settings, name: str) -> Any:
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:
-    """Return TRL's own assertions that these arguments fail."""
+    """Return a message for each TRL assertion that the arguments would fail."""
     setup = job.deployment
     failed = {
         "a prompt needs at least 2 generations": job.n_samples < 2,
@@ -433,12 +442,19 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the job's own mode, since a server is another command."""
+    """Return a list of the job's current scheduling mode if it has this staleness bound, or `[]`.
+
+    No other mode is offered, because a vLLM server needs a separate command.
+    """
     return [job.deployment.mode] * (staleness == job.deployment.mode.staleness)
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the arguments that set the job up as `wanted`. Raises UserError if other GPUs would change the batch."""
+    """Return the argument changes that give the job the `wanted` deployment.
+
+    Raises:
+        UserError: If the new GPU count would change the batch size.
+    """
     given, found = job.deployment, jobs.changed_fields(job.deployment.engines, wanted.engines, _ENGINE_KEYS)
     if wanted.trainer.recompute != given.trainer.recompute:
         found["--gradient_checkpointing"] = str(wanted.trainer.recompute == "full").lower()

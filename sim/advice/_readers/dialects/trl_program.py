@@ -1,4 +1,4 @@
-"""Reads and changes the arguments that a Python program gives TRL's classes. The program is parsed and never run."""
+"""Static parsing and editing of the arguments that a Python program passes to TRL's classes."""
 
 import ast
 import re
@@ -15,7 +15,7 @@ from sim.advice._readers.syntax.values import REST, Fields, Open, Values, left_o
 from sim.advice._readers.trainers import parse_python, trainer_files
 
 TRAINER_KEY: Final = "--trainer_class"
-"""No argument of TRL; `--set` takes it for a class that is not known."""
+"""A Libra-only `--set` key that says which TRL trainer an unknown trainer class behaves like."""
 TRAINERS: Final = ("GRPOTrainer", "AsyncGRPOTrainer")
 UNDECIDED: Final = "?"
 _CONFIGS: Final = ("GRPOConfig", "AsyncGRPOConfig")
@@ -23,24 +23,28 @@ SIZES: Final = (
     *("num_generations", "per_device_train_batch_size", "gradient_accumulation_steps"),
     *("max_completion_length", "max_steps", "use_vllm"),
 )
-"""These are asked for where the program could give any setting."""
+"""The key settings that the user is asked for if unanalyzable code could set any config field."""
 _LORA_KEYS: Final = {"r": "lora_r", "lora_alpha": "lora_alpha", "target_modules": "lora_target_modules"}
 _UNSLOTH_KEYS: Final = {"fast_inference": "use_vllm", "gpu_memory_utilization": "vllm_gpu_memory_utilization"}
 _LOADING: Final = {"load_in_4bit", "load_in_8bit", "quantization_config", "num_hidden_layers"}
 _SCORERS: Final = r"\w+Classification.from_pretrained|transformers.pipeline|SentenceTransformer|CrossEncoder"
 _JUDGES: Final = r"\w*(Model|For[A-Z])\w*.from_pretrained|vllm.LLM|\w*OpenAI|\w*Anthropic|trl\.\S*Judge"
 _NO_FUNCTIONS: Final = r"^$|^(os|sys)\.|[Mm]odel|\.(judge|rm|[A-Z_]+)$"
-"""Found in the names that are not taken for reward functions."""
+"""A regex for names that are assumed not to be reward functions."""
 _REWARD: Final = "reward_model_name_or_path"
 _MODEL: Final = "model_name_or_path"
 _TURNS: Final = "max_tool_calling_iterations"
 _WHY: Final = {_TURNS: "has tools", _REWARD: "may score with a second model (answer with its name, or none)"}
 _LAUNCHER: Final = r"^[^-]|proc|nodes|gpus|machines|config_file|turns"
-"""Found in the keys of a command that count even where the program writes out its configuration."""
+"""A regex for command-line keys that apply even if the program hard-codes its config."""
 
 
 class Program:
-    """One Python file, with the arguments of its command. has_config: it writes out a configuration."""
+    """A statically analyzed TRL training script, with its command-line arguments.
+
+    Attributes:
+        has_config: Whether the script constructs a trainer config such as `GRPOConfig`.
+    """
 
     def __init__(self, path: Path | None, command: Sequence[str] = ()) -> None:
         self._path, self._values = path, Values(parse_python(path), command)
@@ -53,16 +57,20 @@ class Program:
 
     @property
     def has_arguments(self) -> bool:
-        """Whether the program writes out its configuration, so that flags of its command do not reach it."""
+        """Whether the program spells out all its config arguments, so command-line flags do not apply."""
         return len(self._configs) == 1 and REST not in self._values.keywords(self._configs[0])
 
     def put_settings(self, settings: Settings, model_key: str) -> None:
-        """Add the program's values to the settings. One that it does not decide is asked for if it is needed."""
+        """Add the values found in the program's code to `settings`.
+
+        A value that cannot be determined statically is marked missing, so the user is asked for it when
+        needed.
+        """
         if self.has_arguments:
             for key in [key for key in settings.entries if not re.search(_LAUNCHER, key)]:
                 del settings.entries[key]
         readings = [self._read(each, {key[2:] for key in settings.entries}) for each in self._trainers]
-        if self._configs and not readings:  # another file makes the trainer
+        if self._configs and not readings:  # The trainer is constructed in another file.
             readings = [dict.fromkeys((*SIZES, _MODEL, "use_peft"), left_open(self._configs[0]))]
         for name in dict.fromkeys(name for each in readings for name in each):
             nodes = [each[name] for each in readings if name in each]
@@ -74,19 +82,23 @@ class Program:
             )
             missing = f"{place}: the program {why}" if isinstance(value, Open) else ""
             key = model_key if name == _MODEL else f"--{name}"
-            if name != _REWARD or key not in settings:  # the command names the model that the program takes
+            # A reward model named on the command line takes precedence.
+            if name != _REWARD or key not in settings:
                 settings.entries[key] = Entry(
                     Word(UNDECIDED if missing else str(value), place, missing=missing)
                 )
         self._put_class(settings)
 
     def _put_class(self, settings: Settings) -> None:
-        """Name the trainer. A class is known if TRL's GRPO has it, or if its source is followed as a fork's."""
+        """Record the trainer class in `settings` if it is asynchronous or unknown.
+
+        Known classes are TRL's GRPO classes and those whose source was found.
+        """
         text, *sources = [*map(read_text, trainer_files(self._path))] or [""]
         calls = [*self._trainers, *self._configs]
         names = {self._values.name(each.func).rpartition(".")[2] or TRAINERS[0]: each for each in calls}
         if calls and re.search(r"(?m)^\s*(from|import) unsloth", text):
-            names["Unsloth's trainer"] = calls[0]  # it replaces TRL's on import
+            names["Unsloth's trainer"] = calls[0]  # Importing Unsloth replaces TRL's trainer.
         known = [*TRAINERS, *_CONFIGS, *re.findall(r"(?m)^class (\w+)", "\n".join(sources))]
         for name, call in names.items():
             if name not in known:
@@ -98,7 +110,11 @@ class Program:
             settings.put(TRAINER_KEY, Word(TRAINERS[1], str(self._path)))
 
     def _read(self, trainer: ast.Call, given: set[str]) -> Fields:
-        """Return what one trainer gets, by the names of TRL's flags. given: those that the command has."""
+        """Return the settings passed to one trainer constructor, keyed by TRL flag name.
+
+        Args:
+            given: The flags already set on the command line.
+        """
         arguments: Fields = dict(zip(("model", "reward_funcs", "args"), trainer.args, strict=False))
         arguments |= self._values.keywords(trainer)
         config = arguments.get("args") or arguments.get(REST)
@@ -106,7 +122,7 @@ class Program:
         is_parsed = not self.has_config and bool(self._values.calls("TrlParser|HfArgumentParser"))
         for each in self._values.changes(
             trainer
-        ):  # other code gets the whole trainer, or a size of it is set
+        ):  # Other code receives the trainer, or sets one of its sizes.
             if isinstance(each, ast.Call) or getattr(each, "attr", "") in SIZES:
                 found = dict.fromkeys([*found, REST], left_open(each))
         if rest := found.pop(REST, None):
@@ -121,7 +137,10 @@ class Program:
         return found | self._overridden(given) if is_parsed else found
 
     def _training(self, *, has_steps: bool) -> Fields:
-        """Return the checkpoint that `train` gets, and leave the steps open if it may start more than once."""
+        """Return the `resume*` arguments of the program's `train()` calls.
+
+        If training may run more than once, also mark `max_steps` as unknown.
+        """
         given = [self._values.keywords(each) for each in self._trains]
         found = {name: value for each in given for name, value in each.items() if name.startswith("resume")}
         starts = [each for each in self._trains if "resume_from_checkpoint=True" not in ast.unparse(each)]
@@ -129,7 +148,7 @@ class Program:
         return found | ({"max_steps": self._trains[-1]} if has_steps and repeats else {})
 
     def _doubted(self, reward: ast.AST) -> list[ast.AST]:
-        """Return what keeps a reward, or a collection of them, from being only functions."""
+        """Return the AST nodes suggesting that a reward argument contains more than plain functions."""
         values = self._values
         match made := values.origin(reward):
             case ast.List(parts) | ast.Tuple(parts) | ast.Dict(_, parts):
@@ -144,7 +163,10 @@ class Program:
                 return [reward] if re.search(_NO_FUNCTIONS, values.name(made)) else []
 
     def _unpriced(self, arguments: Fields) -> Fields:
-        """Return the signs of a reward model and of frozen weights. TRL loads a reward that is given as text."""
+        """Return the AST nodes that indicate a reward model or frozen weights, by setting name.
+
+        TRL loads a reward given as a string as a model.
+        """
         values = self._values
         doubted = self._doubted(arguments.get("reward_funcs") or arguments.get(REST) or ast.List([]))
         models = [each for each in doubted if isinstance(values.value(each), str)]
@@ -154,7 +176,10 @@ class Program:
         return {name: nodes[0] for name, nodes in signs.items() if nodes}
 
     def _overridden(self, given: set[str]) -> Fields:
-        """Return the settings of a parsed command to which the program assigns, or gives a default of its own."""
+        """Return unknown-value placeholders for the command-line settings that the program overrides.
+
+        The program overrides a setting by assigning to it or declaring its own default.
+        """
         names = {*SETTINGS, *SIZES, *_LORA_KEYS.values(), _MODEL, "use_peft"}
         targets = (each.target for each in self._values.nodes if isinstance(each, ast.AnnAssign))
         found: Fields = {
@@ -163,7 +188,10 @@ class Program:
         return {name: left_open(each) for name, each in (found | self._stores).items() if name in names}
 
     def _policy(self, arguments: Fields, trainer: ast.Call, *, is_parsed: bool) -> Fields:
-        """Return the model and its adapter. What TRL's own helpers take from a parsed command stays as given."""
+        """Return the policy model and LoRA settings found in the program.
+
+        Values that TRL's own helpers take from the command line are omitted.
+        """
         values, found = self._values, dict[str, Any]()
         constant = partial(ast.Constant, lineno=trainer.lineno)
         for loading in map(values.keywords, loads := values.calls(r"\w*Model\w*.from_pretrained")):
@@ -171,7 +199,8 @@ class Program:
             found |= {"vllm_mode": constant("colocate")} if "fast_inference" in loading else {}
         model: Any = values.origin(arguments.get("model") or left_open(trainer))
         wraps = values.calls(r"get_peft_model|(add|load|inject)_adapter\w*|\w*PeftModel\w*.from_pretrained")
-        wraps += [] if values.name(trainer.func) else values.calls("LoraConfig")  # unknown code may add it
+        # Unknown code may add the adapter.
+        wraps += [] if values.name(trainer.func) else values.calls("LoraConfig")
         adapter = arguments.get("peft_config") or arguments.get(REST) or constant(None)
         wrappers = values.calls(r"get_peft_model|prepare_model_for_kbit_training|to|cuda")
         while model in wrappers:
@@ -181,7 +210,7 @@ class Program:
                 adapter = next(iter(model.args[1:]), values.keywords(model).get("peft_config", model))
             is_method = getattr(model.func, "attr", "") in ("to", "cuda")
             model = values.origin(model.func.value if is_method else next(iter(model.args), left_open(model)))
-        for load in values.calls(_JUDGES):  # what comes from `output_dir` is the trained policy
+        for load in values.calls(_JUDGES):  # A model loaded from `output_dir` is the trained policy.
             if load is not model and "output_dir" not in ast.unparse(load):
                 found[_REWARD] = left_open(load)
         if model in loads:
@@ -198,14 +227,17 @@ class Program:
             return found | {"use_peft": constant(False)}
         if is_parsed and values.origin(adapter) in values.calls("get_peft_config"):
             return found
-        is_unsloth = adapter in values.calls("get_peft_model")  # it takes the adapter's settings itself
+        is_unsloth = adapter in values.calls("get_peft_model")  # Unsloth takes the LoRA settings directly.
         lora = values.keywords(adapter) if is_unsloth else values.fields(adapter)
         usual = {"lora_r": 8, "lora_alpha": 8, "lora_target_modules": None, "use_peft": True}
         found |= {key: lora.get(REST, constant(value)) for key, value in usual.items()}
         return found | {key: lora[name] for name, key in _LORA_KEYS.items() if name in lora}
 
     def rewritten(self, changes: Changes) -> str | None:
-        """Return the text of a program with these values; None unless one call gives them all."""
+        """Return the program's source with the changes applied to its config constructor call.
+
+        Return None unless a single call determines all the changed values.
+        """
         assert self._path is not None
         content, call = read_text(self._path).encode("utf-8", "surrogateescape"), self._configs[0]
         lines, arguments = content.split(b"\n"), self._values.fields(call)
@@ -231,6 +263,6 @@ class Program:
 
 
 def literal(text: str | None) -> str:
-    """Return the value of a flag as Python writes it."""
+    """Format a command-line flag's value as a Python literal."""
     text = "None" if text is None else {"true": "True", "false": "False", "": "True"}.get(text.lower(), text)
     return text if re.fullmatch(r"True|False|None|-?[\d.]+(e-?\d+)?", text) else repr(text)

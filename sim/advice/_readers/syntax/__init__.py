@@ -1,1 +1,1 @@
-"""Reads shell scripts and Python programs as text, whatever framework they start."""
+"""Framework-independent static analysis of shell scripts and Python programs."""

@@ -1,8 +1,9 @@
-"""Follows a shell script as text, to find the arguments of the command that starts training. Nothing is executed.
+"""A static shell interpreter that finds a script's training command and its arguments.
 
-The environment is empty. A condition that depends on a command or a file is a guess, which is false unless the
-caller flips it. What a loop with unknown passes assigns is unknown, as is every variable after an unknown `eval`.
-An `exit` within a block is passed over, so that a script's checks of its own machine do not hide the launch.
+Nothing is executed, and the environment is empty. A condition that depends on a command or file is assumed
+false unless the caller flips it. Variables assigned in a loop with an unknown iteration count become unknown,
+as do all variables after an unknown `eval`. An `exit` inside a block is ignored, so that the script's machine
+checks do not hide the launch.
 """
 
 import glob
@@ -22,7 +23,7 @@ from libra._frameworks.words import ANY, Code, Expander, Span, Word
 from libra.core.errors import UserError
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "
-"""Begins the line by which a changed script finds the files that its original sources."""
+"""The prefix of the comment linking a rewritten script to its original, so that sourced files can be found."""
 _MAX_NESTING: Final = 16
 _MAX_PASSES: Final = 256
 _COMPARISONS: Final = {f"-{name}": getattr(operator, name) for name in ("eq", "ne", "lt", "le", "gt", "ge")}
@@ -36,9 +37,11 @@ _EXPRESSIONS: Final = ("binary_expression", "unary_expression", "parenthesized_e
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A command that starts training. span: of its words in the user's script; None if another file has it.
+    """A shell command that starts training.
 
-    end: where further arguments go, which is before a final `"$@"`.
+    Attributes:
+        span: The command's byte range in the user's script, or None if it is elsewhere.
+        end: The offset for inserting arguments, before any final `"$@"`.
     """
 
     words: list[Word]
@@ -48,7 +51,11 @@ class Launch:
 
 @dataclass(slots=True)
 class Reading:
-    """What following a script found. guesses: the text of each guessed condition, by its place."""
+    """The result of statically interpreting a shell script.
+
+    Attributes:
+        guesses: The text of each condition whose value was assumed, by source location.
+    """
 
     launches: list[Launch] = field(default_factory=list)
     guesses: dict[str, str] = field(default_factory=dict)
@@ -60,11 +67,11 @@ class Reading:
 
 
 class _Jump(Exception):
-    """`return`, `break` or `continue`, with the status that it leaves and the loops that it ends."""
+    """A shell `return`, `break` or `continue`, with its exit status and the number of loops to exit."""
 
 
 def folders_of(path: Path, text: str) -> list[Path]:
-    """Return the folders in which the files that a script names are looked for."""
+    """Return the directories to search for the files that a script references."""
     origin = re.search(f"^{re.escape(ORIGIN_MARK)}(.+)$", text, re.M)
     homes = [path.parent, *([Path(origin[1]).parent] if origin else [])]
     entered = re.findall(r"""(?m)(?:^\s*cd +|PYTHONPATH=)["']?(?:\S*[$)}]\w*"?/)?(\w[\w./-]{0,200})""", text)
@@ -78,7 +85,14 @@ def follow(
     is_launch: Callable[[Sequence[Word]], bool],
     flipped: Collection[str] = (),
 ) -> Reading:
-    """Follow the script. flipped: the places of guesses that are taken as true. Raises UserError."""
+    """Interpret a shell script statically to find the commands that launch training.
+
+    Args:
+        flipped: The source locations of undecidable conditions to assume true instead of false.
+
+    Raises:
+        UserError: If the script cannot be interpreted, for example because it recurses forever.
+    """
     shell = _Shell(Code(text, path, is_main=True), pinned, is_launch, flipped, folders_of(path, text))
     try:
         shell.run_code(shell.code)
@@ -110,7 +124,7 @@ class _Shell(Expander):
         self._functions: dict[str, tuple[Code, Node]] = {}
         self._locals: list[dict[str, list[Word] | None]] = []
         self._depth, self._exported = 0, {"@", "IFS", ANY}
-        self._typed: set[str] = set()  # with an attribute that changes what is assigned to them
+        self._typed: set[str] = set()  # Variables whose attributes transform assigned values.
         self._texts: dict[str, str] = {}
 
     def _keep(self, text: str, node: Node) -> None:
@@ -118,7 +132,10 @@ class _Shell(Expander):
             self._texts[self.code.place(node)] = text
 
     def run_texts(self) -> None:
-        """Without a launch, look for one in the strings and here-documents that go to a scheduler or a terminal."""
+        """Search the script's strings and here-documents for a launch command, if none was found yet.
+
+        Scripts pass such text to a scheduler or terminal.
+        """
         for place, text in reversed(list(self._texts.items())):
             if not self.reading.launches:
                 self.run_code(Code(text, self.code.path, place=place))
@@ -128,7 +145,7 @@ class _Shell(Expander):
     def run_code(
         self, code: Code, node: Node | None = None, arguments: list[Word] | None = None
     ) -> bool | None:
-        """Follow a file or a function's body, with these positional arguments."""
+        """Interpret a script or function body with the given positional arguments."""
         outer, before = self.code, self.variables.get("@", [])
         if self._depth > _MAX_NESTING:
             raise UserError(
@@ -166,7 +183,10 @@ class _Shell(Expander):
 
     @contextmanager
     def _process(self, *, is_script: bool = False) -> Iterator[None]:
-        """Undo what another process assigns and defines. One that runs a script gets only exported variables."""
+        """Emulate a subprocess by discarding its variables and functions on exit.
+
+        With `is_script`, it inherits only exported variables.
+        """
         before = dict(self.variables), dict(self._functions), set(self._exported)
         if is_script and "-a" not in self._exported:
             self.variables = {name: words for name, words in self.variables.items() if name in self._exported}
@@ -175,7 +195,7 @@ class _Shell(Expander):
         self.variables, self._functions, self._exported = before
 
     def _run(self, node: Node) -> bool | None:
-        """Follow one statement, and return whether it succeeds; None if that needs execution."""
+        """Interpret a statement and return whether it succeeds, or None if that is unknown."""
         self.count_step(node)
         if node.type == "ERROR" and self.code.is_main:
             self._note(f"{self.code.place(node)} is not valid shell, and was read as far as possible")
@@ -203,7 +223,7 @@ class _Shell(Expander):
                 self._keep(self.expanded(each), each)
         if body is None or body.type != "command":
             return self._run(body) if body else None
-        # The grammar takes the words that follow a redirection for further targets of it.
+        # The grammar parses the words after a redirection as additional targets of it.
         redirects = node.children_by_field_name("redirect")
         later = [word for each in redirects for word in each.children_by_field_name("destination")[1:]]
         return self._on_command(body, later)
@@ -244,7 +264,11 @@ class _Shell(Expander):
         return glob.escape(self.value(node)) if node.type.endswith("string") else self.value(node)
 
     def _loop(self, node: Node, passes: Iterator[bool | None]) -> None:
-        """Follow a loop. passes: yields True before each, or None if the further ones are not known."""
+        """Interpret a shell loop.
+
+        Args:
+            passes: Yields before each iteration: True, or a falsy value if further iterations are unknown.
+        """
         before, num_launches = dict(self.variables), len(self.reading.launches)
         for count, is_known in enumerate(passes):
             try:
@@ -284,7 +308,7 @@ class _Shell(Expander):
     def _on_while_statement(self, node: Node) -> None:
         def passes() -> Iterator[bool]:
             before, last = None, node.children[0].type == "until"
-            while self.variables != before:  # otherwise it waits for something outside the script
+            while self.variables != before:  # Otherwise the loop waits for something outside the script.
                 before = dict(self.variables)
                 if (status := self._all(node.children_by_field_name("condition"))) is last:
                     return
@@ -333,7 +357,8 @@ class _Shell(Expander):
                 self.assign(quoted[1], [Word(quoted[2], self.code.place(each))])
             elif not name:
                 self._note(f"the `{kind}` at {self.code.place(node)} is taken to set nothing")
-        if "n" in options and kind != "export":  # an assignment would go to the variable that it names
+        # A nameref: assignments would go to the variable it refers to.
+        if "n" in options and kind != "export":
             self._note(f"the reference at {self.code.place(node)} is not followed")
         return True
 
@@ -350,7 +375,7 @@ class _Shell(Expander):
             is_pattern = has_patterns and words[-1:] in (["="], ["=="], ["!="])
             text = self._pattern(each) if is_pattern else self.value(each)
             if has_patterns or self.known(text) != "" or not each.type.endswith("expansion"):
-                words.append(text)  # in single brackets, an empty variable without quotes leaves no word
+                words.append(text)  # In single brackets, an unquoted empty variable produces no word.
         return self._test(words, has_patterns)
 
     def _test(self, words: list[str], has_patterns: bool) -> bool | None:
@@ -373,7 +398,10 @@ class _Shell(Expander):
         return _compare([self.known(word) for word in words], has_patterns)
 
     def substitute(self, node: Node) -> str | None:
-        """Read text commands on known values, and `$(probe && echo a || echo b)`, whose probe is a guess."""
+        """Evaluate a command substitution, or return None if its output is unknown.
+
+        Supports text commands on known values, and `$(probe && echo a || echo b)` with a guessed probe.
+        """
         inner = node.named_children[0] if len(node.named_children) == 1 else node
         commands = inner.named_children if inner.type == "pipeline" else [inner]
         if all(each.type == "command" for each in commands):
@@ -396,7 +424,7 @@ class _Shell(Expander):
         return match[2] if self._decide(self._run(probe), probe) else match[3]
 
     def _output(self, name: str, words: list[str], given: str, node: Node) -> str | None:
-        """Return what a command prints for this input, if it counts, computes or takes a name apart."""
+        """Emulate simple uses of `echo`, `expr`, `bc`, `basename`, `tr`, `wc` and `awk` on stdin `given`."""
         match name, "".join(words):
             case "echo", _ if not "".join(words[:1]).startswith("-"):
                 return " ".join(words) + "\n"
@@ -440,7 +468,7 @@ class _Shell(Expander):
         if self._is_launch(finished := [self.finished(word) for word in words]):
             self._add_launch(node, nodes, words)
         elif self.code.inline_at and self.known(name) is None and not _ENVIRONMENTS.search(finished[0].text):
-            self.variables = {"@": self.variables["@"], ANY: words[:1]}  # as after `eval "$(program)"`
+            self.variables = {"@": self.variables["@"], ANY: words[:1]}  # Treat it like `eval "$(program)"`.
         elif (text := max((word.text for word in words), key=len)).count(" ") > 2:
             self._keep(text, node)
         elif re.match(r"\+*[\w.]+\.\w+=|--\w", name) and self.reading.launches and not self.reading.warnings:
@@ -450,7 +478,7 @@ class _Shell(Expander):
         return None
 
     def _assign_by_command(self, node: Node, name: str, words: list[Word]) -> bool | None:
-        """Follow a built-in command that sets variables. What `read` or `printf -v` would give them is not known."""
+        """Interpret a builtin that sets variables. Those set by `read` or `printf -v` become unknown."""
         texts = [word.text for word in words]
         if name == "getopts" and not self.lookup("@"):
             return False
@@ -473,7 +501,10 @@ class _Shell(Expander):
 
     @contextmanager
     def _scope(self, node: Node, wrappers: Sequence[Word] = (), *, is_call: bool = False) -> Iterator[None]:
-        """Hold the assignments in front of a command or after `env` in wrappers, and the locals of a call."""
+        """Temporarily apply a command's `VAR=value` prefixes, including those after `env`.
+
+        With `is_call`, also open a scope for local variables.
+        """
         outer, before = self._locals, dict(self.variables)
         for each in node.children:
             if each.type == "variable_assignment":
@@ -492,13 +523,13 @@ class _Shell(Expander):
         return locate(self.finished(word).text, [self.code.path.parent, *self._folders])
 
     def _follow_other_code(self, node: Node, words: list[Word]) -> bool:
-        """Follow `source`, `bash FILE`, `bash -c`, `eval` and `sbatch ray.sub`; return whether this is one."""
+        """Interpret `source`, `bash FILE`, `bash -c`, `eval` or `sbatch ray.sub`; return whether it matched."""
         texts, place = [word.text for word in words], self.code.place(node)
         shell = next((i for i, text in enumerate(texts[:-1]) if re.fullmatch(r"(.*/)?(ba|z)?sh", text)), None)
         inline = " ".join(texts[1:]) if texts[0] == "eval" else None
         if shell is not None and re.fullmatch(r"-\w*c", texts[shell + 1]):
             inline = "".join(texts[shell + 2 : shell + 3])
-        if texts[0] == "sbatch" and texts[-1].endswith("ray.sub"):  # NeMo RL's launcher runs $COMMAND
+        if texts[0] == "sbatch" and texts[-1].endswith("ray.sub"):  # NeMo RL's launcher runs $COMMAND.
             with self._scope(node):
                 inline = " ".join(self.finished(word).text for word in self.lookup("COMMAND") or [])
         if inline is not None:
@@ -542,7 +573,7 @@ class _Shell(Expander):
 
 
 def _leaves(nodes: Sequence[Node]) -> Iterator[Node]:
-    """Yield the words of a test. The grammar's own grouping of them ignores precedence."""
+    """Flatten a shell test expression into words, because the grammar's grouping ignores precedence."""
     for node in nodes:
         if node.type in _EXPRESSIONS:
             yield from _leaves(node.children)

@@ -1,7 +1,7 @@
-"""Finds the values that the text of a Python program decides. Nothing is imported or executed.
+"""Static evaluation of the values in a Python program, without importing or running it.
 
-A variable has a value if it is bound once, or only by the statements of one block. An object keeps the fields that no
-use of it could change. No branch or loop is followed, and any other value is `Open`.
+A variable resolves if it is bound once, or only within one block. An object keeps the fields that no use of
+it could change. Branches and loops are not followed, and all other values are `Open` (unknown).
 """
 
 import argparse
@@ -15,12 +15,12 @@ from typing import Any, Final, NoReturn
 
 Fields = dict[str, Any]
 REST: Final = "**"
-"""In `Fields`, the key of what may give further fields."""
+"""The key in a `Fields` dict for an expression that may supply additional, unknown fields."""
 _READERS: Final = (
     r"(trl|transformers|peft|unsloth|datasets|wandb|json|pprint)\..*|print|len|str|hasattr|getattr|"
     r".*\.(info|debug|warning|print|get|items|to_dict|asdict|add_argument(_group)?|parse_args)"
 )
-"""Matches the functions and methods that leave their arguments and their owner alone."""
+"""A regex for functions and methods that mutate neither their arguments nor their receiver."""
 _OPERATORS: Final = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _REPEATING: Final = (*_FUNCTIONS, ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
@@ -31,11 +31,11 @@ _TYPES: Final = {"int": int, "float": float, "str": str}
 
 
 class Open(ast.expr):
-    """A value that the text does not decide, at the line where reading stopped."""
+    """An AST placeholder for a value that cannot be determined statically, located where analysis stopped."""
 
 
 def left_open(node: ast.AST) -> Open:
-    """Return an open value at the line of a node."""
+    """Return an unknown-value placeholder with the source location of `node`."""
     return ast.copy_location(Open(), node)
 
 
@@ -45,7 +45,10 @@ class _Parser(argparse.ArgumentParser):
 
 
 class Values:
-    """One program, with the arguments of its command. A method raises RecursionError for a circular value."""
+    """A static evaluator for one Python program and its command-line arguments.
+
+    Methods raise `RecursionError` for circularly defined values.
+    """
 
     def __init__(self, tree: ast.Module, command: Sequence[str]) -> None:
         self._command, self.nodes = command, list[Any](ast.walk(tree))
@@ -68,7 +71,7 @@ class Values:
         return [node, *self._path(self._parents.get(node))] if node else []
 
     def _scopes(self, node: ast.AST) -> list[ast.AST | None]:
-        """Return the functions around a node, from the inside, and None for the module."""
+        """Return the functions enclosing a node, innermost first, followed by None for module scope."""
         path = self._path(node)[1:]
         is_default = any(isinstance(each, ast.arguments) for each in path) and not isinstance(node, ast.arg)
         return [*(each for each in path if isinstance(each, _FUNCTIONS)), None][is_default:]
@@ -77,12 +80,15 @@ class Values:
         return next(filter(None, (self._bound[scope, node.id] for scope in self._scopes(node))), [])
 
     def calls(self, pattern: str) -> list[ast.Call]:
-        """Return the calls whose imported or written name ends with a match."""
+        """Return the calls whose function name, as imported or as written, ends with the regex `pattern`."""
         names = {each: f"{self.name(each.func)} {getattr(each.func, 'id', '')}" for each in self._calls}
         return [each for each, name in names.items() if re.search(rf"\b({pattern})( |$)", name)]
 
     def name(self, node: ast.AST) -> str:
-        """Return an imported name such as `trl.GRPOConfig`, also for a trainer that only overrides methods."""
+        """Return the qualified name that a node refers to, such as `trl.GRPOConfig`, or "".
+
+        A trainer subclass without its own `__init__` resolves to its base class.
+        """
         match node := self.origin(node):
             case ast.alias(name):
                 return f"{getattr(self._parents[node], 'module', None) or ''}.{name}".lstrip(".")
@@ -94,7 +100,7 @@ class Values:
                 return node.id if isinstance(node, ast.Name) and not _bound_names(node) else ""
 
     def value(self, node: ast.AST) -> Any:
-        """Return a literal, or arithmetic on whole numbers; else `Open`."""
+        """Evaluate a literal or integer arithmetic, returning an `Open` placeholder for anything else."""
         made: Any = self.origin(node)
         if isinstance(made, ast.BinOp) and type(made.op) in _OPERATORS:
             a, b = self.value(made.left), self.value(made.right)
@@ -107,11 +113,12 @@ class Values:
         return left_open(made) if isinstance(value, list | dict | set) and self.changes(made) else value
 
     def origin(self, node: ast.AST) -> ast.AST:
-        """Return the expression, import or definition that makes a node's value."""
+        """Trace a node back to the expression, import or definition that produces its value."""
         match node, self._parents.get(node):
             case ast.Name(ctx=ast.Load()), _ if bindings := self._bindings(node):
                 return self.origin(self._binding(node, bindings))
-            case ast.Name(ctx=ast.Store()), ast.Tuple([first, _]) as pair if first is node:  # Unsloth's model
+            # Unsloth's `model, tokenizer = ...`.
+            case ast.Name(ctx=ast.Store()), ast.Tuple([first, _]) as pair if first is node:
                 given: Any = getattr(self._parents[pair], "value", node)
                 is_load = isinstance(given, ast.Call) and self.name(given.func).endswith("from_pretrained")
                 return given if is_load else node
@@ -141,7 +148,11 @@ class Values:
         return self.may_repeat(call) if (call := self._only_call(outer)) else outer is not None
 
     def _binding(self, node: ast.Name, bindings: list[Any]) -> ast.AST:
-        """Return a variable's only binding, or the last before this use if one block has them all and the use."""
+        """Return the binding that reaches this use of a variable, or `Open` if it is ambiguous.
+
+        With several bindings, the last one before the use wins, provided that one block contains them all and
+        the use.
+        """
         if all(isinstance(each, ast.alias) and each.name == bindings[0].name for each in bindings):
             return bindings[0]
         is_global = isinstance(bindings[0], ast.Name) and self._scopes(bindings[0]) == [None]
@@ -166,7 +177,7 @@ class Values:
         return next(part for _, part in parts if isinstance(part, list) and statement in part)
 
     def _only_call(self, function: Any) -> ast.Call | None:
-        """Return the call of a function without decorators, if that is its only use."""
+        """Return the call to an undecorated function if that is the function's only use, or else None."""
         if isinstance(function, ast.FunctionDef) and not function.decorator_list:
             match [(each, self._parents[each]) for each in self._reads[function]]:
                 case [(name, ast.Call(called) as call)] if called is name and self.origin(name) is function:
@@ -174,14 +185,14 @@ class Values:
         return None
 
     def keywords(self, call: ast.Call) -> Fields:
-        """Return the keyword arguments of a call, with those of each `**`."""
+        """Return a call's keyword arguments, expanding any `**` arguments."""
         found: Fields = {}
         for each in call.keywords:
             found |= {each.arg: each.value} if each.arg else self.fields(each.value)
         return found
 
     def fields(self, node: ast.AST) -> Fields:
-        """Return the fields of a dictionary, a configuration or the parsed options."""
+        """Return the fields of a dict, config object or argparse namespace as AST nodes, by name."""
         initial = self._initial(made := self.origin(node))
         found = {REST: left_open(made)} if initial is None else initial
         changed: Fields = {}
@@ -191,7 +202,10 @@ class Values:
         return (dict.fromkeys(found, changed[REST]) if REST in changed else found) | changed
 
     def _stored(self, change: Any, made: ast.AST) -> ast.AST | None:
-        """Return the value of an assignment to a field, if only such assignments precede it in the object's block."""
+        """Return the value that an `obj.field = value` statement stores, or None if it is uncertain.
+
+        The statement must be in the block that creates the object, and only such assignments may precede it.
+        """
         match statement := self._parents[change], self._parents.get(made):
             case ast.Assign(_, value), ast.Assign([name]) as start if _field(change) != REST:
                 earlier = [self._parents[each] for each in self._reads[name] if each.lineno <= change.lineno]
@@ -201,7 +215,7 @@ class Values:
                 return None
 
     def _initial(self, made: ast.AST) -> Fields | None:
-        """Return the fields with which an object begins; None if it is of an unknown kind."""
+        """Return an object's fields at construction, or None if its type is unsupported."""
         match made:
             case ast.Dict(keys, items) if all(isinstance(each, ast.Constant) for each in keys):
                 return {str(self.value(key)): item for key, item in zip(keys, items, strict=True) if key}
@@ -213,7 +227,7 @@ class Values:
                 return None
 
     def _options(self, made: ast.AST) -> Fields | None:
-        """Parse the command as the program's only parser would. A default stays the expression that it is."""
+        """Parse the command line as the program's only argparse parser would, leaving defaults unevaluated."""
         parser, methods = _Parser(add_help=False), [each.attr for each in self.attributes]
         if not isinstance(made, ast.Call) or self.name(made.func) != "argparse.ArgumentParser":
             return None
@@ -234,16 +248,17 @@ class Values:
         return {key: each if isinstance(each, ast.AST) else plain(each) for key, each in options.items()}
 
     def changes(self, node: ast.AST) -> list[ast.AST]:
-        """Return what may change an object, wherever it goes from this node."""
+        """Return the AST nodes that may mutate the object at `node`, following its aliases."""
         if isinstance(node, ast.Name | ast.arg) and _bound_names(node):
-            rivals = self._bound[self._scopes(node)[0], _bound_names(node)[0]][1:]  # `|=` changes it in place
+            # Rebinding counts as a change, since `|=` mutates in place.
+            rivals = self._bound[self._scopes(node)[0], _bound_names(node)[0]][1:]
             return rivals or [each for read in self._reads[node] for each in self.changes(read)]
         if (further := self._receivers(node)) is None:
             return [self._parents[node] if hasattr(self._parents[node], "lineno") else node]
         return [change for each in further for change in self.changes(each)]
 
     def _receivers(self, node: ast.AST) -> list[Any] | None:
-        """Return the nodes that get an object from this one; None if it may be changed here."""
+        """Return the nodes that the object at `node` flows to, or None if it may be mutated here."""
         match parent := self._parents.get(node), self._parents.get(parent):
             case ast.Assign(targets), _ if all(isinstance(each, ast.Name) for each in targets):
                 return targets
@@ -264,14 +279,15 @@ class Values:
                 if not re.fullmatch(f"{_READERS}|.*Trainer", name := self.name(function)):
                     return None
                 field = getattr(parent, "arg", "args" if name.endswith("Trainer") else "")
-                kept = [each for each in self.attributes if each.attr == field]  # the result may hold it
+                # The call's result may keep a reference to the object.
+                kept = [each for each in self.attributes if each.attr == field]
                 return [] if node in kept else kept
             case _:
                 return [] if parent is None or isinstance(parent, _LOOKING) else None
 
 
 def _parameters(call: ast.Call, function: Any) -> dict[ast.AST, ast.expr]:
-    """Return the argument of each parameter that a call names plainly."""
+    """Map a function's parameters to the explicit positional and keyword arguments of a call."""
     if function.decorator_list or function.args.posonlyargs or ast.Starred in map(type, call.args):
         return {}
     named = {each.arg: each.value for each in call.keywords}
@@ -284,7 +300,7 @@ def _converted(kind: str, place: ast.AST, text: str) -> ast.AST:
 
 
 def _field(change: ast.AST) -> str:
-    """Return the field that a change sets; `REST` if it may be any."""
+    """Return the name of the field that a mutation sets, or `REST` if it could be any field."""
     match change:
         case ast.Attribute(_, name, ast.Store()) | ast.Subscript(_, ast.Constant(str() as name), ast.Store()):
             return name
@@ -295,7 +311,7 @@ def _field(change: ast.AST) -> str:
 
 
 def _bound_names(node: ast.AST) -> list[str]:
-    """Return the names that a node binds. `*` stands for any."""
+    """Return the variable names that an AST node binds, with `*` meaning any name."""
     match node:
         case ast.Name(name, ast.Store() | ast.Del()) | ast.arg(name):
             return [name]
