@@ -1,20 +1,21 @@
-"""Tracks which pipeline owns each GPU and which one gets it next.
+"""The ledger of a shared GPU pool, which tracks each GPU's current and next owner.
 
-`recount` verifies these invariants in tests and debug runs:
+A rank is a rollout replica, and a gang is an all-or-nothing request for specific GPUs. `recount` verifies
+invariants 1 to 3 in tests and debug runs:
 
-1. Every GPU is free, or one has it: a rank that loads, serves or drains, a gang, or a pipeline on its way out.
-   It is unhealthy where that pipeline has failed.
-2. A rank has all of its GPUs or none; a gang exactly those that it asked for.
-3. What a plan gives away is promised to one, and goes to that one as soon as all of it is free. GPUs that drain are
-   free only when their memory is confirmed.
-4. What is refused, plan or request, changes nothing.
+1. Every GPU is free or has one owner: a loading, serving or draining rank, a gang, or a stopping pipeline.
+   The GPU is unhealthy if that pipeline has failed.
+2. A rank holds all of its GPUs or none. A gang holds exactly those it requested.
+3. GPUs that a plan assigns are promised to one recipient, and handed over once all are free. Draining GPUs
+   become free only when their memory is confirmed released.
+4. A rejected plan or request changes nothing.
 
 A plan is rejected unless it meets these rules:
 
-F1  A rank, or a cluster, occurs once in a plan.
-F2  A plan names pipelines, ranks and waiting gangs that exist; only engines that are built wake.
-F3  Only active or promised ranks go to sleep, only sleeping ones wake.
-F4  Who wakes or is granted gets GPUs that are free, draining or freed by the same plan, and promised to nobody else.
+F1  A rank or cluster occurs at most once.
+F2  All specified pipelines, ranks and waiting gangs exist. Only engines that are built may wake.
+F3  Only active or promised ranks go to sleep, and only sleeping ranks wake.
+F4  Assigned GPUs are free, draining or freed by the same plan, and not already promised.
 """
 
 from collections.abc import Iterator, Mapping
@@ -40,7 +41,7 @@ from libra.fleet.view import FleetPlan, FleetView, GangState, Move, PlanRefused,
 
 
 def check_plan(ledger: FleetView, plan: FleetPlan) -> None:
-    """Raises PlanRefused."""
+    """Raise `PlanRefused` if an allocation plan is invalid for the pool's current state."""
     named = [(move.pipeline_id, move.rank) for move in (*plan.sleep, *plan.wake)]
     clusters = [grant.cluster_id for grant in plan.grant]
     if len(set(named)) < len(named) or len(set(clusters)) < len(clusters):
@@ -79,7 +80,11 @@ def _take(available: GpuSet, gpus: GpuSet, taker: object) -> GpuSet:
 
 
 def check_request(ledger: FleetView, event: GpusRequested, *, released: Role | None = None) -> None:
-    """Raises UserError. released: the cluster that gives back its GPUs in the same breath."""
+    """Raise `UserError` if a pipeline's GPU request is invalid.
+
+    Args:
+        released: A role that releases its GPUs atomically with this request.
+    """
     what = f"request of {event.pipeline_id}_{event.role}"
     pipeline = ledger.pipelines.get(event.pipeline_id)
     if pipeline is None:
@@ -104,7 +109,7 @@ def check_request(ledger: FleetView, event: GpusRequested, *, released: Role | N
 
 
 def check_release(ledger: FleetView, event: GpusReleased) -> None:
-    """Raises UserError."""
+    """Raise `UserError` if a GPU release, or the request chained to it, is invalid."""
     what = f"release of {event.pipeline_id}_{event.role}"
     gang = ledger.gangs.get(cluster_id(event.pipeline_id, event.role))
     if gang is None:
@@ -124,7 +129,10 @@ Commands: TypeAlias = list[Command]
 
 
 class Ledger:
-    """See the module; as a view, `libra.fleet.view.FleetView`. now_s: kept by whoever calls."""
+    """The mutable record of which pipeline holds, or is promised, each GPU of a shared pool.
+
+    Allocators read it as a `libra.fleet.view.FleetView`. The caller keeps `now_s` up to date.
+    """
 
     def __init__(self, num_gpus: int, move_timeout_s: float = inf) -> None:
         self.now_s = 0.0
@@ -136,23 +144,23 @@ class Ledger:
         self.unhealthy: GpuSet = NO_GPUS
         self.pipelines: dict[str, Pipeline] = {}
         self.gangs: dict[str, Gang] = {}
-        self.leaving: dict[str, GpuSet] = {}  # what those still have that were told to stop
+        self.leaving: dict[str, GpuSet] = {}  # GPUs still held by stopping pipelines.
         self.news = self.revision = 0
         self._move_timeout_s = move_timeout_s
-        self._promises: dict[str | tuple[str, int], Gang | Rank] = {}  # in the order in which they were given
-        self._moving: dict[tuple[str, int], Rank] = {}  # told to wake or sleep, and not done
+        self._promises: dict[str | tuple[str, int], Gang | Rank] = {}  # Oldest first.
+        self._moving: dict[tuple[str, int], Rank] = {}  # Ranks with an unacknowledged wake or sleep command.
         self._epoch = 0
         self.arrears = Arrears(self)
 
     @property
     def owed_gpu_s(self) -> Mapping[str, float]:
-        """See `FleetView`."""
+        """Each pipeline's fair-share deficit, in GPU-seconds."""
         return self.arrears.owed_gpu_s(self.now_s)
 
     # Plans
 
     def apply(self, plan: FleetPlan) -> Commands:
-        """Put a plan into force: all of it, or none. Raises PlanRefused."""
+        """Apply an allocation plan atomically and return the commands to send, or raise `PlanRefused`."""
         check_plan(self, plan)
         if plan:
             self.news, self.revision = 0, self.revision + 1
@@ -178,7 +186,7 @@ class Ledger:
         return commands + self.keep_promises()
 
     def keep_promises(self) -> Commands:
-        """Hand over what is free by now, to whom it was promised."""
+        """Hand promised GPUs that have become free to their recipients, and return the commands to send."""
         commands: Commands = []
         for key, taker in list(self._promises.items()) if self.promised & self.free else ():
             if taker.gpus & self.free != taker.gpus:
@@ -222,11 +230,11 @@ class Ledger:
     # Ranks
 
     def rank_asleep(self, event: RankAsleep) -> bool:
-        """Its GPUs are free. False: too late, and without effect."""
+        """Mark a rollout replica as asleep and free its GPUs. Return False and do nothing if `event` is stale."""
         return self._answered(event, RankState.DRAINING, RankState.ASLEEP)
 
     def rank_awake(self, event: RankAwake) -> bool:
-        """It serves. False: too late, and without effect."""
+        """Mark a rollout replica as serving. Return False and do nothing if `event` is stale."""
         return self._answered(event, RankState.LOADING, RankState.ACTIVE)
 
     def _answered(self, event: RankAsleep | RankAwake, before: RankState, after: RankState) -> bool:
@@ -243,19 +251,19 @@ class Ledger:
         return True
 
     def overdue(self) -> Iterator[tuple[str, int]]:
-        """Ranks that should have answered by now: pipeline and rank."""
+        """Yield (pipeline id, rank) for each replica that has missed its deadline to wake or sleep."""
         return (key for key, rank in self._moving.items() if rank.deadline_s <= self.now_s)
 
     @property
     def next_deadline_s(self) -> float:
-        """Of a rank that has been told something; infinite where none has."""
-        # All have equally long, so the one that was told first is due first.
+        """The earliest deadline of a pending wake or sleep command, or infinity if there is none."""
+        # All commands have the same timeout, so the oldest expires first.
         return next(iter(self._moving.values())).deadline_s if self._moving else inf
 
     # Gangs
 
     def request(self, event: GpusRequested) -> Commands:
-        """A cluster waits for its GPUs from now on. One that has them already is told so again. Raises UserError."""
+        """Queue a GPU request, or repeat the grant if already held. Raise `UserError` if it is invalid."""
         check_request(self, event)
         cluster = cluster_id(event.pipeline_id, event.role)
         known = self.gangs.get(cluster)
@@ -268,7 +276,7 @@ class Ledger:
         return []
 
     def release(self, event: GpusReleased) -> Commands:
-        """A cluster has given back its GPUs, and asks for others where the event says so. Raises UserError."""
+        """Free a role's GPUs and queue any follow-up request. Raise `UserError` if either is invalid."""
         check_release(self, event)
         self._forget(self.gangs[cluster_id(event.pipeline_id, event.role)])
         if event.role is Role.ACTOR_INFER:
@@ -276,7 +284,7 @@ class Ledger:
         return [] if event.then is None else self.request(event.then)
 
     def cancel(self, pipeline_id: str, role: Role) -> None:
-        """Nobody waits for these GPUs any more, or uses them. Raises UserError where nobody ever did."""
+        """Cancel a role's GPU request and free any GPUs it holds. Raise `UserError` if there is no request."""
         gang = self.gangs.get(cluster_id(pipeline_id, role))
         if gang is None:
             raise UserError(f"cancel {pipeline_id}_{role}: it has asked for no GPUs")
@@ -289,10 +297,14 @@ class Ledger:
             self.free |= gang.gpus
         del self.gangs[gang.cluster_id]
 
-    # Pipelines that leave
+    # Stopping pipelines
 
     def leave(self, pipeline_id: str) -> None:
-        """A pipeline was told to stop. What it has stays its own until `left`; what was promised of it is not."""
+        """Start removing a pipeline that was ordered to stop.
+
+        It keeps its GPUs until `left` is called. Promises to it, and promises of its GPUs to others, are
+        revoked.
+        """
         pipeline = self.pipelines[pipeline_id]
         for key, taker in list(self._promises.items()):
             if isinstance(taker, Rank) and key[0] == pipeline_id:
@@ -315,11 +327,11 @@ class Ledger:
                 self._take_back(key, taker)
 
     def quarantine(self, pipeline_id: str) -> None:
-        """One that is leaving has failed: what it has is unhealthy until `left`."""
+        """Mark the GPUs of a failed, stopping pipeline as unhealthy until `left` is called."""
         self.unhealthy |= self.leaving.get(pipeline_id, NO_GPUS)
 
     def left(self, pipeline_id: str) -> None:
-        """All of its GPUs are free. No effect where nobody of that name was leaving."""
+        """Free all GPUs of a pipeline that has finished stopping. Do nothing if it was not stopping."""
         gpus = self.leaving.pop(pipeline_id, NO_GPUS)
         self.free |= gpus
         self.stopping &= ~gpus
@@ -328,7 +340,7 @@ class Ledger:
     # Checks
 
     def recount(self) -> None:
-        """Check guarantees 1 to 3, and what pipelines keep of their ranks, from scratch. Raises AssertionError."""
+        """Recompute GPU ownership, promises and replica states from scratch, and assert they are consistent."""
         for pipeline in self.pipelines.values():
             pipeline.recount()
         owners = [(f"{name} rank {rank.index}", rank.gpus) for name, pipeline in self.pipelines.items()

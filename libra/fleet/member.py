@@ -1,13 +1,14 @@
-"""The rollout and training loops of one pipeline in a pool, and a callback-based runner for them.
+"""The rollout and training loops of one pipeline in a shared GPU pool, and a callback-based runner.
 
-The loops are generators that yield operations: `Get`, `Tell`, `Do` and `Until`. A runner performs each one or throws
-its error into the generator, so ordering and clean-up are plain Python and need no backend to test. `max_lag + 1`
-instances of `rollouts` run concurrently, at most `max_lag` steps ahead of `training`:
+The loops are generators that yield operations: `Get`, `Tell`, `Do` and `Until`. A runner performs each
+operation or throws its error into the generator, so ordering and cleanup are plain Python and testable
+without a backend. `max_lag + 1` instances of `rollouts` run concurrently, at most `max_lag` steps ahead of
+`training`, whose steps are:
 
-    get GPUs -> train -> (save) -> publish: weights to host memory, trainer asleep -> sync engines awake -> release
+    get GPUs -> train -> (save) -> publish weights and offload trainer -> sync awake engines -> release
 
-Demand is reported before a rollout is dispatched. The trainer's GPUs are released exactly once, also after a failure
-or cancellation. Engines serve only published versions.
+Demand is reported before a rollout is dispatched. The trainer's GPUs are released exactly once, even after a
+failure or cancellation. Engines serve only published versions.
 """
 
 from collections.abc import Callable, Generator
@@ -22,10 +23,12 @@ from libra.fleet.names import Priority, Role
 
 
 class Work(Word):
-    """What a pipeline's own world does when told to.
+    """The kinds of work that a pipeline's loops ask its backend to perform.
 
-    PUBLISH ends with the weights in host memory and the trainer asleep, its GPUs confirmed free. SYNC sends the
-    version published last to the ranks that are awake. ROLLOUT ends when all trajectories of that rollout are there.
+    Attributes:
+        ROLLOUT: Wait for all trajectories of a rollout.
+        PUBLISH: Copy the weights to host memory, put the trainer to sleep and confirm its GPUs are free.
+        SYNC: Send the latest published weights to the awake replicas.
     """
 
     BUILD_TRAINER = "build_trainer"
@@ -40,7 +43,11 @@ class Work(Word):
 
 @value
 class Do:
-    """Ends with the work; throws what went wrong. step: rollout or train step that it belongs to; -1 at the start."""
+    """An operation that runs `work` on the backend and throws any error into the yielding generator.
+
+    Attributes:
+        step: The rollout or train step that the work belongs to, or -1 during startup.
+    """
 
     work: Work
     step: int = -1
@@ -48,8 +55,10 @@ class Do:
 
 @value
 class Get:
-    """GPUs of a cluster. Whoever runs this cancels the request when the generator is cancelled at it; a grant that is
-    on its way then goes back as well.
+    """An operation that requests GPUs from the pool and waits for the grant.
+
+    If the generator is cancelled meanwhile, its runner must cancel the request and return any grant in
+    flight.
     """
 
     request: ev.GpusRequested
@@ -57,14 +66,14 @@ class Get:
 
 @value
 class Tell:
-    """An event for the pool; throws UserError if that refuses it."""
+    """An operation that sends an event to the GPU pool, and throws `UserError` if it is rejected."""
 
     event: ev.FleetEvent
 
 
 @value
 class Until:
-    """Goes on when the condition holds. It changes only by other operations of this pipeline."""
+    """An operation that waits for a condition, which only this pipeline's other operations may change."""
 
     condition: Callable[[], bool]
 
@@ -74,14 +83,19 @@ Steps: TypeAlias = Generator[Operation, Any, None]
 
 
 class Cancelled(BaseException):
-    """Thrown into a generator whose pipeline is stopped. Not an error: it ends by the same clean-up."""
+    """The exception thrown into a stopped pipeline's generators. It triggers cleanup but is not an error."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoopConfig:
-    """num_rollouts: ids start_rollout .. num_rollouts - 1. trajectories: of one rollout, and of the step that trains
-    on it. gpu_s_each: GPU-seconds that a trajectory is expected to take. max_lag: steps that a rollout may be ahead
-    of the trainer when it begins; 0: on policy. save_interval: steps between checkpoints; 0: none.
+    """The settings of a pipeline's rollout and training loops.
+
+    Attributes:
+        num_rollouts: The exclusive upper bound of rollout ids, which begin at `start_rollout`.
+        trajectories: The batch size of each rollout and its train step.
+        gpu_s_each: The expected GPU-seconds per trajectory.
+        max_lag: How many steps ahead of the trainer a rollout may start. 0 is on-policy.
+        save_interval: The steps between checkpoints, or 0 for none.
     """
 
     num_rollouts: int
@@ -93,16 +107,19 @@ class LoopConfig:
 
 
 class Member:
-    """See the module. Method names follow the control plane whose drivers are to run here."""
+    """The rollout and training loops of one pipeline in a shared GPU pool, written as generators.
+
+    Method names match the external control plane whose drivers are meant to run on this pool.
+    """
 
     def __init__(self, pipeline_id: str, config: LoopConfig) -> None:
         self.pipeline_id = pipeline_id
         self.config = config
         self.num_at_once = config.max_lag + 1
-        """Rollouts that may be under way together, so many generators `rollouts` there are."""
+        """The maximum number of concurrent rollouts, and so the number of `rollouts` generators to run."""
         self._next_rollout = config.start_rollout
         self.rolled_out: set[int] = set()
-        """Rollouts that nobody has trained on yet."""
+        """The ids of finished rollouts that have not been trained on yet."""
         self._open: set[int] = set()
         self.num_trained = config.start_rollout
         self.published_step = -1
@@ -112,7 +129,7 @@ class Member:
     # The two loops
 
     def rollouts(self) -> Steps:
-        """One rollout after another: the next that nobody has taken."""
+        """Yield the operations of the rollout loop, which repeatedly runs the next unclaimed rollout."""
         config = self.config
         while (rollout_id := self._next_rollout) < config.num_rollouts:
             self._next_rollout += 1
@@ -127,7 +144,7 @@ class Member:
             self.rolled_out.add(rollout_id)
 
     def training(self) -> Steps:
-        """One step after another, each on the rollout of its number."""
+        """Yield the operations of the training loop, in which step N trains on rollout N."""
         config = self.config
         for step in range(config.start_rollout, config.num_rollouts):
             yield Until(lambda step=step: step in self.rolled_out)
@@ -138,16 +155,16 @@ class Member:
                 if config.save_interval and (step + 1) % config.save_interval == 0:
                     yield Do(Work.SAVE, step)
             except BaseException:
-                with suppress(Exception):  # the first error is the one to hear of
+                with suppress(Exception):  # Do not mask the original error.
                     yield from self.release_train_only(step)
                 raise
             yield from self.after_training(step)
             self.num_trained = step + 1
 
-    # Its parts
+    # Stages of the loops
 
     def initialize_pipeline(self) -> Steps:
-        """Trainer and engines are built, one after the other, and left asleep."""
+        """Build the trainer and then the rollout engines, leaving both asleep."""
         yield from self._build(Role.ACTOR_TRAIN, Work.BUILD_TRAINER, Work.PUBLISH)
         yield from self._build(Role.ACTOR_INFER, Work.BUILD_ENGINES)
 
@@ -158,18 +175,22 @@ class Member:
         yield Tell(ev.GpusReleased(self.pipeline_id, role))
 
     def signal_rollout_demand(self, rollout_id: int, target: int) -> Steps:
-        """Before a rollout is dispatched: its engines may all be asleep. target: with what others still lack."""
+        """Notify the pool of a rollout before dispatching it, since all engines may be asleep.
+
+        Args:
+            target: The trajectories needed, including those of other unfinished rollouts.
+        """
         self._last_opened = rollout_id
         yield Tell(ev.DemandOpened(self.pipeline_id, rollout_id, target, self.config.gpu_s_each))
 
     def before_training(self, step: int) -> Steps:
-        """Ends when the trainer's GPUs are its own."""
+        """Request the trainer's GPUs and wait until they are granted."""
         del step
         yield Get(ev.GpusRequested(self.pipeline_id, Role.ACTOR_TRAIN, Priority.ACTOR_TRAINING))
         self._has_train_gpus = True
 
     def after_training(self, step: int) -> Steps:
-        """New weights are published, engines that are awake have them, and the GPUs are given back in any case."""
+        """Publish the new weights and sync the awake engines, then release the trainer's GPUs even on failure."""
         try:
             yield Do(Work.PUBLISH, step)
             self.published_step = step
@@ -178,49 +199,51 @@ class Member:
             yield from self.release_train_only(step)
 
     def release_train_only(self, step: int) -> Steps:
-        """Give back the trainer's GPUs and publish nothing. No effect where it has none."""
+        """Release the trainer's GPUs, if it holds any, without publishing weights."""
         del step
         if self._has_train_gpus:
             self._has_train_gpus = False
             yield Tell(ev.GpusReleased(self.pipeline_id, Role.ACTOR_TRAIN))
 
     def shutdown_hard(self, reason: str = "shut down") -> Steps:
-        """The pool takes back everything: requests, demand, ranks. Also where a loop is stuck."""
+        """Close the pipeline, even if a loop is stuck, so the pool drops its requests, demand and replicas."""
         yield Tell(ev.PipelineClosed(self.pipeline_id, reason))
 
 
 Ended: TypeAlias = Callable[[BaseException | None], None]
-"""Told once that an operation has ended: None, or what went wrong."""
+"""A completion callback, called once with an operation's error, or with None on success."""
 
 
 class Running:
-    """One generator on its way.
+    """A callback-based runner that performs each operation yielded by one generator.
 
-    perform: begins an operation, and calls its second argument when that has ended, at once or later; or it raises.
-    ended: called when the generator is done, with what it raised.
+    Args:
+        perform: Starts an operation, and either raises or calls its second argument on completion, possibly
+            synchronously.
+        ended: Called when the generator finishes, with its exception or None.
     """
 
     def __init__(self, steps: Steps, perform: Callable[[Operation, Ended], None], ended: Ended) -> None:
         self._steps = steps
         self._perform = perform
         self._ended = ended
-        self._turn = 0  # counts operations: an old one that ends after a cancellation is not heard
+        self._turn = 0  # Numbers the operations, so that a late completion after a cancellation is ignored.
         self._is_stepping = False
         self._result: tuple[int, BaseException | None] | None = None
         self.operation: Operation | None = None
         self.is_done = False
 
     def start(self) -> None:
-        """Up to the first operation that takes time."""
+        """Run the generator until an operation does not complete immediately."""
         self._go_on(None)
 
     def cancel(self) -> None:
-        """Give up the operation under way; the clean-up that follows is still performed."""
+        """Abandon the current operation by throwing `Cancelled` into the generator, whose cleanup still runs."""
         if not self.is_done:
             self._go_on(Cancelled())
 
     def _go_on(self, error: BaseException | None) -> None:
-        """Step until an operation is not over at once. (Those that are would nest as deep as they are many.)"""
+        """Resume the generator until an operation blocks, looping to avoid recursion on immediate completions."""
         self._is_stepping = True
         while True:
             self._turn += 1

@@ -1,4 +1,4 @@
-"""Words of the control plane: roles, cluster ids, priorities. Drivers written for it elsewhere use the same ones."""
+"""Roles, priorities and naming conventions of the fleet control plane, shared with external drivers."""
 
 from enum import IntEnum
 from typing import Final
@@ -8,7 +8,10 @@ from libra.core.ids import Word
 
 
 class Role(Word):
-    """What a cluster of a pipeline does. Only `ACTOR_INFER` is elastic: it serves with some of its ranks."""
+    """The role of a cluster (worker group) in an RL pipeline.
+
+    Only `ACTOR_INFER`, the rollout cluster, is elastic: it can serve with a subset of its replicas.
+    """
 
     ACTOR_TRAIN = "actor_train"
     ACTOR_INFER = "actor_infer"
@@ -18,11 +21,15 @@ class Role(Word):
 
 
 GPU_ROLES: Final = (Role.ACTOR_TRAIN, Role.ACTOR_INFER, Role.CRITIC, Role.REFERENCE)
-"""Roles with GPUs. `REWARD` may be registered, runs on CPUs and is never scheduled."""
+"""The roles that use GPUs. `REWARD` may be registered, but runs on CPUs and is never scheduled."""
 
 
 class Priority(IntEnum):
-    """Of a request; lower goes first. All but `GENERATION` are gangs: whole, on exact GPUs, never preempted."""
+    """The priority of a GPU request. Lower values go first.
+
+    Requests other than `GENERATION` are gang-scheduled: all-or-nothing, on specific GPUs, and never
+    preempted.
+    """
 
     INITIALIZATION = 0
     ACTOR_TRAINING = 1
@@ -34,14 +41,17 @@ class Priority(IntEnum):
 
 
 def cluster_id(pipeline_id: str, role: Role) -> str:
-    """`<pipeline_id>_<role>`; raises UserError for a role that has no GPUs."""
+    """Return the cluster id `<pipeline_id>_<role>`. Raise `UserError` if the role uses no GPUs."""
     if role not in GPU_ROLES:
         raise UserError(f"cluster {pipeline_id}_{role}: {role} has no GPUs and is never scheduled")
     return f"{pipeline_id}_{role}"
 
 
 def split_cluster_id(cluster: str) -> tuple[str, Role]:
-    """Pipeline and role of a cluster id; a pipeline id may itself have underscores. Raises UserError."""
+    """Split `<pipeline_id>_<role>` into its two parts, or raise `UserError` if it is malformed.
+
+    The pipeline id may itself contain underscores.
+    """
     for role in GPU_ROLES:
         pipeline_id, found, rest = cluster.rpartition(f"_{role}")
         if found and not rest and pipeline_id:
@@ -50,22 +60,29 @@ def split_cluster_id(cluster: str) -> tuple[str, Role]:
 
 
 def pipeline_namespace(pipeline_id: str) -> str:
-    """Where all actors of a pipeline live."""
+    """Return the Ray namespace that contains all of a pipeline's actors."""
     return f"pipeline_{pipeline_id}_NS"
 
 
 def coordinator_name(pipeline_id: str) -> str:
-    """Of the actor that resizes the pipeline's rollout; it is found by this name and the namespace alone."""
+    """Return the name of the actor that resizes a pipeline's rollout.
+
+    This name and the namespace suffice to find the actor.
+    """
     return f"rlix:coordinator:{pipeline_id}"
 
 
 def pipeline_actor_name(pipeline_id: str) -> str:
-    """Of the actor that has the pipeline's trainer and engines."""
+    """Return the name of the actor that owns a pipeline's trainer and engines."""
     return f"rlix:pipeline:{pipeline_id}"
 
 
 def rollout_base_port(index: int) -> int:
-    """Engines of pipeline `index`, from 1 on, take ports from here on, at most a thousand. Raises UserError."""
+    """Return the first of the 1,000 ports reserved for the engines of pipeline number `index`.
+
+    Raises:
+        UserError: If `index` is not between 1 and 49.
+    """
     port = 15_000 + 1_000 * index
     if index < 1 or port + 1_000 > 65_536:
         raise UserError(f"pipeline {index}: has no ports of its own; ports exist for pipelines 1 to 49")

@@ -1,6 +1,6 @@
-"""What a pipeline is to the pool: which GPUs each of its clusters may use, and what moving them costs.
+"""The description of a pipeline in a shared pool: each role's GPUs, and the cost of reassigning them.
 
-`libra.fleet.registration` makes one of what a user gave, by all rules, before anything happens.
+`libra.fleet.registration` validates user input and builds these specs before anything starts.
 """
 
 from collections.abc import Mapping
@@ -12,28 +12,33 @@ from libra.fleet.names import Role
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """gpu_ids: ascending. tp: GPUs of one rank; rank r owns `gpu_ids[r * tp : (r + 1) * tp]`."""
+    """The GPUs and TP size of one worker group, such as a pipeline's trainer or rollout.
+
+    `gpu_ids` is ascending, and replica (rank) r owns `gpu_ids[r * tp : (r + 1) * tp]`.
+    """
 
     gpu_ids: tuple[int, ...]
     tp: int = 1
 
     @property
     def gpus(self) -> GpuSet:
-        """All of them."""
+        """All GPUs of the cluster, as a bit mask."""
         return gpu_set(self.gpu_ids)
 
     @property
     def ranks(self) -> tuple[GpuSet, ...]:
-        """GPUs of each rank."""
+        """The GPUs of each replica (rank), as bit masks."""
         starts = range(0, len(self.gpu_ids), self.tp)
         return tuple(gpu_set(self.gpu_ids[start : start + self.tp]) for start in starts)
 
 
 @dataclass(frozen=True, slots=True)
 class MoveCosts:
-    """Seconds in which a rank's GPUs do nothing useful when it changes.
+    """The seconds of useful GPU time lost when a rollout replica sleeps or wakes.
 
-    sleep_s: from the order to confirmed free memory, draining included. wake_s: until it serves the newest weights.
+    Attributes:
+        sleep_s: The time from the command until the memory is confirmed free, including draining.
+        wake_s: The time until the replica serves the newest weights.
     """
 
     sleep_s: float = 0.0
@@ -42,7 +47,7 @@ class MoveCosts:
 
 @dataclass(frozen=True, slots=True)
 class PipelineSpec:
-    """A registered pipeline. weight: of its share of the pool, against other pipelines."""
+    """A validated description of an RL pipeline. `weight` sets its relative share of the GPU pool."""
 
     pipeline_id: str
     clusters: Mapping[Role, ClusterSpec]
@@ -51,12 +56,12 @@ class PipelineSpec:
 
     @property
     def rollout(self) -> ClusterSpec:
-        """The elastic cluster."""
+        """The rollout cluster, which is the only one that can grow and shrink."""
         return self.clusters[Role.ACTOR_INFER]
 
     @property
     def all_gpus(self) -> GpuSet:
-        """Of all clusters."""
+        """The union of the GPUs of all the pipeline's roles."""
         gpus = NO_GPUS
         for cluster in self.clusters.values():
             gpus |= cluster.gpus

@@ -1,15 +1,16 @@
-"""How far a pipeline's rollout is, from the hooks of its rollout code to what the pool hears.
+"""Conversion of a pipeline's rollout hooks into progress events for the shared GPU pool.
 
     progress = Progress("search", n_samples=8)
-    tell(progress.begin(TRAIN, rollout_id=3, target_groups=32))   # a batch is about to be dispatched
-    tell(progress.bump(TRAIN))                                    # one more group is there
-    tell(progress.end(TRAIN))                                     # and now nobody waits for more
+    send(progress.begin(TRAIN, rollout_id=3, target_groups=32))   # before dispatching a batch
+    send(progress.bump(TRAIN))                                    # one more group has finished
+    send(progress.end(TRAIN))                                     # no more groups are needed
 
-Guarantees, to a pool that may hear late, twice or in another order: within a rollout neither `completed` nor `target`
-goes back, and their difference is what is still wanted. At most 50 reports and one for each begin or end come of a
-batch, however many trajectories it has.
+Events may arrive late, twice or out of order. So within a rollout, `completed` and `target` never decrease,
+and their difference is the remaining need. A batch of any size produces at most 50 reports, plus one per
+`begin` or `end`.
 
-Rollout code counts groups (the samples of one prompt), the pool trajectories; this is the one place that converts.
+Rollout code counts groups (one prompt's samples), while the pool counts trajectories. Only this module
+converts between them.
 """
 
 from collections.abc import Mapping
@@ -20,14 +21,19 @@ from libra.core.errors import UserError
 from libra.fleet.events import DemandClosed, ProgressReported
 
 NUM_BUCKETS: Final = 50
-"""Progress is told when it enters another of these, so each 2 %."""
+"""The number of progress buckets. Entering a new bucket, every 2 %, triggers a report."""
 
 Reports: TypeAlias = tuple[ProgressReported | DemandClosed, ...]
-"""For the pool, in this order; often none."""
+"""The events to send to the GPU pool, in order. Often there are none."""
 
 
 class StreamKey(NamedTuple):
-    """What is counted apart. mode: such as `train`. adapter: name of a LoRA adapter; empty: all weights train."""
+    """The key of a stream of rollouts whose progress is counted separately.
+
+    Attributes:
+        mode: The kind of rollout, such as `train`.
+        adapter: The name of a LoRA adapter, or empty for full fine-tuning.
+    """
 
     mode: str = "train"
     adapter: str = ""
@@ -38,7 +44,7 @@ TRAIN: Final = StreamKey()
 
 @dataclass(slots=True)
 class _Stream:
-    """In trajectories. collected: may exceed the target."""
+    """One stream's progress, in trajectories. `collected` may exceed `target`."""
 
     target: int
     collected: int
@@ -49,27 +55,38 @@ class _Stream:
 
 
 class Progress:
-    """All streams of one pipeline. n_samples: trajectories of a group."""
+    """A tracker that sums a pipeline's rollout progress across streams into events for the GPU pool.
+
+    Args:
+        n_samples: The number of trajectories per group.
+    """
 
     def __init__(self, pipeline_id: str, n_samples: int) -> None:
         self._pipeline_id = pipeline_id
         self._n_samples = n_samples
         self._streams: dict[StreamKey, _Stream] = {}
         self._rollout_id = -1
-        self._ended = 0  # targets of streams that have ended in this rollout: what they lacked is not wanted
+        # The summed targets of this rollout's ended streams. Their shortfall is no longer needed.
+        self._ended = 0
         self._bucket = -1
 
     @property
     def collected(self) -> int:
-        """Trajectories of open streams, those beyond their targets included."""
+        """The number of trajectories collected by open streams, including any beyond their targets."""
         return sum(stream.collected for stream in self._streams.values())
 
     def begin(
         self, key: StreamKey, rollout_id: int, target_groups: int, collected_groups: int = 0
     ) -> Reports:
-        """A new batch, in which `collected_groups` are there already. rollout_id: as in `DemandOpened`.
+        """Start tracking a batch on a stream, and always return a progress event.
 
-        Always told. Raises UserError where the pool would not listen, or could not compare.
+        Args:
+            rollout_id: A number that increases with each rollout, as in `DemandOpened`.
+            collected_groups: The groups that are already finished.
+
+        Raises:
+            UserError: If a count is invalid, the pool would ignore `rollout_id` as stale, or streams with and
+                without an adapter, which are not comparable, would be open together.
         """
         what = f"progress of {self._pipeline_id}"
         if target_groups < 1 or collected_groups < 0:
@@ -90,7 +107,7 @@ class Progress:
         return self._report(always=True)
 
     def bump(self, key: StreamKey, groups: int = 1) -> Reports:
-        """So many more groups are there. Of a stream that has ended this says nothing."""
+        """Count newly finished groups and return any progress event. Ignore streams that have ended."""
         stream = self._streams.get(key)
         if stream is None:
             return ()
@@ -98,7 +115,10 @@ class Progress:
         return self._report(always=False)
 
     def end(self, key: StreamKey) -> Reports:
-        """Nobody waits for this stream any more. With the last one the demand is closed; again: no effect."""
+        """Close a stream, if open, and return the events to send.
+
+        Closing the last stream ends the pipeline's demand for rollout GPUs.
+        """
         stream = self._streams.pop(key, None)
         if stream is None:
             return ()
@@ -120,9 +140,14 @@ class Progress:
 def read_report(
     pipeline_id: str, rollout_id: int, report: Mapping[str, Any], trajectories_each: int = 1
 ) -> ProgressReported:
-    """A report as control planes send it: `step_target_trajectories`, and `completed` among its `metrics`.
+    """Convert an external control plane's progress report into a `ProgressReported` event.
 
-    trajectories_each: n_samples where the sender counts groups under these names. Raises UserError.
+    Args:
+        report: A mapping with `step_target_trajectories`, and with `completed` under `metrics`.
+        trajectories_each: The group size (`n_samples`), if those keys actually count groups.
+
+    Raises:
+        UserError: If the report is malformed.
     """
     what = f"progress of {pipeline_id}"
     metrics: Mapping[str, Any] = report.get("metrics") or {}

@@ -1,8 +1,8 @@
-"""A pipeline's GPUs as its driver gives them, checked whole, before anything happens: `PipelineSpec`.
+"""Validation of a pipeline's GPU layout into a `PipelineSpec`, before anything starts.
 
-Guarantees that what the pool hears of (`PipelineRegistered`) can run. GPU ids are sorted here, once, so that rank r
-of a cluster is the same GPUs for the pool, the driver and the engines, also where ids have gaps: everybody looks them
-up in `ClusterSpec.ranks`, and nobody computes them.
+Every pipeline announced to the pool (`PipelineRegistered`) can therefore run. GPU ids are sorted once, here,
+so the pool, driver and engines agree on each rank's GPUs even if the ids have gaps. All of them must read
+`ClusterSpec.ranks` rather than compute the mapping.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -19,15 +19,15 @@ from libra.fleet.names import Role, pipeline_namespace
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
 
 TP_INSIDE_NODE: Final = (2, 4, 8)
-"""GPUs of a rank, where it has more than one and fewer than whole nodes."""
+"""The TP sizes allowed besides 1 and multiples of the node size."""
 
 MAX_GPUS: Final = 100_000
-"""Of a pool: sets of GPUs take a bit for each."""
+"""The maximum pool size, which is limited because GPU sets take one bit per GPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Machines that pipelines share. GPU i is on node `i // gpus_per_node`."""
+    """The size of the GPU pool that pipelines share. GPU i is on node `i // gpus_per_node`."""
 
     num_nodes: int = 1
     gpus_per_node: int = 8
@@ -43,14 +43,16 @@ class Pool:
 
     @property
     def num_gpus(self) -> int:
-        """All GPUs."""
+        """The total number of GPUs in the pool."""
         return self.num_nodes * self.gpus_per_node
 
 
 class RegistrationRefused(UserError):
-    """What is wrong with one field. Whoever knows where the user wrote it says that place instead of `field`.
+    """An error for an invalid field in a pipeline's registration.
 
-    pipeline_id: whose field, where several pipelines were looked at together.
+    Attributes:
+        field: The field's name. A caller that knows its location in the user's config reports that instead.
+        pipeline_id: The offending pipeline, if several were checked together.
     """
 
     def __init__(self, field: str, problem: str, pipeline_id: str = "") -> None:
@@ -61,7 +63,11 @@ class RegistrationRefused(UserError):
 
 
 def allocate_pipeline_id(kind: str, rng: np.random.Generator, taken: Collection[str] = ()) -> str:
-    """`<kind>_<12 hex digits>`, none of those taken. Raises RegistrationRefused for a kind that no id has."""
+    """Generate a pipeline id `<kind>_<12 hex digits>` that is not in `taken`.
+
+    Raises:
+        RegistrationRefused: If `kind` is blank or contains a colon.
+    """
     check_pipeline_id(kind, "kind")
     while (pipeline_id := f"{kind}_{rng.bytes(6).hex()}") in taken:
         pass
@@ -69,7 +75,10 @@ def allocate_pipeline_id(kind: str, rng: np.random.Generator, taken: Collection[
 
 
 def check_pipeline_id(pipeline_id: object, field: str = "pipeline_id") -> None:
-    """Names of actors and shared keys are made of it, with colons between the parts. Raises RegistrationRefused."""
+    """Raise `RegistrationRefused` unless the id is a non-blank string without colons.
+
+    Colons separate the parts of the actor names and shared keys built from the id.
+    """
     if not isinstance(pipeline_id, str) or not pipeline_id.strip():
         raise RegistrationRefused(field, f"{pipeline_id!r} must be text, and not empty")
     if ":" in pipeline_id:
@@ -86,11 +95,15 @@ def register(
     weight: float = 1.0,
     costs: MoveCosts | None = None,
 ) -> PipelineSpec:
-    """The pipeline, if all of it is right.
+    """Validate a pipeline's GPU layout and return its `PipelineSpec`.
 
-    cluster_tp_configs: GPUs of a rank, by role. cluster_device_mappings: GPU ids in any order, by role; empty for
-    `reward`, which runs on CPUs. ray_namespace: for drivers that give one; it follows from the id.
-    Raises RegistrationRefused for the first rule that is broken (docs/how-to/fleets.md lists them).
+    Args:
+        cluster_tp_configs: The TP size of each role.
+        cluster_device_mappings: Each role's GPU ids, in any order. Empty for `reward`, which runs on CPUs.
+        ray_namespace: If given, it must match the namespace derived from the id.
+
+    Raises:
+        RegistrationRefused: For the first broken rule (docs/how-to/fleets.md lists them).
     """
     check_pipeline_id(pipeline_id)
     if ray_namespace is not None and ray_namespace != pipeline_namespace(pipeline_id):
@@ -119,7 +132,7 @@ def register(
 
 
 def _roles(tp_configs: Mapping[str, int], mappings: Mapping[str, Sequence[int]]) -> list[Role]:
-    """Clusters that both tables name, in the order of `Role`."""
+    """Check that both mappings list the same valid roles, and return those in `Role` order."""
     for field, table in (("cluster_tp_configs", tp_configs), ("cluster_device_mappings", mappings)):
         if not table:
             raise RegistrationRefused(field, "is empty; name at least actor_infer")
@@ -157,7 +170,7 @@ def _has_gpus(role: Role, gpu_ids: Sequence[int]) -> bool:
 
 
 def _cluster(role: Role, tp: int, given: Sequence[object], pool: Pool) -> ClusterSpec:
-    """All rules of one cluster."""
+    """Validate one role's GPU ids and TP size, and return its `ClusterSpec`."""
     field, tp_field = f"cluster_device_mappings.{role}", f"cluster_tp_configs.{role}"
     gpu_ids: list[int] = []
     for gpu_id in given:
@@ -183,7 +196,7 @@ def _cluster(role: Role, tp: int, given: Sequence[object], pool: Pool) -> Cluste
 
 
 def _check_rank(field: str, gpu_ids: Sequence[int], per_node: int) -> None:
-    """Neighbours inside one node, or whole nodes."""
+    """Check that a replica's GPUs are consecutive, and either lie in one node or fill whole nodes."""
     first, last, tp = gpu_ids[0], gpu_ids[-1], len(gpu_ids)
     problem = ""
     if last - first != tp - 1:

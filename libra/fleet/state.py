@@ -1,4 +1,4 @@
-"""What the ledger keeps of pipelines, their ranks and requests. `libra.fleet.view` is how others see it."""
+"""The GPU ledger's mutable state of pipelines, replicas and requests, exposed by `libra.fleet.view`."""
 
 from dataclasses import dataclass, field
 from math import inf
@@ -10,17 +10,22 @@ from libra.fleet.names import Priority, Role, cluster_id
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.view import GangState, RankState
 
-_ACTIVE: Final = RankState.ACTIVE  # see `Word`
+_ACTIVE: Final = RankState.ACTIVE  # Cached, because enum member lookup is slow (see `Word`).
 
 WITH_MEMORY: Final = (RankState.LOADING, RankState.ACTIVE, RankState.DRAINING)
-"""States of a rank that has its GPUs."""
+"""The states in which a rollout replica occupies its GPUs."""
 REVOCABLE: Final = (RankState.ACTIVE, RankState.PROMISED)
-"""States of a rank that a plan may put to sleep."""
+"""The states from which an allocation plan may put a rollout replica to sleep."""
 
 
 @dataclass(slots=True)
 class Rank:
-    """See `RankView`. epoch: of the last command to it. deadline_s: by then it must have answered."""
+    """The mutable state of one rollout replica (rank), which allocators read as a `RankView`.
+
+    Attributes:
+        epoch: The sequence number of its last wake or sleep command.
+        deadline_s: When that command must be acknowledged.
+    """
 
     index: int
     gpus: GpuSet
@@ -33,7 +38,7 @@ class Rank:
 
 @dataclass(slots=True)
 class Gang:
-    """See `GangView`."""
+    """The mutable state of an all-or-nothing GPU request, which allocators read as a `GangView`."""
 
     pipeline_id: str
     role: Role
@@ -47,13 +52,17 @@ class Gang:
 
     @property
     def cluster_id(self) -> str:
-        """Of the cluster that asked."""
+        """The requester's id, `<pipeline_id>_<role>`."""
         return cluster_id(self.pipeline_id, self.role)
 
 
 @dataclass(slots=True)
 class Pipeline:
-    """See `PipelineView`. seen_s: when something was last heard of it."""
+    """The mutable state of one pipeline in the GPU pool, which allocators read as a `PipelineView`.
+
+    Attributes:
+        seen_s: The time of its last message.
+    """
 
     spec: PipelineSpec
     tp: int
@@ -77,7 +86,7 @@ class Pipeline:
 
     @classmethod
     def of(cls, spec: PipelineSpec, now_s: float) -> "Pipeline":
-        """A new one: all of its ranks sleep."""
+        """Create the state of a new pipeline, with all rollout replicas asleep."""
         ranks = [Rank(index, gpus, since_s=now_s) for index, gpus in enumerate(spec.rollout.ranks)]
         gang_gpus = NO_GPUS
         for role, cluster in spec.clusters.items():
@@ -94,7 +103,7 @@ class Pipeline:
         )
 
     def move(self, rank: Rank, state: RankState, now_s: float) -> None:
-        """A rank is in another state from now on."""
+        """Change a rollout replica's state and update the pipeline's bit masks and counters."""
         bit = 1 << rank.index
         before = rank.state
         rank.state, rank.since_s = state, now_s
@@ -109,7 +118,7 @@ class Pipeline:
         self.note_service(now_s)
 
     def note_service(self, now_s: float) -> None:
-        """Keep `unserved_since_s`, `demand.served` and `revision` true after a change of ranks or demand."""
+        """Update `unserved_since_s`, `demand.served` and `revision` after replicas or demand have changed."""
         self.revision += 1
         if self.active:
             self.demand.served = True
@@ -119,7 +128,7 @@ class Pipeline:
             self.unserved_since_s = now_s
 
     def recount(self) -> None:
-        """Check what is kept of its ranks from scratch. Raises AssertionError."""
+        """Assert that the cached bit masks match the states of the individual replicas."""
         for state in RankState:
             ranks = sum(1 << rank.index for rank in self.ranks if rank.state is state)
             assert ranks == getattr(self, state), f"{self.spec.pipeline_id}: ranks that are {state}"
@@ -132,7 +141,7 @@ class Pipeline:
 
     @property
     def gpus_with_memory(self) -> GpuSet:
-        """Of ranks that load, serve or drain."""
+        """The GPUs of the replicas that are loading, serving or draining."""
         gpus = NO_GPUS
         for rank in self.ranks:
             if rank.state in WITH_MEMORY:

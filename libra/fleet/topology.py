@@ -1,8 +1,8 @@
-"""Which GPUs of a pool each pipeline trains and rolls out on, and what has to hold of them together.
+"""Assignment of a pool's GPUs to each pipeline's training and rollout, and validation of the layout.
 
-Guarantees that a layout which cannot run is refused while it is still text: nothing is registered or started yet. Two
-pipelines get their GPUs from four variables (`VARIABLES`) or, where none is set, a half each; any number of them by
-`disjoint_split`, or as their user says. Values arrive as an argument; `libra.config` reads the environment.
+An unworkable layout is rejected before anything is registered or started. Two pipelines get their GPUs from
+four environment variables (`VARIABLES`), or half the pool each if none is set. Any number of pipelines can
+use `disjoint_split` or explicit lists. `libra.config` reads the environment and passes the values in.
 """
 
 import re
@@ -19,13 +19,14 @@ VARIABLES: Final = (
     ("MILES_DUAL_P1_TRAIN", "MILES_DUAL_P1_INFER"),
     ("MILES_DUAL_P2_TRAIN", "MILES_DUAL_P2_INFER"),
 )
-"""Where the first and the second pipeline train and roll out: GPU ids with commas between them. All, or none."""
+"""The environment variables with two pipelines' comma-separated training and rollout GPU ids. Set all or none."""
 
 SpareRank: TypeAlias = Literal["none", "own", "pool"]
-"""Whose training must leave each pipeline one whole rank of rollout: nobody's, its own, or that of all together.
+"""Which trainers' GPUs at least one rollout replica of each pipeline must stay clear of.
 
-`own` keeps a pipeline's rollout alive while it trains. `pool` does so whoever trains, and refuses two pipelines that
-together train on all GPUs. `none` allows a pipeline to train on all that it rolls out on.
+`own` keeps a pipeline's rollout running while it trains. `pool` does so whichever pipelines train, and
+rejects two pipelines that together train on all GPUs. `none` lets a pipeline train on all of its rollout
+GPUs.
 """
 
 _IDS = re.compile(r"(\d+)(?:\s*-\s*(\d+))?", re.ASCII)
@@ -33,16 +34,19 @@ _IDS = re.compile(r"(\d+)(?:\s*-\s*(\d+))?", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class GpuShare:
-    """GPU ids of one pipeline."""
+    """The ids of the GPUs on which one pipeline trains and rolls out."""
 
     train: tuple[int, ...]
     rollout: tuple[int, ...]
 
 
 def read_gpu_ids(text: str, field: str, pool: Pool) -> tuple[int, ...]:
-    """`0,1,2`, `0-15` or both, as given: not sorted, nothing left out; empty parts do not count.
+    """Parse a list of GPU ids and ranges, such as `0,1,2` or `0-15`, keeping order and duplicates.
 
-    Raises RegistrationRefused, also for a range that leaves the pool.
+    Empty items are skipped.
+
+    Raises:
+        RegistrationRefused: If an item is malformed or outside the pool.
     """
     gpu_ids: list[int] = []
     for part in filter(None, map(str.strip, text.split(","))):
@@ -61,9 +65,12 @@ def read_gpu_ids(text: str, field: str, pool: Pool) -> tuple[int, ...]:
 def disjoint_split(
     pool: Pool, rollout_gpus: int, train_gpus: int, num_pipelines: int = 2
 ) -> tuple[GpuShare, ...]:
-    """Equal parts of the pool, one after another; each pipeline trains on the first GPUs of its own.
+    """Split the pool into equal consecutive blocks, with each pipeline training on its block's first GPUs.
 
-    rollout_gpus, train_gpus: of each pipeline. Raises RegistrationRefused where the parts are not the whole pool.
+    `rollout_gpus` and `train_gpus` are per pipeline.
+
+    Raises:
+        RegistrationRefused: If the blocks do not cover the pool exactly, or `train_gpus` exceeds a block.
     """
     needed = num_pipelines * rollout_gpus
     if needed != pool.num_gpus:
@@ -88,7 +95,11 @@ def disjoint_split(
 
 
 def shares_of_variables(values: Mapping[str, str], pool: Pool) -> tuple[GpuShare, ...] | None:
-    """What `VARIABLES` say, None where none is set; blank is not set. Raises RegistrationRefused."""
+    """Parse two pipelines' GPUs from the `MILES_DUAL_*` variables, or return None if all are unset or blank.
+
+    Raises:
+        RegistrationRefused: If only some are set, or a value is invalid.
+    """
     names = [name for pair in VARIABLES for name in pair]
     missing = [name for name in names if not values.get(name, "").strip()]
     if len(missing) == len(names):
@@ -107,7 +118,14 @@ def shares_of_variables(values: Mapping[str, str], pool: Pool) -> tuple[GpuShare
 
 
 def check_topology(specs: Iterable[PipelineSpec], pool: Pool, spare_rank: SpareRank = "own") -> None:
-    """What must hold of pipelines beside the rules of registration. Raises RegistrationRefused."""
+    """Check that each rollout replica fits in a node, and that training leaves each pipeline a replica.
+
+    Args:
+        spare_rank: Which trainers to consider: the pipeline's `own`, the whole `pool`'s, or `none`.
+
+    Raises:
+        RegistrationRefused: If either check fails.
+    """
     specs = tuple(specs)
     trainers = NO_GPUS
     for spec in specs:

@@ -1,7 +1,7 @@
-"""The allocator interface: a read-only view of the ledger, and the plan that an allocator returns.
+"""The GPU allocator interface: a read-only view of the shared pool, and the plan that is returned.
 
-The ledger checks a whole plan before applying any of it. Sets of GPUs and of ranks are bit masks
-(`libra.fleet.gpus`).
+The pool's ledger validates a whole plan before applying any of it. Sets of GPUs and of ranks (rollout
+replicas) are bit masks (`libra.fleet.gpus`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ from libra.fleet.pipeline import PipelineSpec
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One rank of a pipeline's rollout, and why."""
+    """A plan entry that specifies a rollout replica (rank) to wake or put to sleep, with a reason."""
 
     pipeline_id: str
     rank: int
@@ -27,7 +27,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The GPUs that a waiting gang asked for, and why."""
+    """A plan entry that grants a waiting all-or-nothing GPU request, with a reason."""
 
     cluster_id: str
     reason: str = ""
@@ -35,10 +35,13 @@ class Grant:
 
 @value
 class FleetPlan:
-    """What wakes or is granted gets its GPUs as soon as all are free: those that are free now, those of ranks on
-    their way to sleep, and those that `sleep` gives back.
+    """An allocator's decision: the rollout replicas to put to sleep or wake, and the GPU requests to grant.
 
-    look_again_s: when to be asked again although nothing has happened; infinite: not before something happens.
+    Wakes and grants may use GPUs that are free, draining or freed by `sleep`. Each takes effect once all its
+    GPUs are free.
+
+    Attributes:
+        look_again_s: When to call the allocator again even without an event, or infinity for never.
     """
 
     sleep: tuple[Move, ...] = ()
@@ -47,7 +50,7 @@ class FleetPlan:
     look_again_s: float = inf
 
     def __bool__(self) -> bool:
-        """Whether it changes anything."""
+        """Return whether the plan contains any sleep, wake or grant."""
         return bool(self.sleep or self.wake or self.grant)
 
 
@@ -55,7 +58,11 @@ NO_CHANGE: Final = FleetPlan()
 
 
 class PlanRefused(AssertionError):
-    """A plan that cannot be: a defect of the allocator. Nothing of it has happened. number: see `Ledger.check`."""
+    """An error for an invalid allocation plan, which indicates an allocator bug. Nothing was applied.
+
+    Attributes:
+        number: The broken rule, as listed in `libra.fleet.ledger`.
+    """
 
     def __init__(self, number: int, message: str) -> None:
         super().__init__(f"F{number}: {message}")
@@ -63,9 +70,10 @@ class PlanRefused(AssertionError):
 
 
 class RankState(Word):
-    """Of a rank of rollout. asleep -> (promised ->) loading -> active -> draining -> asleep.
+    """The lifecycle state of a rollout replica (rank) in a shared GPU pool.
 
-    PROMISED: it is to wake, and some of its GPUs are not free yet. Putting it back to sleep costs nothing.
+    The cycle is asleep -> (promised ->) loading -> active -> draining -> asleep. A `PROMISED` replica will
+    wake once all its GPUs are free, and can be put back to sleep at no cost.
     """
 
     ASLEEP = "asleep"
@@ -76,7 +84,7 @@ class RankState(Word):
 
 
 class GangState(Word):
-    """Of a request for exact GPUs."""
+    """The state of an all-or-nothing request for specific GPUs."""
 
     WAITING = "waiting"
     PROMISED = "promised"
@@ -84,7 +92,7 @@ class GangState(Word):
 
 
 class DemandView(Protocol):
-    """See `libra.fleet.demand.Demand`."""
+    """A read-only view of how many trajectories a pipeline still needs (`libra.fleet.demand.Demand`)."""
 
     @property
     def is_open(self) -> bool: ...
@@ -107,7 +115,12 @@ class DemandView(Protocol):
 
 
 class RankView(Protocol):
-    """One rank. since_s: in this state since then. inflight_tokens: lost if it goes to sleep, as last polled."""
+    """A read-only view of one rollout replica (rank).
+
+    Attributes:
+        since_s: When it entered its current state.
+        inflight_tokens: The tokens lost if it goes to sleep, as last polled.
+    """
 
     @property
     def gpus(self) -> GpuSet: ...
@@ -120,13 +133,19 @@ class RankView(Protocol):
 
 
 class PipelineView(Protocol):
-    """One pipeline that is admitted and not on its way out.
+    """A read-only view of an admitted pipeline that is not stopping, and of its rollout replicas (ranks).
 
-    is_built: its engines exist, so that its ranks can wake. asleep .. draining: ranks in that state, as bits.
-    serving_gpus: of active ranks. revocable_gpus: of active and promised ones, which a plan may put to sleep.
-    gpus: of all ranks, whatever their state. gang_gpus: of its other clusters. changed_s: when a rank of it was last
-    in another state; num_moves: how often so far. unserved_since_s: since then it has had open demand and no active
-    rank; infinite where that is not so. revision: rises with every event or plan that changes anything of it.
+    Attributes:
+        is_built: Whether its engines exist, so that its replicas can wake.
+        asleep, promised, loading, active, draining: The replicas in each state, as bit masks.
+        serving_gpus: The GPUs of active replicas.
+        revocable_gpus: The GPUs of active and promised replicas, which a plan may put to sleep.
+        gpus: The GPUs of all its replicas.
+        gang_gpus: The GPUs of its other roles, such as training.
+        changed_s: When a replica last changed state.
+        num_moves: The number of such changes.
+        unserved_since_s: Since when it has needed rollout GPUs without an active replica, or infinity.
+        revision: A counter that increases whenever an event or plan changes the pipeline.
     """
 
     @property
@@ -168,8 +187,11 @@ class PipelineView(Protocol):
 
 
 class GangView(Protocol):
-    """A request for exact GPUs. since_s: in this state since then. expected_s: how long it will hold them, as far as
-    anybody knows; infinite where nobody does.
+    """A read-only view of an all-or-nothing request for specific GPUs, such as a trainer's.
+
+    Attributes:
+        since_s: When it entered its current state.
+        expected_s: How long it is expected to hold the GPUs, or infinity if unknown.
     """
 
     @property
@@ -193,17 +215,24 @@ class GangView(Protocol):
 
 
 class FleetView(Protocol):
-    """The pool.
+    """A read-only view of a GPU pool shared by several RL pipelines. GPU sets are bit masks.
 
-    free: nobody has memory there. draining: of ranks on their way to sleep. promised: those of these two that a
-    plan has given to somebody already; another may take them only by putting that rank back to sleep.
-    stopping: of pipelines that were told to stop. unhealthy: those of these whose pipeline has failed or fallen
-    silent, and cannot be relied on to free them itself.
-
-    pipelines: in order of registration. gangs: by cluster id, in order of request. owed_gpu_s: by pipeline, see
-    `libra.fleet.dues.Arrears`; another mapping whenever it changes. news: events since the last plan that were not
-    answers to it. revision: rises with all that may change a decision, but time, a rank that has done as told and
-    sleeps, and progress that leaves a pipeline more to do than it has ranks awake.
+    Attributes:
+        free: The GPUs on which no pipeline holds memory.
+        draining: The GPUs of rollout replicas that are going to sleep.
+        promised: The free or draining GPUs that a plan has already assigned. They can be reassigned only by
+            putting the recipient replica back to sleep.
+        stopping: The GPUs of pipelines that were ordered to stop.
+        unhealthy: The stopping GPUs whose pipeline has failed or is unresponsive, and may not free them
+            itself.
+        pipelines: The pipelines, in registration order.
+        gangs: The all-or-nothing GPU requests by cluster id, in request order.
+        owed_gpu_s: Each pipeline's fair-share deficit (`libra.fleet.dues.Arrears`). Every change creates a
+            new mapping.
+        news: The number of events since the last plan, excluding responses to it.
+        revision: A counter that increases with anything that may change a decision. It ignores time, a
+            replica falling asleep on GPUs already promised, and progress that leaves a pipeline more
+            trajectories than awake replicas.
     """
 
     @property
@@ -233,14 +262,17 @@ class FleetView(Protocol):
 
 
 class Allocator(Protocol):
-    """Decides who gets which GPUs. The plan depends on the view alone; what is kept may only save work."""
+    """The interface of an algorithm that divides a shared GPU pool among pipelines.
+
+    Plans must depend only on the view. Internal state may only serve as a cache.
+    """
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """What to change now; `NO_CHANGE` for nothing."""
+        """Return the allocation changes to make now, or `NO_CHANGE`."""
         ...
 
 
 def rank_gpus(view: FleetView, pipeline_id: str, rank: int) -> GpuSet:
-    """Of the rank that an answer names; none where that does not exist, as of a pipeline that has gone."""
+    """Return a rollout replica's GPUs, or an empty set if the replica or its pipeline does not exist."""
     pipeline = view.pipelines.get(pipeline_id)
     return pipeline.ranks[rank].gpus if pipeline is not None and 0 <= rank < len(pipeline.ranks) else NO_GPUS

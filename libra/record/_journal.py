@@ -1,7 +1,8 @@
-"""The format of an attempt's write-ahead journal, and the record that is rebuilt from it.
+"""The format of a run attempt's write-ahead journal, and recovery of the run record from it.
 
-Version 2 is JSON Lines: a header, then one line for each step. Version 1 was a sequence of pickles. Both are read by
-class and field name, so classes may move and gain fields with defaults. The last entry may be truncated.
+Version 2 is JSON Lines: a header, then one line per controller step. Version 1, which is still readable, is a
+sequence of pickles. Both are read by class and field name, so classes may move and gain fields with defaults.
+The last entry may be truncated.
 """
 
 import base64
@@ -27,7 +28,7 @@ from libra.record.versions import VERSION_KEY, stored_version
 from libra.record.writer import RunWriter
 
 _CHUNK_STEPS: Final = 10_000
-"""Events in a row group. The driver stands still while it writes one, and keeps the memory that this took."""
+"""The number of events per Parquet row group. Writing one blocks the driver, which retains the memory used."""
 JOURNAL_VERSION: Final = 2
 
 _FIELDS: Final = EVENT_FIELDS | ACTION_FIELDS
@@ -36,7 +37,7 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), default=np.generic.ite
 
 @dataclasses.dataclass(frozen=True)
 class Journal:
-    """A journal's content. `steps` reads from the open file."""
+    """The contents of a write-ahead journal. `steps` reads lazily from the open file."""
 
     info: RunInfo
     files: Mapping[str, bytes]
@@ -44,12 +45,12 @@ class Journal:
 
 
 def header_line(info: RunInfo, files: Mapping[str, bytes]) -> bytes:
-    """Encode the first line. `files` are those that the record keeps beside its tables."""
+    """Encode the journal's first line, with the manifest and the extra files to store in the record."""
     return _line({VERSION_KEY: JOURNAL_VERSION, "info": dataclasses.asdict(info), "files": _base64(files)})
 
 
 def step_line(step: Step) -> bytes:
-    """Encode one controller step."""
+    """Encode one controller step as a JSON line."""
     return _line(
         {
             "seq": step.seq,
@@ -63,7 +64,11 @@ def step_line(step: Step) -> bytes:
 
 
 def read_journal(file: BufferedReader) -> Journal | None:
-    """Read a journal of any version, or return None if not even its header is complete. Raises UserError."""
+    """Read a journal of any supported version, or return None if its header is incomplete.
+
+    Raises:
+        UserError: If the journal is damaged or too new.
+    """
     entries = _pickled_entries(file) if file.peek(1).startswith(pickle.PROTO) else _json_entries(file)
     with _errors_naming(file.name):
         header = next(({**entry} for entry in entries), None)
@@ -117,7 +122,7 @@ def _steps(entries: Iterator[Any], place: str) -> Iterator[Step]:
 
 
 class _Unreadable(UserError):
-    """A journal is damaged."""
+    """An error for a damaged journal."""
 
 
 @contextlib.contextmanager
@@ -126,7 +131,8 @@ def _errors_naming(place: str) -> Generator[None]:
         yield
     except (OSError, MemoryError, _Unreadable):
         raise
-    except Exception as error:  # A damaged value shows only where the record's tables are derived from it.
+    # A damaged value may fail only later, when the record's tables are derived from it.
+    except Exception as error:
         reason = str(error).strip().partition("\n")[0][:200]
         raise _Unreadable(
             f"{place}: cannot be read ({reason}); move it away to resume without the record of that attempt"
@@ -139,7 +145,7 @@ def _json_entries(file: BufferedReader) -> Iterator[Any]:
             if line.strip():
                 yield json.loads(line)
         except ValueError:
-            # A kill cuts the last line short, and a power cut leaves zeros where pages were not written.
+            # A kill truncates the last line, and a power failure leaves zeros in unwritten pages.
             if not line.endswith(b"\n") or b"\0" in line:
                 return
             raise ValueError(f"line {number} is not JSON") from None
@@ -151,24 +157,25 @@ _PICKLED_INFO_FIELDS: Final = (
     "world", "config", "seed", "exit_reason", "commit", "dirty", "calibration_id", "policies", "packages",
     "code_hash", "compiled", "notes", "cell",
 )  # fmt: skip
-"""`RunInfo` was pickled as a list of its values in this order."""
+"""The order of the `RunInfo` values in a version 1 journal, which pickled them as a list."""
 
 
 class _Pickled(dict[str, Any]):
-    """Stands in for a pickled Libra class, and becomes what version 2 stores for it."""
+    """A placeholder for a Libra class in a version 1 journal, which unpickles into its version 2 form."""
 
     def __new__(cls, *enum_value: str) -> Any:
         if enum_value:
             return enum_value[0]
         made = super().__new__(cls)
-        made["type"] = cls.__name__  # here, because a class without fields has no state to set
+        # Set here, because `__setstate__` is not called for a class without fields.
+        made["type"] = cls.__name__
         return made
 
     def __setstate__(self, state: Any) -> None:
         if isinstance(state, list):
             self.clear()
             self.update(zip(_PICKLED_INFO_FIELDS, cast(list[Any], state), strict=True))
-        else:  # slots come as (None, values)
+        else:  # The state of a class with slots is (None, values).
             self.update(state[1])
 
 
@@ -185,7 +192,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _pickled_entries(file: BufferedReader) -> Iterator[Any]:
-    with contextlib.suppress(EOFError, pickle.UnpicklingError):  # the entry that was being written
+    with contextlib.suppress(EOFError, pickle.UnpicklingError):  # The last entry may be truncated.
         info, files = _Unpickler(file).load()
         yield {"info": info, "files": _base64(files)}
         while True:
@@ -198,11 +205,14 @@ _RECOVERED: Final = (
 )
 _RUNNING: Final = "the run is still going: this record ends with its last whole step"
 _STEP_ENDS: Final = (b'"type":"TrainStepFinished"', b'"type":"WeightsPublished","closes":%d,' % NO_ACTION)
-"""The second is how a step shows where another framework's loop trains."""
+"""The byte patterns that mark a finished train step. The second applies when an external framework trains."""
 
 
 def last_train_step(path: Path) -> tuple[int, bytes]:
-    """Return the `seq` and the line of a journal's last train step, or no line. Only that one is parsed."""
+    """Return the `seq` and raw line of a journal's last train step, or (-1, b"") if there is none.
+
+    Only that line is parsed.
+    """
     last = b""
     with path.open("rb") as file:
         for line in file:
@@ -223,10 +233,14 @@ def rebuild(
     ended: EndReason | None = None,
     running_until: int | None = None,
 ) -> None:
-    """Write the record of the journal at `path` to `attempt`, unless not even its header is complete.
+    """Rebuild a run record in `attempt` from the journal at `path`, unless its header is incomplete.
 
-    ended: how the run ended, if it was not killed. running_until: the last `seq` to take of a run that goes on.
-    Raises UserError for a journal that this version cannot read.
+    Args:
+        ended: How the run ended, or None if it was killed.
+        running_until: For a run still in progress, the last `seq` to include.
+
+    Raises:
+        UserError: If this version cannot read the journal.
     """
     with path.open("rb") as file:
         if (journal := read_journal(file)) is None:
@@ -249,7 +263,7 @@ def rebuild(
 
 
 def attempt_writer(attempt: Path, files: Mapping[str, bytes]) -> RunWriter:
-    """Open the record of an attempt. `files` are kept beside its tables."""
+    """Open a writer for a run attempt's record, storing `files` beside its tables."""
     writer = RunWriter(attempt, "full", training=True, chunk_steps=_CHUNK_STEPS)
     for name, content in files.items():
         writer.add_file(name, content)

@@ -1,1 +1,1 @@
-"""Several pipelines on one simulated pool of GPUs."""
+"""Simulation of several RL pipelines that share one GPU pool."""

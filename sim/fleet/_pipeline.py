@@ -1,7 +1,7 @@
-"""Runs one pipeline on the simulated pool as an ordinary run: its own controller, `SimEngines` and `SimTrainer`.
+"""Turn-level simulation of one pipeline on a shared GPU pool, with its own controller, engines and trainer.
 
-This is the simulator's counterpart of `executor.fleet.world`. Both leave what the pool is told to
-`libra.fleet._pooled`. The pool's commands take effect from the clock, never in the middle of a controller's step.
+This is the simulator's counterpart of `executor.fleet.world`. Both use `libra.fleet._pooled` to decide what
+to send to the pool. The pool's commands run as clock callbacks, never in the middle of a controller step.
 """
 
 from collections.abc import Callable, Sequence
@@ -48,7 +48,7 @@ from sim.runner.assembly import warm_evidence
 
 @dataclass(frozen=True, slots=True)
 class PipelinePlan:
-    """Everything needed to simulate one pipeline once. fault: how it breaks, if it does."""
+    """The inputs for one simulation of a pipeline, including any fault to inject."""
 
     spec: PipelineSpec
     resolved: Resolved
@@ -58,7 +58,11 @@ class PipelinePlan:
 
 
 class _PooledTrainer(SimTrainer):
-    """A trainer that computes only once `acquire` has called back. park_s: ends every step, to leave the GPUs."""
+    """A simulated trainer that computes only after `acquire` has obtained its GPUs from the pool.
+
+    Args:
+        park_s: The time to vacate the GPUs, added to every step.
+    """
 
     def __init__(
         self,
@@ -90,11 +94,11 @@ class _PooledTrainer(SimTrainer):
         self._acquire = acquire
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """See `TrainerPort`."""
+        """Acquire the GPUs, then accumulate gradients."""
         self._acquire(partial(super().accumulate, action_id, action))
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """See `TrainerPort`."""
+        """Acquire the GPUs, then start the train step."""
         self._acquire(partial(super().start_step, action_id, action))
 
     def discard(self) -> None:
@@ -104,7 +108,13 @@ class _PooledTrainer(SimTrainer):
 
 
 class PooledPipeline:
-    """A `PipelineRun` that `FleetDriver` commands as it does a `Seat`. tell: sends an event to the pool."""
+    """A pipeline on a shared GPU pool, simulated turn by turn under its own scheduling policies.
+
+    It implements `PipelineRun`, and takes the same commands from `FleetDriver` as `Seat`.
+
+    Args:
+        tell: Sends an event to the pool.
+    """
 
     def __init__(
         self, plan: PipelinePlan, clock: Clock, tell: Callable[[ev.FleetEvent], None], timeline: Timeline
@@ -125,7 +135,7 @@ class PooledPipeline:
         )
         self._requests = GpuRequests(self.name, self._now_s)
         self._grants: dict[Role, Then] = {}
-        self._after_load: dict[int, Then] = {}  # by rank: a sleep that waits for a weight load
+        self._after_load: dict[int, Then] = {}  # Sleeps deferred until a weight load ends, by rank.
         self._is_polling = self._is_silent = self._is_over = False
         episodes: dict[int, Episode] = {}
         given = {
@@ -214,7 +224,7 @@ class PooledPipeline:
 
     @property
     def num_trained(self) -> int:
-        """The number of train steps that have ended."""
+        """The number of completed train steps."""
         return self.view.trainer.version
 
     def _now_s(self) -> float:
@@ -239,7 +249,7 @@ class PooledPipeline:
         fault = self._plan.fault
         return fault is not None and fault.breakage is breakage and self.num_trained >= fault.step
 
-    # Start and end
+    # Startup and shutdown
 
     def start(self) -> None:
         """Join the pool, and bring up the trainer and then the engines."""
@@ -294,21 +304,21 @@ class PooledPipeline:
         if self._is_over:
             return
         self._is_over = True
-        if self.view.replicas:  # It has begun.
+        if self.view.replicas:  # The run has started.
             self._events.end(reason)
         for replica_id, replica in self._engines.replicas.items():
             if replica.engine is not None:
                 self._engines.sleep(replica_id)
 
     def stop(self, reason: str) -> None:
-        """Obey `StopPipeline`."""
+        """Stop the pipeline on the pool's command, marking it as failed unless it has already ended."""
         if self.standing not in (Standing.FINISHED, Standing.FAILED):
             self.standing, self.reason = Standing.FAILED, reason
         self.give_up()
         self._clock.call_later(0, partial(self._halt, EndReason.INTERRUPTED))
 
     def give_up(self) -> None:
-        """Tell the pool nothing more."""
+        """Stop sending events to the GPU pool."""
         self.is_live = False
 
     # The trainer
@@ -322,7 +332,7 @@ class PooledPipeline:
         self._tell(self._requests.request(role, priority))
 
     def granted(self, command: ev.GrantGpus) -> None:
-        """Obey `GrantGpus`."""
+        """Resume the work that was waiting for the granted GPUs."""
         self._later(0.0, self._grants.pop(command.role))
 
     def _release(self, role: Role, then: Then) -> None:
@@ -330,7 +340,7 @@ class PooledPipeline:
         then()
 
     def _before_training(self, compute: Then) -> None:
-        """Acquire the GPUs, and bring the trainer back from the host unless it has them already."""
+        """Acquire the GPUs and reload the trainer from host memory, if needed, then call `compute`."""
         delay_s = 0.0 if self._protocol.holds_gpus else self._unpark_s
 
         def begin() -> None:
@@ -356,12 +366,12 @@ class PooledPipeline:
     # The replicas
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """Obey `WakeRank`."""
+        """Wake a rollout replica on the pool's command, and call `ended` once it serves."""
         if not self._breaks(Breakage.DEAF):
             self._later(0.0, partial(self._ranks.wake, rank, self._unless_silent(ended)))
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """Obey `SleepRank`. A weight load under way ends first, as it does on a real engine."""
+        """Put a rollout replica to sleep, first finishing any weight load as a real engine would."""
 
         def begin() -> None:
             if self.view.replicas[ReplicaId(rank)].loading:
@@ -374,7 +384,7 @@ class PooledPipeline:
     def _unless_silent(self, ended: Ended) -> Ended:
         return lambda error: None if self._is_silent else ended(error)
 
-    # Steps and polls
+    # Controller steps and polling
 
     def _on_step(self, step: Step) -> None:
         self._protocol.follow(step)
@@ -385,7 +395,8 @@ class PooledPipeline:
             self._later(0.0, self._after_load.pop(event.replica_id))
         if self._is_polling or not self._config.metrics_period_s:
             return
-        # Polls that lead to nothing must stop, or the pool could not tell that its allocator has starved everybody.
+        # Polls that have no effect must stop, or the pool could not detect that its allocator has starved
+        # every pipeline.
         if not isinstance(event, run.MetricsSampled) or step.actions or self._is_rolling_out():
             self._is_polling = True
             self._later(self._config.metrics_period_s, self._poll)
@@ -405,7 +416,7 @@ class PooledPipeline:
             self._tell(ev.Heartbeat(self.name))
 
     def waits_for(self) -> str:
-        """Describe where the pipeline stands, for the message of an unfinished run."""
+        """Describe what the pipeline is doing or waiting for, to explain an unfinished run."""
         if self._grants:
             return f"waits for the GPUs of {next(iter(self._grants))}"
         return "is starting" if self.standing is Standing.BUILDING else f"is at step {self.num_trained}"

@@ -1,4 +1,4 @@
-"""Who had each GPU of a pool over time: a lane per GPU, a colour per pipeline, training darker than rollout."""
+"""A timeline plot of GPU ownership, with a lane per GPU, a colour per pipeline and training darker."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -16,10 +16,10 @@ from libra.record.results._plots.fonts import legible
 from libra.record.results._plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
 
 MAX_LANES: Final = 64
-"""GPUs that are drawn; of more, every n-th."""
+"""The maximum number of GPUs drawn. Larger pools show every n-th GPU."""
 
 _SHADES: Final = {Use.TRAINING: -0.35, Use.SERVING: 0.25, Use.AWAKE: 0.75}
-"""Towards black (below 0) or white."""
+"""How far each GPU use's colour is blended towards black (negative) or white (positive)."""
 _MOVING: Final = "#777777"
 
 
@@ -27,7 +27,7 @@ _MOVING: Final = "#777777"
 def plot_gpus(
     slices: Sequence[Slice], num_gpus: int, end_s: float, *, title: str = "", ax: Axes | None = None
 ) -> Figure:
-    """All of a run up to `end_s` (s)."""
+    """Plot which pipeline used each GPU, and for what, from the start of the run until `end_s`."""
     width, stride = 9.5, -(-num_gpus // MAX_LANES)
     lanes = range(0, num_gpus, stride)
     figure, ax = place(ax, width, 1.6 + 0.075 * len(lanes))
@@ -71,7 +71,7 @@ def _corners(begin_s: float, end_s: float, low: float) -> list[tuple[float, floa
 
 
 def _shade(colour: str, towards: float) -> tuple[float, float, float]:
-    """Mixed with white, or with black where `towards` is below 0."""
+    """Blend a colour with white, or with black if `towards` is negative."""
     goal = 1.0 if towards > 0 else 0.0
     red, green, blue = (part + (goal - part) * abs(towards) for part in mcolors.to_rgb(colour))
     return red, green, blue

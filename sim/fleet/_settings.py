@@ -1,4 +1,4 @@
-"""Checks a pipeline's settings against the two rollout models, and builds its turn-level cluster."""
+"""Checks of pipeline settings for rate-based (fluid) and turn-level simulation, and turn-level cluster setup."""
 
 from collections.abc import Iterator
 from dataclasses import fields, replace
@@ -41,7 +41,11 @@ def check_turn_level(resolved: Resolved) -> None:
 
 
 def pooled_world(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> World:
-    """The experiment's simulated cluster, with replica i on the node of rank i. Raises UserError."""
+    """Build a pipeline's simulated cluster, placing each replica on the node of its pool GPUs.
+
+    Raises:
+        UserError: If the experiment is invalid.
+    """
     world, gpu_ids, tp = build_world(resolved), spec.rollout.gpu_ids, spec.rollout.tp
     placed = [
         replace(plan, node_id=NodeId(gpu_ids[plan.replica_id * tp] // gpus_per_node))
@@ -51,7 +55,7 @@ def pooled_world(resolved: Resolved, spec: PipelineSpec, gpus_per_node: int) -> 
 
 
 def fluid_warnings(fleet: ResolvedFleet) -> list[str]:
-    """One line for each setting that would change a real fleet, but not this one because its rollouts are fluid."""
+    """Return a warning for each setting that affects real runs but not the rate-based (fluid) rollout model."""
     if fleet.private["sim"].rollouts != "fluid":
         return []
     pipelines: dict[str, list[str]] = {}
@@ -66,7 +70,7 @@ def fluid_warnings(fleet: ResolvedFleet) -> list[str]:
 
 
 def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
-    """One line for each pipeline whose evaluations a run of its own would simulate."""
+    """Return a warning for each pipeline with evaluations, which only a standalone run simulates."""
     return [
         f"pipeline {name}: a simulated fleet leaves out its evaluations"
         for name, pipeline in fleet.pipelines.items()
@@ -75,7 +79,7 @@ def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
 
 
 def other_model_warnings(fleet: ResolvedFleet) -> list[str]:
-    """One line for each pipeline that is priced as another model than it would train."""
+    """Return a warning for each pipeline whose costs are modelled on a different LLM than it would train."""
     return [
         f"pipeline {name}: {line.removeprefix('warning: ')}"
         for name, pipeline in fleet.pipelines.items()
@@ -84,7 +88,7 @@ def other_model_warnings(fleet: ResolvedFleet) -> list[str]:
 
 
 def short_run_warnings(fleet: ResolvedFleet, run: FleetRun) -> list[str]:
-    """One line for each pipeline that finished early because its workload had no more prompts."""
+    """Return a warning for each pipeline that finished early because it ran out of prompts."""
     lines: list[str] = []
     for name, seat in run.seats.items():
         num_steps = sum(not isnan(step.trained_s) for step in seat.steps.values())
@@ -97,7 +101,10 @@ def short_run_warnings(fleet: ResolvedFleet, run: FleetRun) -> list[str]:
 
 
 def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
-    """The fluid model starts whole batches, trains on each in order and syncs all replicas after every step."""
+    """Yield the experiment's settings that the rate-based (fluid) rollout model ignores.
+
+    That model starts whole batches, trains on them in order and syncs all replicas after every step.
+    """
     experiment = resolved.experiment
     if experiment.cost.sync.mode == "none":
         yield "cost.sync.mode=none"
@@ -130,7 +137,7 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
 
 
 def _changed(section: str, config: Any, document: Document) -> Iterator[str]:
-    """The policy's own fields that the user has set to other values than their defaults."""
+    """Yield `section.field=value` for each policy-specific field that the user changed from its default."""
     default = type(config)()
     for each in fields(config):
         given = getattr(config, each.name)

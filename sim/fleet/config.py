@@ -1,4 +1,4 @@
-"""The `sim:` block of a fleet's document: what only the simulated pool needs to know."""
+"""The `sim:` block of a fleet config, with the settings that apply only to a simulated GPU pool."""
 
 from dataclasses import dataclass, field
 from typing import Literal
@@ -6,14 +6,17 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class FleetFaultConfig:
-    """How many pipelines break, and how. The fleet's seed decides which ones, and at which step."""
+    """The number of pipelines that get each kind of injected fault.
+
+    The fleet's seed picks the pipelines and steps.
+    """
 
     raising: int = 0
-    """Pipelines in which a train step ends in an error."""
+    """The number of pipelines in which a train step raises an error."""
     deaf: int = 0
-    """Pipelines in which a replica that is told to wake never answers."""
+    """The number of pipelines in which a replica never responds to a wake command."""
     silent: int = 0
-    """Pipelines that stop answering altogether, until `fleet.lease_s` closes them."""
+    """The number of pipelines that stop responding entirely, until the pool closes them after `fleet.lease_s`."""
 
     def __post_init__(self) -> None:
         for name in ("raising", "deaf", "silent"):
@@ -22,28 +25,30 @@ class FleetFaultConfig:
 
     @property
     def total(self) -> int:
-        """Pipelines that break."""
+        """The total number of pipelines with an injected fault."""
         return self.raising + self.deaf + self.silent
 
 
 @dataclass(frozen=True, slots=True)
 class FleetSimConfig:
-    """Settings of a simulated pool."""
+    """Settings for simulating a GPU pool that several pipelines share."""
 
     poll_s: float = 10.0
-    """Interval between polls of a pipeline's load and progress."""
+    """The interval between polls of each pipeline's load and progress."""
     stop_s: float = 5.0
-    """Time for a stopped pipeline's processes to exit."""
+    """The time that a stopped pipeline's processes take to exit."""
     max_sim_s: float = 1_000_000.0
-    """Limit on simulated time."""
+    """The simulated time after which the run is cut off."""
     window_s: float = 3600.0
-    """Window over which fairness is reported."""
+    """The length of the time windows over which fairness is reported."""
     rollouts: Literal["fluid", "turns"] = "fluid"
     """Model a rollout as a rate (`fluid`), or simulate every turn under the pipeline's own policies (slower)."""
     signals_demand: bool = True
-    """Announce demand before a rollout starts. Without that, a pool whose engines all sleep never wakes one."""
+    """Whether pipelines announce their need for GPUs before a rollout starts. Otherwise, a pool whose engines
+    are all asleep never wakes one.
+    """
     debug: bool = False
-    """Recount the ledger after every event."""
+    """Whether to verify the pool's GPU bookkeeping from scratch after every event."""
     faults: FleetFaultConfig = field(default_factory=FleetFaultConfig)
 
     def __post_init__(self) -> None:

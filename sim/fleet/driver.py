@@ -1,9 +1,9 @@
-"""The pool's driver on a simulated clock: N pipelines, one `FleetController`, and what passes between them.
+"""The event loop that connects simulated pipelines to the `FleetController` of their shared GPU pool.
 
-    event -> controller.handle -> observers -> commands -> tenants -> (later) event
+    event -> controller.handle -> observers -> commands -> pipelines -> (later) event
 
-Events are handled one after another, each to the end, in the order in which they were told; so a run is a function of
-its pipelines, its allocator and its seed.
+Events are handled to completion in the order sent, so the pipelines, allocator and seed fully determine a
+run.
 """
 
 from collections import deque
@@ -32,17 +32,20 @@ from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.driver import rare_collections
 
 STALL_S: Final = 3600.0
-"""So long nothing but polls and ticks, and nobody will ever move again."""
+"""The time with nothing but polls and timer ticks after which a run counts as stalled."""
 
 MAX_EVENTS_AT_ONCE: Final = 100_000
-"""Events handled without time passing, beyond which an allocator goes in circles."""
+"""The number of events at one simulated instant beyond which the allocator is assumed to be looping."""
 
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A pipeline that is to run. make_tenant: its world, on the clock that all share. holds_s: see `Seat`.
+    """The description of one pipeline to run in a fleet simulation.
 
-    ordinary: if given, the pipeline runs under its own training policy, in place of `loop` and `make_tenant`.
+    Attributes:
+        make_tenant: Creates its simulated backend on the shared clock.
+        holds_s: How long each role is expected to hold its GPUs, by priority.
+        ordinary: If set, the pipeline runs under its own training policy instead of `loop` and `make_tenant`.
     """
 
     spec: PipelineSpec
@@ -53,7 +56,11 @@ class Guest:
 
 
 class FleetDriver:
-    """One run. observe: called with every step, once the ledger has it."""
+    """The event loop of one simulation of pipelines that share a GPU pool.
+
+    Args:
+        observe: Called with each controller step, after the ledger has applied it.
+    """
 
     def __init__(
         self,
@@ -73,13 +80,13 @@ class FleetDriver:
         self._num_at_once = 0
         self._now_s = -1.0
         self._look_again_s = self._tick_s = inf
-        self._num_ticks = 0  # under way on the clock
-        self._moved_s = 0.0  # when the clock last had more to do than polls and ticks
+        self._num_ticks = 0  # Ticks pending on the clock.
+        self._moved_s = 0.0  # When the clock last had work other than polls and ticks.
         self._end_reason: EndReason | None = None
         self._defect: Exception | None = None
         self.left: tuple[str, ...] = ()
-        """After a run that did not come to its end: who was there, and what it waited for, a line each."""
-        self._timeline: Timeline | None = None  # only ordinary runs read it
+        """After an unfinished run, a line for each remaining pipeline that says what it was waiting for."""
+        self._timeline: Timeline | None = None  # Needed only by `PooledPipeline`.
         self.seats = {guest.spec.pipeline_id: self._seat(guest) for guest in guests}
         self._buckets: dict[str, tuple[int, int]] = dict.fromkeys(self.seats, (-1, 0))
 
@@ -91,11 +98,11 @@ class FleetDriver:
         return PooledPipeline(guest.ordinary, self.clock, self.emit, self._timeline)
 
     def now_s(self) -> float:
-        """Simulated seconds since the start."""
+        """Return the simulated seconds since the start."""
         return to_seconds(self.clock.now)
 
     def run(self) -> EndReason:
-        """To the end of all pipelines, or until nothing moves, or to the time limit."""
+        """Simulate until all pipelines end, the run stalls or the time limit is reached, and return which."""
         with rare_collections():
             for seat in self.seats.values():
                 seat.start()
@@ -106,20 +113,24 @@ class FleetDriver:
                 self.clock.run()
         if self._defect is not None:
             raise self._defect
-        assert self._end_reason is not None  # the time limit was armed
+        assert self._end_reason is not None  # The time limit always sets a reason.
         if self._end_reason is not EndReason.COMPLETED:
             self.left = tuple(self._waiting())
         return self._end_reason
 
     def close(self) -> None:
-        """Give up whatever is still under way."""
+        """Abandon all pipelines that are still running."""
         for seat in self.seats.values():
             seat.give_up()
 
     # Events
 
     def emit(self, event: ev.FleetEvent, ended: Ended | None = None) -> None:
-        """Tell the pool, after what was told before. ended: hears None, or why that was refused."""
+        """Send an event to the pool's controller, which handles events in order.
+
+        Args:
+            ended: Called with None if the event is accepted, or with the error if it is rejected.
+        """
         if not self.config.signals_demand and self._announces_demand(event):
             return None if ended is None else ended(None)
         self._inbox.append((event, ended))
@@ -133,7 +144,7 @@ class FleetDriver:
             while self._inbox:
                 self._handle(now_s, *self._inbox.popleft())
         except Exception as error:
-            # Whoever told the pool is a pipeline, which would take this for an answer and fail.
+            # Do not propagate: the caller is a pipeline, which would mistake the error for a reply and fail.
             self._defect = self._defect or error
             self._inbox.clear()
             self._end(EndReason.FAILED)
@@ -141,7 +152,7 @@ class FleetDriver:
         self._set_tick()
 
     def _announces_demand(self, event: ev.FleetEvent) -> bool:
-        """Whether it tells of a rollout, other than the first, before any of its trajectories is there."""
+        """Return whether an event announces a rollout, other than the first, before any trajectory finishes."""
         if isinstance(event, ev.DemandOpened):
             return event.rollout_id > min(self.seats[event.pipeline_id].steps, default=0)
         return isinstance(event, ev.ProgressReported) and not event.completed
@@ -190,10 +201,10 @@ class FleetDriver:
 
         return ended
 
-    # Time
+    # Timers
 
     def _set_tick(self) -> None:
-        """See to a tick at the time that the controller named last."""
+        """Ensure that a `Tick` is scheduled for the time that the controller last requested."""
         if self._look_again_s >= self._tick_s or self._end_reason is not None:
             return
         at_t = to_ticks(self._look_again_s)
@@ -206,7 +217,7 @@ class FleetDriver:
     def _tick(self) -> None:
         self._num_ticks -= 1
         if self.now_s() < self._tick_s:
-            return  # there was an earlier one, and another later
+            return  # An earlier tick superseded this one, and the next is due later.
         self._tick_s = inf
         if self.now_s() >= self._look_again_s:
             self.emit(ev.Tick())
@@ -214,7 +225,7 @@ class FleetDriver:
             self._set_tick()
 
     def _poll(self) -> None:
-        """What a pipeline's own monitor would tell, and whether anything still moves."""
+        """Report each pipeline's progress and load to the pool, and end the run if it has stalled."""
         for name, seat in self.seats.items():
             if isinstance(seat, PooledPipeline):
                 seat.report()
@@ -222,7 +233,7 @@ class FleetDriver:
                 self._tell_progress(name, seat)
                 self.emit(ev.RanksSampled(name, seat.tenant.inflight_tokens()))
         self._on_progress(self.now_s())
-        if self.clock.num_pending > self._num_ticks + 1:  # the time limit
+        if self.clock.num_pending > self._num_ticks + 1:  # The extra one is the time limit.
             self._moved_s = self.now_s()
         elif self._look_again_s == inf or self.now_s() - self._moved_s > STALL_S:
             return self._end(EndReason.STALLED)
@@ -239,7 +250,7 @@ class FleetDriver:
             self._buckets[name] = bucket
             self.emit(ev.ProgressReported(name, rollout_id, completed, target))
 
-    # The end
+    # Termination
 
     def _check_end(self) -> None:
         if all(seat.has_left for seat in self.seats.values()):

@@ -1,4 +1,4 @@
-"""Pipelines that break: a tenant in front of another one that fails it at a step."""
+"""Fault injection for simulated pipelines, using a wrapper that fails at a chosen step."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from sim.fleet.tenant import Tenant
 
 
 class Breakage(Word):
-    """See `FleetFaultConfig`."""
+    """A kind of injected fault: a failing train step, an ignored wake command, or total unresponsiveness."""
 
     RAISING = "raising"
     DEAF = "deaf"
@@ -21,7 +21,7 @@ class Breakage(Word):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """From this step on."""
+    """A fault to inject into a pipeline, and the step from which it applies."""
 
     breakage: Breakage
     step: int
@@ -31,7 +31,7 @@ NO_FAULTS: Final[Mapping[str, Fault]] = {}
 
 
 def draw_faults(config: FleetFaultConfig, num_steps: Mapping[str, int], seed: int) -> dict[str, Fault]:
-    """Who breaks, when and how, each pipeline at most once. num_steps: of each pipeline."""
+    """Randomly assign at most one fault to each pipeline, at a step below its `num_steps`."""
     rng = stream(seed, "fleet.faults")
     names: Sequence[str] = sorted(num_steps)
     kinds = [kind for kind in Breakage for _ in range(getattr(config, kind))]
@@ -43,7 +43,7 @@ def draw_faults(config: FleetFaultConfig, num_steps: Mapping[str, int], seed: in
 
 
 class FaultyTenant:
-    """See the module."""
+    """A wrapper around a simulated pipeline backend that injects a fault from a given step on."""
 
     def __init__(self, tenant: Tenant, fault: Fault) -> None:
         self._tenant = tenant
@@ -52,7 +52,7 @@ class FaultyTenant:
         self.is_silent = False
 
     def perform(self, work: Work, step: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Forward work to the wrapped backend, but fail or stop responding at the faulty train step."""
         fault = self._fault
         if work is Work.DISPATCH:
             self._rollout_id = step
@@ -63,21 +63,21 @@ class FaultyTenant:
         self._tenant.perform(work, step, self._unless_silent(ended))
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Wake a rollout replica, unless the injected fault makes it ignore the command."""
         if self._fault.breakage is Breakage.DEAF and self._rollout_id >= self._fault.step:
             return
         self._tenant.wake(rank, self._unless_silent(ended))
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Put a rollout replica to sleep, omitting the callback if the pipeline has stopped responding."""
         self._tenant.sleep(rank, self._unless_silent(ended))
 
     def completed(self) -> int:
-        """See `Tenant`."""
+        """Return the number of finished trajectories in the running rollouts."""
         return self._tenant.completed()
 
     def inflight_tokens(self) -> tuple[int, ...]:
-        """See `Tenant`."""
+        """Return the tokens that each replica would lose by sleeping now."""
         return self._tenant.inflight_tokens()
 
     def _unless_silent(self, ended: Ended) -> Ended:

@@ -1,15 +1,16 @@
-"""The fluid model of a pipeline: rollout advances at a rate that depends on its ranks, without engines or turns.
+"""The fluid model of a pipeline, in which rollout advances at a rate instead of turn by turn.
 
-*Depth* is the time that trajectories would have run on replicas of their own. With r ranks, advancing it by e takes
+*Depth* is the time that trajectories would have run on dedicated replicas. With r replicas, advancing it by e
+takes, in seconds:
 
-    e * max(1, alive / (slots * r))  +  (work of those alive per second of their lives) * e / r        seconds.
+    e * max(1, unfinished / (slots * r))  +  (work of the unfinished per second of depth) * e / r
 
-The total is the planner's cycle, `longest life + all work / r`, but the curve also shows that ranks hardly matter in
-the tail. A *position* is the fractional number of finished trajectories. A rollout that begins during another starts
-a new curve for both.
+The total equals the planner's cycle time, `longest duration + all work / r`, but the curve also shows that
+replicas hardly matter in the tail. A *position* is the fractional number of finished trajectories.
+Overlapping rollouts are merged into a new curve.
 
-When a rank sleeps, its trajectories keep their tokens and recompute their context elsewhere. All ranks pay for that
-before the rollout advances (`_Rollout.owed_s`).
+When a replica sleeps, its trajectories keep their tokens and recompute their context elsewhere. All replicas
+pay that cost before the rollout advances (`_Rollouts.owed_s`).
 """
 
 from bisect import bisect_right
@@ -33,9 +34,13 @@ from sim.model.world._step_price import whole_step_s
 
 
 class RolloutCurve:
-    """life_s: that trajectories have still to live, [n]; pace: work of each per second of that, [n].
+    """A model of rollout progress, in finished trajectories, over time for any number of replicas.
 
-    rollouts: which rollout each belongs to, [n]. slots: sequences that a rank holds at once.
+    Args:
+        life_s: Each trajectory's remaining duration on a dedicated replica, [n].
+        pace: Each trajectory's work per second of that duration, [n].
+        rollouts: Each trajectory's rollout id, [n].
+        slots: The number of concurrent sequences per replica.
     """
 
     def __init__(self, life_s: Floats, pace: Floats, rollouts: Ints, slots: float) -> None:
@@ -52,13 +57,13 @@ class RolloutCurve:
 
     @classmethod
     def of(cls, loads: TrajectoryLoads, rollout: int, count: int) -> "RolloutCurve":
-        """The `rollout`th `count` trajectories of those known, which come again when there are no more."""
+        """Build the curve for batch number `rollout` of `count` trajectories, cycling through `loads`."""
         which = np.arange(rollout * count, (rollout + 1) * count) % len(loads.life_s)
         life_s = loads.life_s[which]
         return cls(life_s, loads.work_s[which] / life_s, np.full(count, rollout), loads.slots)
 
     def joined(self, position: float, new: "RolloutCurve") -> "RolloutCurve":
-        """What is left after `position`, and `new` beside it."""
+        """Return a curve that merges `new` with the work left once `position` trajectories have finished."""
         ended = int(position)
         before_s = self._life_s[ended - 1] if ended else 0.0
         left_s = self._life_s[ended:]
@@ -71,20 +76,20 @@ class RolloutCurve:
         )
 
     def end_of(self, rollout: int) -> int:
-        """The position at which all of a rollout's trajectories have ended; 0 where none was left."""
+        """Return the count of finished trajectories at which `rollout` is done, or 0 if it has none left."""
         which = np.flatnonzero(self._rollouts == rollout)
         return int(which[-1]) + 1 if len(which) else 0
 
     def total_s(self, ranks: int) -> float:
-        """All of it, with so many ranks."""
+        """Return the time to finish all trajectories on `ranks` replicas."""
         return self._until(ranks)[-1]
 
     def remaining_s(self, position: float, ranks: int, end: int | None = None) -> float:
-        """From a position to another, by default to the end."""
+        """Return the time to go from `position` finished trajectories to `end`, by default all of them."""
         return self._until(ranks)[-1 if end is None else end] - self._at(position, ranks)
 
     def advance(self, position: float, seconds: float, ranks: int) -> float:
-        """The position after so many seconds more."""
+        """Return the fractional number of finished trajectories `seconds` after `position`."""
         until = self._until(ranks)
         at_s = self._at(position, ranks) + seconds
         ended = bisect_right(until, at_s) - 1
@@ -99,7 +104,7 @@ class RolloutCurve:
         return until[ended] + (position - ended) * (until[ended + 1] - until[ended])
 
     def _until(self, ranks: int) -> list[float]:
-        """Seconds until so many trajectories have ended, [n + 1]."""
+        """Return the time at which k trajectories have finished on `ranks` replicas, for k from 0 to n."""
         known = self._seconds.get(ranks)
         if known is None:
             rounds = np.maximum(1.0, self._alive / (self._slots * ranks))
@@ -113,11 +118,16 @@ NEVER: Final = float("inf")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FluidCosts:
-    """Seconds of all that one pipeline does. `libra.cost` has their sources.
+    """The durations, from `libra.cost`, that the rate-based (fluid) simulation of a pipeline uses.
 
-    loads: of single trajectories. num_trajectories: of a rollout. context_tokens: of one under way, on average.
-    wake_s, sleep_s: of a rank, with its newest weights. train_s: of a step, by its number, with the trainer's way
-    from the host and back in `unpark_s` and `publish_s`. sync_s: engines that are awake take new weights.
+    Attributes:
+        loads: The costs of individual trajectories.
+        num_trajectories: The batch size of a rollout.
+        context_tokens: The mean context length of a running trajectory.
+        wake_s, sleep_s: The time for a replica to wake with the newest weights, or to sleep.
+        train_s: A train step's duration by step number, including reloading the trainer from host memory.
+        publish_s: The time to publish weights and offload the trainer.
+        sync_s: The time for awake engines to load new weights.
     """
 
     loads: TrajectoryLoads
@@ -134,7 +144,7 @@ class FluidCosts:
 
     @property
     def holds_s(self) -> dict[tuple[Role, Priority], float]:
-        """How long clusters hold their GPUs; for a train step that of the first."""
+        """How long each role is expected to hold its GPUs, by priority. Training uses the first step's time."""
         return {
             (Role.ACTOR_TRAIN, Priority.INITIALIZATION): self.build_trainer_s + self.publish_s,
             (Role.ACTOR_INFER, Priority.INITIALIZATION): self.build_engines_s,
@@ -143,8 +153,13 @@ class FluidCosts:
 
 
 class _Rollouts:
-    """All that are under way, on one curve. owed_s: rank-seconds to pay before they get on. since_s: all is as it was
-    then. ends: the position where each is over, by its number. ended: who waits for that.
+    """The combined progress of a pipeline's running rollouts, on one `RolloutCurve`.
+
+    Attributes:
+        owed_s: The overhead, in replica-seconds, to work off before they advance.
+        since_s: The time of the last update.
+        ends: The curve position at which each rollout finishes, by id.
+        ended: Each rollout's completion callback.
     """
 
     __slots__ = ("curve", "ended", "ends", "owed_s", "position", "since_s")
@@ -156,14 +171,14 @@ class _Rollouts:
         self.ended: dict[int, Ended] = {}
 
     def add(self, rollout: int, new: RolloutCurve) -> None:
-        """One more begins now, up to which the others have got on."""
+        """Add a rollout that starts now. The others must already have been advanced to now."""
         curve = self.curve
         self.curve = new if curve is None or not self.ends else curve.joined(self.position, new)
         self.position = 0.0
         self.ends = {each: self.curve.end_of(each) for each in (*self.ends, rollout)}
 
     def get_on(self, now_s: float, ranks: int) -> None:
-        """Until now, with so many ranks since the last call."""
+        """Advance the rollouts to `now_s`, given that `ranks` replicas have served since the last call."""
         seconds, self.since_s = now_s - self.since_s, now_s
         if not ranks or not self.ends or self.curve is None:
             return
@@ -174,19 +189,20 @@ class _Rollouts:
             self.position = self.curve.advance(self.position, left_s, ranks)
 
     def next_end(self, ranks: int) -> tuple[float, int]:
-        """Seconds until the next of them is over, if nothing changes, and which."""
+        """Return the seconds until the next rollout finishes if nothing changes, and that rollout's id."""
         if not self.ends or self.curve is None:
             return NEVER, -1
         rollout = min(self.ends, key=self.ends.__getitem__)
         if self.position >= self.ends[rollout]:
-            return 0.0, rollout  # together with one before, after which all ranks may have gone to sleep
+            # It finished together with a previous rollout, after which all replicas may have gone to sleep.
+            return 0.0, rollout
         if not ranks:
             return NEVER, -1
         left_s = self.curve.remaining_s(self.position, ranks, self.ends[rollout])
         return self.owed_s / ranks + max(0.0, left_s), rollout
 
     def end(self, rollout: int) -> Ended:
-        """It is over."""
+        """Remove a finished rollout and return its completion callback."""
         self.position = max(self.position, float(self.ends.pop(rollout)))
         if not self.ends:
             self.owed_s = 0.0
@@ -194,12 +210,15 @@ class _Rollouts:
 
     @property
     def num_alive(self) -> int:
-        """Trajectories that are not there yet."""
+        """The number of unfinished trajectories."""
         return self.curve.num_trajectories - int(self.position) if self.ends and self.curve else 0
 
 
 class FluidTenant:
-    """See the module, and `sim.fleet.tenant.Tenant`. num_ranks: of its rollout."""
+    """A simulated pipeline backend whose rollouts advance at a rate set by the number of awake replicas.
+
+    It implements `sim.fleet.tenant.Tenant` for `num_ranks` rollout replicas.
+    """
 
     def __init__(self, clock: Clock, num_ranks: int, costs: FluidCosts) -> None:
         self._clock = clock
@@ -207,10 +226,10 @@ class FluidTenant:
         self._awake = [False] * num_ranks
         self._num_awake = 0
         self._rollouts = _Rollouts()
-        self._plan = 0  # of the next rollout's end; an older one does not count
+        self._plan = 0  # Numbers the scheduled rollout ends, so that outdated ones are ignored.
 
     def perform(self, work: Work, step: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Simulate a piece of work, such as a rollout or train step, and call `ended` when done."""
         costs = self._costs
         match work:
             case Work.DISPATCH:
@@ -234,7 +253,7 @@ class FluidTenant:
                 self._after(costs.save_s, ended)
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Wake a rollout replica, and call `ended` once it serves."""
 
         def awake(error: BaseException | None) -> None:
             self._set_awake(rank, True)
@@ -243,17 +262,17 @@ class FluidTenant:
         self._after(self._costs.wake_s, awake)
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Put a rollout replica to sleep, and call `ended` once its GPUs are free."""
         self._set_awake(rank, False)
         self._after(self._costs.sleep_s, ended)
 
     def completed(self) -> int:
-        """See `Tenant`."""
+        """Return the number of finished trajectories in the running rollouts."""
         self._get_on()
         return len(self._rollouts.ends) * self._costs.num_trajectories - self._rollouts.num_alive
 
     def inflight_tokens(self) -> tuple[int, ...]:
-        """See `Tenant`. All that are awake have as many."""
+        """Return each replica's in-flight tokens, split evenly among the awake replicas."""
         self._get_on()
         tokens = int(self._rollouts.num_alive * self._costs.context_tokens / max(1, self._num_awake))
         return tuple([tokens if awake else 0 for awake in self._awake])
@@ -272,7 +291,7 @@ class FluidTenant:
         self._expect_end()
 
     def _sync(self, ended: Ended) -> None:
-        """Who is awake serves nothing meanwhile."""
+        """Simulate a weight sync, during which the awake replicas make no rollout progress."""
         if not self._num_awake:
             return ended(None)
         if self._rollouts.ends:
@@ -301,7 +320,11 @@ class FluidTenant:
 
 
 def fluid_costs(resolved: Resolved, spec: PipelineSpec) -> FluidCosts:
-    """Of a pipeline that trains a batch on each rollout of one. Raises UserError."""
+    """Compute the durations for the rate-based simulation of a pipeline with one train step per rollout.
+
+    Raises:
+        UserError: If the experiment is invalid.
+    """
     experiment = resolved.experiment
     tp, count = spec.rollout.tp, experiment.batch_size
     sizes = workload_sizes(resolved)

@@ -1,11 +1,11 @@
-"""Writes the record of a simulated fleet. `libra.record.fleet_runs.record` has its tables."""
+"""The writer of a simulated fleet's run record, whose tables `libra.record.fleet_runs.record` defines."""
 
 from collections.abc import Mapping
 from pathlib import Path
 
 from libra.config.fleet import ResolvedFleet
 from libra.record.fleet_runs.outcome import FleetRun
-from libra.record.fleet_runs.record import EVENT_TYPES as EVENT_TYPES  # released under this module
+from libra.record.fleet_runs.record import EVENT_TYPES as EVENT_TYPES  # Re-exported for compatibility.
 from libra.record.fleet_runs.record import KIND as KIND
 from libra.record.fleet_runs.record import FleetSteps
 from libra.record.fleet_runs.record import fields_text as fields_text
@@ -17,7 +17,7 @@ from sim.runner.provenance import Provenance
 
 
 class FleetRecord(FleetSteps):
-    """Keeps the steps of a run, and writes its directory at the end."""
+    """A recorder that collects a fleet simulation's controller steps and writes its run directory."""
 
     def write(
         self,
@@ -30,7 +30,11 @@ class FleetRecord(FleetSteps):
         *,
         overwrite: bool = False,
     ) -> None:
-        """files: to lie beside the tables. Raises UserError where the directory exists or cannot be made."""
+        """Write the run's manifest and tables, and any extra `files`, to `directory`.
+
+        Raises:
+            UserError: If the directory exists without `overwrite`, or cannot be created.
+        """
         info = RunInfo(
             world="sim",
             config=fleet.tree(),

@@ -1,7 +1,7 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot type its results in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""A recorded fleet decided again: its events, fed to a fresh controller, have to give the same commands."""
+"""Replay of a recorded fleet run, checking that a fresh controller issues the same commands."""
 
 import json
 from itertools import groupby
@@ -23,7 +23,11 @@ from sim.runner._replay_result import ReplayResult, version_note
 
 
 def is_fleet(directory: Path, world: str = "") -> bool:
-    """Whether a run directory is a fleet's. world: `sim` or `executor`; empty for either."""
+    """Return whether a directory contains the record of a fleet (multi-pipeline) run.
+
+    Args:
+        world: The required backend, `sim` or `executor`, or empty for either.
+    """
     try:
         manifest = json.loads((directory / "manifest.json").read_bytes())
         return manifest.get("kind") == KIND and world in ("", manifest.get("world"))
@@ -32,7 +36,11 @@ def is_fleet(directory: Path, world: str = "") -> bool:
 
 
 def replay_fleet(directory: Path) -> ReplayResult:
-    """Up to the first event whose commands differ. Raises UserError for a directory that cannot be read."""
+    """Replay a fleet run's events on a fresh controller, stopping at the first differing commands.
+
+    Raises:
+        UserError: If the directory cannot be read.
+    """
     path = directory / "manifest.json"
     manifest = read_json(path)
     stored_version(manifest, path, oldest=OLDEST_FLEET_VERSION, newest=FLEET_VERSION)
@@ -62,7 +70,8 @@ def replay_fleet(directory: Path) -> ReplayResult:
             return ReplayResult(seq, num_commands, f"seq {seq}: {what}")
         step = controller.handle(row["t_s"], event)
         becomes = list(step.commands)
-        is_reworded = bool(note and row["refused"] and step.refused)  # by another version of Libra
+        # Another Libra version may word the rejection differently.
+        is_reworded = bool(note and row["refused"] and step.refused)
         if was != becomes or (row["refused"] != step.refused and not is_reworded):
             what = f"recorded {row['refused'] or was}, replayed {step.refused or becomes}"
             return ReplayResult(seq, num_commands, f"seq {seq}: {what}{f' ({changed})' if changed else note}")

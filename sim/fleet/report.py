@@ -1,4 +1,4 @@
-"""What a person reads of fleets: a table of one run, of several allocators, and a page with the GPUs' timeline."""
+"""Reports on fleet runs: a table of one run, an allocator comparison, and an HTML GPU timeline."""
 
 from collections.abc import Mapping, Sequence
 from math import isnan
@@ -31,16 +31,16 @@ HEAD = (
     "share",
     "worst hour",
 )
-"""Seconds are of a step, on average."""
+"""The column headers of the pipeline table. Times in seconds are means per step."""
 
 
 def table(figures: FleetFigures) -> list[str]:
-    """A line for each pipeline, and two for the pool."""
+    """Format a run's metrics as a text table with a row per pipeline and two lines for the pool."""
     return [*columns_of_text([HEAD, *_rows(figures)], left=2), *pool_lines(figures)]
 
 
 def pool_lines(figures: FleetFigures) -> list[str]:
-    """What the pool was used for."""
+    """Return two lines that summarize the pool's throughput and how its GPU time was spent."""
     uses = ", ".join(f"{use} {figures.uses[use]:.1%}" for use in Use)
     return [
         f"pool: {figures.num_gpus:,} GPUs for {figures.end_s:,.0f} s, {figures.trajectories_per_gpu_h:,.1f} "
@@ -68,7 +68,7 @@ def _text(value: float, digits: int) -> str:
 
 
 def comparison(runs: Mapping[str, Sequence[FleetFigures]]) -> list[str]:
-    """Allocators beside each other, each by its runs over seeds."""
+    """Format a table that compares allocators, with each metric averaged over seeds."""
     rows: list[tuple[str, ...]] = [
         ("allocator", "runs", "end s", "step s", "trajectories/GPU-h", "moving %", "worst hour")
     ]
@@ -97,12 +97,12 @@ def _interval(values: Sequence[float]) -> str:
 def write_page(
     name: str, run: FleetRun, figures: FleetFigures, costs: str = "", warnings: Sequence[str] = ()
 ) -> tuple[bytes, str]:
-    """The timeline as PNG, and the page that shows it."""
+    """Render a run's report, and return the GPU timeline as PNG and the HTML page that shows it."""
     return _page(name, run.timeline.slices, figures, costs, [*filter(None, [run.problem]), *warnings])
 
 
 def report_record(record: Path, out: Path) -> tuple[list[str], Path]:
-    """Write the page of a real fleet's record into `out`. Returns its table and the page's path."""
+    """Write the HTML report of a real fleet run to `out`, and return its text table and the page's path."""
     manifest, figures = read_json(record / "manifest.json"), read_figures(record)
     source = f"Measured in a real run, attempt {record.name}"
     name = str(manifest.get("config", {}).get("name", record.name))

@@ -1,7 +1,7 @@
-"""One pipeline's place at the pool's table: runs its loops, and performs what they ask for in its own world.
+"""The runner that connects one pipeline's loops to its simulated backend and the shared GPU pool.
 
-The loops are `libra.fleet.member`'s: build, then roll out and train side by side, then leave. Whatever one of them
-raises is told to the pool as the pipeline's failure; what happens to its GPUs is the pool's business.
+The loops, from `libra.fleet.member`, build the pipeline, run rollout and training concurrently, and then
+leave the pool. Any exception is reported to the pool as a pipeline failure, and the pool deals with the GPUs.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,20 +13,25 @@ from libra.fleet.events import GrantGpus
 from libra.fleet.member import Do, Ended, Get, LoopConfig, Member, Operation, Running, Tell, Until, Work
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
-from libra.record.fleet_runs.outcome import Standing as Standing  # released under this module
+from libra.record.fleet_runs.outcome import Standing as Standing  # Re-exported for compatibility.
 from libra.record.fleet_runs.outcome import StepTimes as StepTimes
 from sim.fleet.tenant import Tenant
 
 Emit: TypeAlias = Callable[[ev.FleetEvent, Ended | None], None]
-"""Tell the pool something; the second argument hears whether that was refused."""
+"""A function that sends an event to the GPU pool. The callback receives the rejection error, or None."""
 
 
 _ENDS = {Work.ROLLOUT: "rolled_out_s", Work.TRAIN: "trained_s", Work.PUBLISH: "published_s"}
 
 
 class Seat:
-    """See the module. now_s: reads the clock. holds_s: how long each cluster is expected to hold its GPUs, while the
-    pipeline is built and afterwards; who waits behind it can then be told when.
+    """A runner that executes one pipeline's rollout and training loops on a simulated shared GPU pool.
+
+    Args:
+        tenant: The simulated backend that performs the work.
+        now_s: Reads the clock.
+        holds_s: How long each role is expected to hold its GPUs, during startup and afterwards. The pool uses
+            this to predict when waiting requests can start.
     """
 
     def __init__(
@@ -43,9 +48,9 @@ class Seat:
         self.standing = Standing.BUILDING
         self.reason = ""
         self.rollouts: list[int] = []
-        """Those under way, in the order in which they began."""
+        """The ids of the running rollouts, in starting order."""
         self.demand: tuple[int, int] = (-1, 0)
-        """What the pool was told last: of which rollout, and how many trajectories with those of others."""
+        """The rollout id and trajectory target last sent to the pool. The target covers all running rollouts."""
         self.steps: dict[int, StepTimes] = {}
         self.has_left = False
         self._member = Member(spec.pipeline_id, loop)
@@ -64,16 +69,16 @@ class Seat:
 
     @property
     def is_live(self) -> bool:
-        """It has not been told to stop."""
+        """Whether the pipeline has not been ordered to stop."""
         return not self._is_stopped
 
     @property
     def num_trained(self) -> int:
-        """Train steps that have ended."""
+        """The number of completed train steps."""
         return self._member.num_trained
 
     def start(self) -> None:
-        """It comes to the pool."""
+        """Join the GPU pool, build the pipeline and then start its loops."""
         self._emit(ev.PipelineRegistered(self.spec), None)
         self._emit(ev.PipelineAdmitted(self.name), None)
         self._run(self._member.initialize_pipeline(), self._built)
@@ -104,19 +109,19 @@ class Seat:
             self.standing = Standing.FINISHED
             self._run(self._member.shutdown_hard("finished"), lambda: None)
 
-    # What the pool says
+    # Commands from the pool
 
     def granted(self, command: GrantGpus) -> None:
-        """GPUs that it may have waited for."""
+        """Resume the loop that is waiting for the granted GPUs, if any."""
         ended = self._waiting.pop(command.role, None)
         if ended is None:
-            return  # told again, or nobody waits any more
+            return  # A repeated grant, or no loop is waiting any more.
         if command.role is Role.ACTOR_TRAIN and self.standing is Standing.RUNNING:
             self._step(self.num_trained).granted_s = self._now_s()
         ended(None)
 
     def stop(self, reason: str) -> None:
-        """All of its processes end: loops are cancelled, and what they still ask for is in vain."""
+        """Cancel the pipeline's loops and put its replicas to sleep, marking it as failed unless it has ended."""
         if self.standing not in (Standing.FINISHED, Standing.FAILED):
             self.standing, self.reason = Standing.FAILED, reason
         self.give_up()
@@ -124,12 +129,12 @@ class Seat:
             self.tenant.sleep(rank, lambda _: None)
 
     def give_up(self) -> None:
-        """Cancel its loops. Nothing that they still ask for happens."""
+        """Cancel the pipeline's loops, and ignore any further operations that they yield."""
         self._is_stopped = True
         for running in self._loops:
             running.cancel()
 
-    # What its loops ask for
+    # Operations from the loops
 
     def _perform(self, operation: Operation, ended: Ended) -> None:
         if self._is_stopped:
@@ -146,7 +151,7 @@ class Seat:
         self._look()
 
     def _look(self) -> None:
-        """Go on where a condition holds by now."""
+        """Resume each waiting loop whose condition has become true."""
         while ready := next((waiting for waiting in self._until if waiting[0]()), None):
             self._until.remove(ready)
             ready[1](None)
@@ -191,10 +196,10 @@ class Seat:
             known = self.steps[step] = StepTimes(step, self._member.config.trajectories)
         return known
 
-    # For people
+    # Diagnostics
 
     def waits_for(self) -> str:
-        """What each of its loops is at, in words."""
+        """Describe what each of the pipeline's loops is doing or waiting for."""
         return " and ".join(
             _in_words(running.operation) for running in self._loops if running.operation is not None
         )

@@ -1,4 +1,4 @@
-"""One simulated run of a fleet: from its document to what became of it."""
+"""The entry point for simulating a fleet (pipelines that share a GPU pool) from its config."""
 
 import warnings
 from collections.abc import Callable, Iterator
@@ -14,7 +14,7 @@ from libra.core.ids import EndReason
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.events import DemandPaused
 from libra.fleet.member import LoopConfig
-from libra.record.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
+from libra.record.fleet_runs.outcome import FleetRun as FleetRun  # Re-exported for compatibility.
 from libra.record.fleet_runs.timeline import Shares, Timeline
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet._settings import (
@@ -44,11 +44,16 @@ def simulate_fleet(
     on_progress: Callable[[float], None] = lambda now_s: None,
     warn: Callable[[str], None] = lambda line: warnings.warn(line, ResultWarning, stacklevel=3),
 ) -> FleetRun:
-    """Run all pipelines to their end. record: hears every step. on_progress: simulated seconds, now and then.
+    """Simulate all pipelines on their shared GPU pool, and return the outcome.
 
-    warn: called for each setting that the fluid model ignores, and each pipeline that is priced as another
-    model, whose prompts ran out, or that lies outside the sizes of its fitted costs.
-    Raises UserError for what a person can mend, before anything has happened.
+    Args:
+        record: Called with every controller step.
+        on_progress: Called periodically with the simulated time.
+        warn: Called for each setting that the fluid model ignores, and each pipeline that is modelled as a
+            different LLM, runs out of prompts, or is outside the sizes its costs were fitted on.
+
+    Raises:
+        UserError: If the config is invalid. This is raised before the simulation starts.
     """
     config: FleetSimConfig = fleet.private["sim"]
     controller = make_controller(fleet)
@@ -88,7 +93,10 @@ def simulate_fleet(
 
 
 def _size_warnings(fleet: ResolvedFleet, run: FleetRun) -> Iterator[str]:
-    """Fluid rollouts have no turns to watch, so such a pipeline is judged as if it had its GPUs to itself."""
+    """Yield warnings for pipelines that run outside the sizes on which their cost model was fitted.
+
+    Fluid rollouts have no turns to observe, so they are judged as if the pipeline had its GPUs to itself.
+    """
     for name, seat in run.seats.items():
         resolved, lines = fleet.pipelines[name].resolved, list[str]()
         if isinstance(seat, PooledPipeline):
@@ -99,12 +107,19 @@ def _size_warnings(fleet: ResolvedFleet, run: FleetRun) -> Iterator[str]:
 
 
 def make_controller(fleet: ResolvedFleet) -> FleetController:
-    """A fresh one with a fresh allocator: for a run, or to replay one. Raises UserError."""
+    """Create a fleet controller and allocator for a run or replay. Raise `UserError` for a bad config."""
     return fleet.build_controller(debug=fleet.private["sim"].debug)
 
 
 def make_guests(fleet: ResolvedFleet, tell: Tell = lambda event: None) -> list[Guest]:
-    """Its pipelines, those that break included. tell: how a `TurnTenant` pauses its demand. Raises UserError."""
+    """Build the simulation inputs of each pipeline in the fleet, including injected faults.
+
+    Args:
+        tell: Receives the events with which a `TurnTenant` pauses its demand for GPUs.
+
+    Raises:
+        UserError: If the config cannot be simulated.
+    """
     faults = _faults(fleet)
     return [_guest(fleet, pipeline, faults.get(name), tell) for name, pipeline in fleet.pipelines.items()]
 
@@ -157,7 +172,7 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
 
 
 def _ordinary(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None) -> PipelinePlan | None:
-    """The pipeline as an ordinary run; None where rollouts are fluid."""
+    """Validate a pipeline and return its turn-level simulation inputs, or None for rate-based rollouts."""
     if pipeline.resolved.private["sim"].group_reward_s:
         at = pipeline.resolved.document.origin(("sim", "group_reward_s"))
         raise UserError(f"{at}: sim.group_reward_s: a simulated fleet does not price it; set it to 0")
@@ -199,6 +214,6 @@ def _problem(driver: FleetDriver, reason: EndReason) -> str:
 
 
 def with_allocator(fleet: ResolvedFleet, kind: str) -> ResolvedFleet:
-    """The same fleet under another allocator with its default options."""
+    """Return a copy of the fleet that uses the allocator `kind` with its default options."""
     section = replace(fleet.config.fleet, allocator={"kind": kind})
     return replace(fleet, config=replace(fleet.config, fleet=section))

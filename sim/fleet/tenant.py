@@ -1,7 +1,7 @@
-"""The interface of a simulated pipeline, and the durations of its work other than rollout.
+"""The interface of a pipeline's simulated backend, and the durations of its non-rollout work.
 
-A tenant performs what `libra.fleet.member` asks for, on the pool's clock. `sim.fleet.fluid` and `sim.fleet.turns`
-implement it.
+A backend (`Tenant`) performs the work that `libra.fleet.member` requests, on the pool's clock.
+`sim.fleet.fluid` and `sim.fleet.turns` implement it.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,36 +18,46 @@ from sim.model.world._step_price import StepPrice
 
 
 class Tenant(Protocol):
-    """Everything ends by a call of `ended`, at once or later, once."""
+    """The interface of the simulated backend of one pipeline in a shared GPU pool.
+
+    Each operation calls its `ended` callback exactly once, immediately or later.
+    """
 
     def perform(self, work: Work, step: int, ended: Ended) -> None:
-        """See `Work`. `DISPATCH` ends at once, `ROLLOUT` when all of its trajectories are there."""
+        """Simulate a piece of work, such as a train step, and call `ended` when done.
+
+        `DISPATCH` ends immediately, and `ROLLOUT` once all its trajectories have finished.
+        """
         ...
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """The rank serves, with the weights published last."""
+        """Wake a rollout replica, and call `ended` once it serves the latest published weights."""
         ...
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """The rank has given up what it was doing, which others go on with, and its GPUs are free."""
+        """Put a rollout replica to sleep, passing its work to others, and call `ended` once its GPUs are free."""
         ...
 
     def completed(self) -> int:
-        """Trajectories that are there, of rollouts under way."""
+        """Return the number of finished trajectories in the running rollouts."""
         ...
 
     def inflight_tokens(self) -> tuple[int, ...]:
-        """By rank: tokens that would be computed again, or be lost, if it went to sleep now."""
+        """Return, for each replica, the tokens that would be lost or recomputed if it slept now."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class WorkTimes:
-    """Seconds; `libra.cost` has their sources.
+    """The durations of a pipeline's non-rollout work, in seconds, from `libra.cost`.
 
-    build_trainer_s, build_engines_s: until they are there, asleep. step_s: of a train step on so many tokens of so
-    many trajectories, with the trainer's way back from the host. publish_s: with its way there. load_s: an engine
-    takes new weights. save_s: of a checkpoint.
+    Attributes:
+        build_trainer_s, build_engines_s: The time until each is built and asleep.
+        step_s: A train step's duration for given token and trajectory counts, including reloading the trainer
+            from host memory.
+        publish_s: The time to publish weights and offload the trainer.
+        load_s: The time for an engine to load new weights.
+        save_s: The time to save a checkpoint.
     """
 
     build_trainer_s: float
@@ -59,7 +69,11 @@ class WorkTimes:
 
 
 def work_times(experiment: ExperimentConfig, tp: int) -> WorkTimes:
-    """Of a pipeline with a trainer and engines of `tp` GPUs. Raises UserError."""
+    """Compute the durations of non-rollout work for a pipeline with a trainer and engines of TP size `tp`.
+
+    Raises:
+        UserError: If the experiment is invalid.
+    """
     sync = experiment.sync_cost()
     transitions = TransitionCost(sync, experiment.cost.transition)
     layout = experiment.train_layout()

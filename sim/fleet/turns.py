@@ -1,14 +1,16 @@
-"""Turn-level rollouts under the fixed training loop of `libra.fleet.member`, for programs that drive a `Tenant`.
+"""Turn-level rollout simulation under the fixed training loop of `libra.fleet.member`.
 
-`sim.rollouts: turns` runs `sim.fleet._pipeline` instead, which follows the training policy too.
+This serves programs that drive a `Tenant` directly. `sim.rollouts: turns` uses `sim.fleet._pipeline` instead,
+which also follows the training policy.
 
-    pool -> wake, sleep -> engines -> events that no action asked for -> the pipeline's controller
-    pipeline's loop -> dispatch -> arrivals -> controller -> turns on the ranks that are awake -> ... -> rollout ended
+    pool -> wake, sleep -> engines -> unsolicited events -> the pipeline's controller
+    pipeline's loop -> dispatch -> arrivals -> controller -> turns on awake replicas -> ... -> rollout ends
 
-The controller is that of a single run without a trainer (`libra.core._bookkeeping.reduce` has the rules), and its
-steps replay. A rollout ends when each trajectory has finished or was dropped. A rank that sleeps aborts its turns,
-which keep their tokens. A rank wakes with the latest weights, even if they were published while it woke. Every
-operation ends exactly once. A pipeline without ranks schedules nothing, so starvation shows as a stall.
+The controller is that of a standalone run without a trainer (see `libra.core._bookkeeping.reduce`), and its
+steps can be replayed. A rollout ends when every trajectory has finished or been dropped. A replica that goes
+to sleep aborts its turns, which keep their tokens. A replica wakes with the latest weights, even if they were
+published meanwhile. Every operation completes exactly once. A pipeline without replicas schedules nothing, so
+starvation shows up as a stall.
 """
 
 from collections.abc import Callable, Iterable
@@ -63,8 +65,13 @@ _POOL = "the pool decides who has its GPUs"
 
 @dataclass(frozen=True, slots=True)
 class TurnPipeline:
-    """rollout: the experiment that its policies are built and replayed from, without a trainer: when to train is not
-    theirs to decide. world: of the same; replica i is rank i. times: of the work beside the rollouts.
+    """The inputs for simulating one pipeline's rollouts turn by turn.
+
+    Attributes:
+        rollout: The experiment from which its policies are built and replayed. It has no trainer, because the
+            policies do not decide when to train.
+        world: That experiment's simulated cluster, in which replica i is rank i.
+        times: The durations of non-rollout work.
     """
 
     spec: PipelineSpec
@@ -74,12 +81,16 @@ class TurnPipeline:
 
     @property
     def rollout_size(self) -> int:
-        """Trajectories of a rollout."""
+        """The number of trajectories per rollout."""
         return self.rollout.experiment.batch_size
 
 
 def turn_pipeline(pipeline: ResolvedPipeline, gpus_per_node: int) -> TurnPipeline:
-    """For one run; gpus_per_node: of the pool. Raises UserError for what such a world cannot play."""
+    """Build the inputs for one turn-level simulation of a pipeline. `gpus_per_node` is the pool's.
+
+    Raises:
+        UserError: If the experiment cannot be simulated this way.
+    """
     resolved, spec = pipeline.resolved, pipeline.spec
     document = resolved.document.copy()
     document.replace("train_gpus", 0, "the pipeline's own loop trains")
@@ -92,7 +103,7 @@ def turn_pipeline(pipeline: ResolvedPipeline, gpus_per_node: int) -> TurnPipelin
 
 
 class RolloutSource:
-    """Trajectories of a workload in its order, whole groups of them. The `PromptSource` port."""
+    """A `PromptSource` that supplies a workload's trajectories in order, in whole groups."""
 
     def __init__(
         self,
@@ -110,18 +121,18 @@ class RolloutSource:
         self._block_size = block_size
         self._tool_faults = tool_faults
         self._emit = emit
-        self._coming: list[Opened] = []  # next one last
+        self._coming: list[Opened] = []  # A stack: the next trajectory is last.
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """See `PromptSource`. It is not for the controller to say when a rollout begins."""
+        """Reject the fetch, because the pipeline's loop, not the controller, decides when a rollout starts."""
         self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "rollouts are dispatched by the pipeline"))
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """See `PromptSource`. A rollout has the prompts that the pipeline has dispatched."""
+        """Reject the requeue, because a rollout contains only the prompts that the pipeline dispatched."""
         self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "rollouts are dispatched by the pipeline"))
 
     def take(self, count: int) -> list[Opened]:
-        """The next `count` trajectories. Raises UserError where the workload has no more."""
+        """Remove and return the next `count` trajectories. Raise `UserError` if the workload runs out."""
         coming = self._coming
         while len(coming) < count:
             chunk = self._workload.next_chunk()
@@ -145,14 +156,14 @@ class RolloutSource:
         return taken
 
     def dispatch(self, taken: list[Opened]) -> None:
-        """They arrive."""
+        """Register the given trajectories and emit their arrival events."""
         for _, arrived, episode in taken:
             self._episodes[episode.trajectory_id] = episode
             self._emit(arrived)
 
 
 def after(clock: Clock, seconds: float, ended: Ended, first: Callable[[], None] = lambda: None) -> None:
-    """`first`, and then the end of something, after so long; never before the events at hand have been handled."""
+    """Schedule `first` and then `ended(None)` after `seconds`, never before the current events are handled."""
 
     def over() -> None:
         first()
@@ -163,17 +174,22 @@ def after(clock: Clock, seconds: float, ended: Ended, first: Callable[[], None] 
 
 @dataclass(slots=True)
 class _Sync:
-    """Ranks that still load."""
+    """A weight sync in progress, with the replicas that are still loading."""
 
     ended: Ended
     ranks: set[int] = field(default_factory=set[int])
 
 
 class TurnRanks:
-    """Sleep and wake. Rank i is replica i. load_s: of weights, the part of `costs.wake_s` that comes last."""
+    """A simulator of sleep, wake and weight sync for a pipeline's rollout replicas. Rank i is replica i.
+
+    Args:
+        load_s: The time to load weights, which is the last part of `costs.wake_s`.
+    """
 
     def __init__(self, clock: Clock, costs: MoveCosts, load_s: float, emit: Emit) -> None:
-        self.engines: SimEngines  # to be set before the first call: it asks for `published`
+        # Set before first use. The engines need `published`, so they are built later.
+        self.engines: SimEngines
         self.published = WeightVersion(0)
         self._clock = clock
         self._costs = costs
@@ -183,18 +199,18 @@ class TurnRanks:
         self._sync: _Sync | None = None
 
     def boot(self) -> None:
-        """All engines have been built: they were up, and sleep."""
+        """Start all engines and immediately put them to sleep."""
         self.engines.boot()
         for replica_id in self.engines.replicas:
             self.engines.sleep(replica_id)
 
     def publish(self, start_s: float) -> None:
-        """There are newer weights; the trainer began to publish them at `start_s`."""
+        """Announce a new weight version, which the trainer began publishing at `start_s`."""
         self.published = version = WeightVersion(self.published + 1)
         self._emit(ev.WeightsPublished(NO_ACTION, version, start_s, to_seconds(self._clock.now)))
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """Ends when the rank serves."""
+        """Wake a rollout replica, and call `ended` once it serves."""
         assert rank not in self._waking
         assert self.engines.replicas[ReplicaId(rank)].engine is None
         self._waking[rank] = ended
@@ -202,12 +218,12 @@ class TurnRanks:
         self._clock.call_later(to_ticks(memory_s), lambda: self._load(rank, ended))
 
     def _load(self, rank: int, ended: Ended) -> None:
-        """The rank has its memory, and reads the weights published last; again if there are newer ones by then."""
+        """Load the latest weights into a waking replica, repeating if newer ones are published meanwhile."""
         version = self.published
 
         def read() -> None:
             if self._waking.get(rank) is not ended:
-                return  # it was put to sleep
+                return  # The replica was put to sleep meanwhile.
             if version < self.published:
                 return self._load(rank, ended)
             del self._waking[rank]
@@ -217,7 +233,10 @@ class TurnRanks:
         self._clock.call_later(to_ticks(self._load_s), read)
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """Ends when its GPUs are free. One that sleeps has nothing to give up; one that wakes will not serve."""
+        """Put a rollout replica to sleep, and call `ended` once its GPUs are free.
+
+        The replica may already be asleep. If it is still waking, the wake fails.
+        """
         replica_id = ReplicaId(rank)
         waking = self._waking.pop(rank, None)
         if waking is not None:
@@ -229,7 +248,7 @@ class TurnRanks:
         after(self._clock, self._costs.sleep_s, ended)
 
     def sync(self, ended: Ended) -> None:
-        """Ranks that are awake load what was published last; those that wake meanwhile have it."""
+        """Load the latest weights into all awake replicas. Replicas that wake meanwhile already have them."""
         assert self._sync is None, "the one before it has not ended"
         sync = self._sync = _Sync(ended)
         version = self.published
@@ -249,7 +268,7 @@ class TurnRanks:
         return loaded
 
     def _left_sync(self, rank: int) -> None:
-        """It has loaded, or sleeps and will load when it wakes."""
+        """Stop waiting for a replica in the weight sync, because it has loaded or will load on waking."""
         sync = self._sync
         if sync is not None and rank in sync.ranks:
             sync.ranks.remove(rank)
@@ -263,8 +282,10 @@ class TurnRanks:
     def inflight_tokens(
         self, trajectories: Iterable[TrajectoryView], episodes: dict[int, Episode]
     ) -> tuple[int, ...]:
-        """By rank: what running turns hold, or what unfinished trajectories would find in the cache for their next
-        turns if that is more. A prompt that siblings share counts for each, since each may go elsewhere.
+        """Return, for each replica, the KV cache tokens that would be lost if it slept now.
+
+        This is the larger of the tokens held by running turns and those cached for unfinished trajectories'
+        next turns. A shared prompt counts once per trajectory, since each may move to a different replica.
         """
         replicas = self.engines.replicas
         cached = dict.fromkeys(replicas, 0)
@@ -287,8 +308,11 @@ _END: Final = NextStep.END
 
 @dataclass(slots=True)
 class _Rollout:
-    """num_left: trajectories that are still in the run. lengths: the whole context of each that was not given up,
-    which the trainer gets.
+    """The progress of one rollout batch.
+
+    Attributes:
+        num_left: The trajectories that are still active.
+        lengths: The full context length of each trajectory that was not aborted, for the trainer.
     """
 
     size: int
@@ -298,7 +322,11 @@ class _Rollout:
 
 
 class TurnTenant:
-    """See the module, and `sim.fleet.tenant.Tenant`. record: called with every step of the pipeline's controller."""
+    """A pipeline backend (`sim.fleet.tenant.Tenant`) that simulates every rollout turn on the engines.
+
+    Args:
+        record: Called with every step of the pipeline's controller.
+    """
 
     def __init__(
         self, clock: Clock, pipeline: TurnPipeline, record: Callable[[Step], None] = lambda step: None
@@ -342,29 +370,32 @@ class TurnTenant:
             self._source,
             environment,
             self._engines,
-            SimTrainer(clock, TrainerPlan(world.train_step_s, world.publish_s), emit),  # never asked
+            SimTrainer(clock, TrainerPlan(world.train_step_s, world.publish_s), emit),  # Never called.
             SimPlanner(clock, None, config.solve_s, emit),
             SimClockPort(clock, emit),
         )
         self._faults = ReplicaFaults(clock, config.faults, world.seed, self._engines)
-        self._rollouts: dict[int, _Rollout] = {}  # under way, by step
-        self._step_of: dict[int, int] = {}  # trajectory -> its rollout
-        self._rolled_out: dict[int, _Rollout] = {}  # and not trained on yet
+        self._rollouts: dict[int, _Rollout] = {}  # Running rollouts, by step.
+        self._step_of: dict[int, int] = {}  # The rollout of each trajectory.
+        self._rolled_out: dict[int, _Rollout] = {}  # Finished, but not yet trained on.
         self._is_polling = False
         self._tool_waits: ToolWaits | None = None
 
     def yield_in_tools(self, after_s: float, pause: Callable[[bool], None]) -> None:
-        """See `ToolWaits`. The pool hears of it once the pipeline's events at hand have been handled."""
+        """Pause the pipeline's demand for GPUs whenever all trajectories have waited `after_s` for tools.
+
+        `pause` is called after the pipeline's current events have been handled.
+        """
 
         def later(seconds: float, then: Callable[[], None]) -> None:
             self._clock.call_later(to_ticks(seconds), then)
 
         self._tool_waits = ToolWaits(after_s, later, lambda is_paused: later(0.0, lambda: pause(is_paused)))
 
-    # What the pipeline's loop asks for
+    # Work requested by the pipeline's loops
 
     def perform(self, work: Work, step: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Simulate a piece of work, such as a rollout or train step, and call `ended` when done."""
         times = self._pipeline.times
         match work:
             case Work.DISPATCH:
@@ -378,7 +409,7 @@ class TurnTenant:
                 after(self._clock, whole_step_s(times.step_s, rollout.lengths), ended)
             case Work.PUBLISH:
                 start_s = to_seconds(self._clock.now)
-                if step < 0:  # the weights with which everybody begins
+                if step < 0:  # The initial weights, which are not a new version.
                     return after(self._clock, times.publish_s, ended)
                 after(self._clock, times.publish_s, ended, lambda: self._ranks.publish(start_s))
             case Work.SYNC:
@@ -402,7 +433,7 @@ class TurnTenant:
         self._start_polling()
 
     def _heard(self, step: Step) -> None:
-        """The controller has taken in an event, and its state what it asks for."""
+        """Record a controller step and update rollout progress from its event and actions."""
         self._record(step)
         if self._tool_waits is not None:
             self._tool_waits.follow(self.view)
@@ -423,16 +454,16 @@ class TurnTenant:
         self._end_rollout(step)
 
     def _end_rollout(self, step: int) -> None:
-        """Where it is over and somebody waits for that."""
+        """Complete a rollout if it has no trajectories left and a callback is waiting."""
         rollout = self._rollouts[step]
         if not rollout.num_left and rollout.ended is not None:
             self._rolled_out[step] = self._rollouts.pop(step)
             after(self._clock, 0.0, rollout.ended)
 
-    # What the pool asks for, and looks at
+    # Commands and queries from the pool
 
     def wake(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Wake a rollout replica, and call `ended` once it serves."""
 
         def awake(error: BaseException | None) -> None:
             self._start_polling()
@@ -441,26 +472,26 @@ class TurnTenant:
         self._ranks.wake(rank, awake)
 
     def sleep(self, rank: int, ended: Ended) -> None:
-        """See `Tenant`."""
+        """Put a rollout replica to sleep, and call `ended` once its GPUs are free."""
         self._ranks.sleep(rank, ended)
 
     def completed(self) -> int:
-        """See `Tenant`."""
+        """Return the number of finished or dropped trajectories in the running rollouts."""
         return sum(rollout.size - rollout.num_left for rollout in self._rollouts.values())
 
     def inflight_tokens(self) -> tuple[int, ...]:
-        """See `Tenant`."""
+        """Return the tokens that each replica would lose by sleeping now."""
         return self._ranks.inflight_tokens(self.view.trajectories.values(), self._episodes)
 
     def close(self, reason: EndReason = EndReason.COMPLETED) -> None:
-        """The run is over: the engines' counters are settled, and the record gets its last step."""
+        """End the run, finalizing the engines' counters and recording the last step."""
         self._engines.close()
         self._events.end(reason)
 
-    # Polls
+    # Polling
 
     def _start_polling(self) -> None:
-        """Policies hear of the engines' own counters while there is something to hear of."""
+        """Schedule a poll of engine metrics for the policies, unless one is pending or polling is disabled."""
         if self._period_t and not self._is_polling:
             self._is_polling = True
             self._clock.call_later(self._period_t, self._poll)
@@ -471,5 +502,6 @@ class TurnTenant:
         if not self._rollouts or not sampled.replica_ids:
             return
         self._events.emit(sampled)
-        if self.view.num_pending or self.view.count(_IN_TOOL):  # else not even a poll has moved anybody on
+        # Otherwise even this poll advanced no trajectory, so stop polling.
+        if self.view.num_pending or self.view.count(_IN_TOOL):
             self._start_polling()

@@ -1,2 +1,1 @@
-"""Who gets which GPUs: rules for a pool that several pipelines share, by name in
-`libra.fleet.allocators.registry`."""
+"""Algorithms that divide a shared GPU pool among pipelines, listed in `libra.fleet.allocators.registry`."""

@@ -1,4 +1,4 @@
-"""Whose clusters name which GPUs: where a pipeline rolls out undisturbed."""
+"""Analysis of overlapping GPU lists, to place rollout replicas where they are least often preempted."""
 
 from libra.fleet.allocators.draft import pick
 from libra.fleet.gpus import NO_GPUS, GpuSet
@@ -6,7 +6,7 @@ from libra.fleet.view import FleetView, PipelineView
 
 
 class Claims:
-    """Of all pipelines of a pool."""
+    """A summary of which GPUs several pipelines list, and which they train on, for placing replicas."""
 
     def __init__(self, view: FleetView) -> None:
         named, self._contested = NO_GPUS, NO_GPUS
@@ -20,16 +20,19 @@ class Claims:
         self._trained_by_several = trained_by_several
 
     def alone(self, pipeline: PipelineView) -> GpuSet:
-        """GPUs of its rollout that no other pipeline names."""
+        """Return the pipeline's rollout GPUs that no other pipeline lists."""
         return pipeline.gpus & ~self._contested
 
     def disturbed(self, pipeline: PipelineView) -> GpuSet:
-        """GPUs of its rollout that gangs of others will take now and then."""
+        """Return the pipeline's rollout GPUs that other pipelines' non-rollout roles can preempt."""
         others = self._trained_by_several | (self._trained & ~pipeline.gang_gpus)
         return pipeline.gpus & others
 
     def pick(self, pipeline: PipelineView, room: GpuSet, among: int | None = None) -> int | None:
-        """As `draft.pick`: where nobody else can be, else where no other trains, else anywhere."""
+        """Choose a replica that fits on the GPUs in `room`, as `draft.pick` does, but avoiding contention.
+
+        Prefer GPUs that no other pipeline lists, then GPUs on which no other trains.
+        """
         for within in (self.alone(pipeline), ~self.disturbed(pipeline), -1):
             rank = pick(pipeline, room & within, among)
             if rank is not None:

@@ -1,4 +1,4 @@
-"""Ranks dealt out one by one, each GPU once: what the plain allocators do with a pool."""
+"""Distribution of a pool's GPUs among pipelines, one replica at a time, for the simple allocators."""
 
 from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush
@@ -8,7 +8,7 @@ from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.view import PipelineView
 
 Choice: TypeAlias = Callable[[PipelineView, GpuSet], int | None]
-"""The next rank of a pipeline with all of its GPUs in a set; None where it has none there."""
+"""A function that returns a pipeline's next replica that fits within the given GPUs, or None."""
 
 
 def deal(
@@ -19,9 +19,13 @@ def deal(
     steps: Mapping[str, float],
     begun: Mapping[str, float] | None = None,
 ) -> dict[str, GpuSet]:
-    """GPUs for each pipeline. Whoever has come least far is next, the first named of equals.
+    """Distribute the GPUs in `room` one replica at a time, and return each pipeline's GPUs.
 
-    steps: how far a rank brings a pipeline. begun: how far it has come before.
+    The pipeline with the lowest score picks next. Ties go to the first listed.
+
+    Args:
+        steps: Each pipeline's score increase per replica.
+        begun: Each pipeline's initial score.
     """
     hands = dict.fromkeys(pipelines, NO_GPUS)
     queue = [(begun[name] if begun else 0.0, order, name) for order, name in enumerate(pipelines)]

@@ -1,6 +1,7 @@
-"""A plan in the making, and which GPUs are to be had under it: what every allocator writes on.
+"""The builder with which every GPU allocator assembles its plan, and helpers for finding replicas.
 
-A draft cannot promise a GPU twice or wake a rank that it puts to sleep: `room` and the ranks' own states forbid it.
+`Draft.room` and the replicas' states keep a plan from promising a GPU twice, or waking a replica that it puts
+to sleep.
 """
 
 from bisect import bisect_left
@@ -13,12 +14,12 @@ from libra.fleet.view import NO_CHANGE, FleetPlan, FleetView, GangView, Grant, M
 
 
 def rank_of(pipeline: PipelineView, gpu_id: int) -> int:
-    """The rank that has this GPU; it must be one of the pipeline's own."""
+    """Return the index of the replica that uses `gpu_id`, which must be a rollout GPU of the pipeline."""
     return bisect_left(pipeline.spec.rollout.gpu_ids, gpu_id) // pipeline.tp
 
 
 def ranks_on(pipeline: PipelineView, gpus: GpuSet) -> Iterator[int]:
-    """Ranks that touch these GPUs, ascending, in whatever state."""
+    """Yield the ascending indices of the replicas, in any state, that use any of `gpus`."""
     rest = pipeline.gpus & gpus
     while rest:
         index = rank_of(pipeline, (rest & -rest).bit_length() - 1)
@@ -27,7 +28,7 @@ def ranks_on(pipeline: PipelineView, gpus: GpuSet) -> Iterator[int]:
 
 
 def gpus_of(pipeline: PipelineView, ranks: int) -> GpuSet:
-    """Of these ranks, given as bits."""
+    """Return the GPUs of the replicas in the bit mask `ranks`."""
     gpus = NO_GPUS
     for rank in gpu_ids(ranks) if ranks else ():
         gpus |= pipeline.ranks[rank].gpus
@@ -35,7 +36,11 @@ def gpus_of(pipeline: PipelineView, ranks: int) -> GpuSet:
 
 
 def pick(pipeline: PipelineView, room: GpuSet, among: int | None = None) -> int | None:
-    """The lowest rank with all of its GPUs in `room`. among: ranks, as bits; by default those that sleep."""
+    """Return the lowest index of a replica whose GPUs are all in `room`, or None.
+
+    Args:
+        among: A bit mask of candidates. The default is the sleeping replicas.
+    """
     among = pipeline.asleep if among is None else among
     rest = pipeline.gpus & room
     while rest:
@@ -48,20 +53,24 @@ def pick(pipeline: PipelineView, room: GpuSet, among: int | None = None) -> int 
 
 
 class Draft:
-    """See the module. room: GPUs that are promised to nobody and free, draining, or freed by the draft."""
+    """A builder for a GPU allocation plan that tracks which GPUs remain available.
+
+    Attributes:
+        room: The unpromised GPUs that are free, draining or freed by this draft.
+    """
 
     def __init__(self, view: FleetView) -> None:
         self.view = view
         self.room: GpuSet = (view.free | view.draining) & ~view.promised
         self.slept: dict[str, int] = defaultdict(int)
-        """Ranks put to sleep, as bits, by pipeline."""
+        """A bit mask, by pipeline, of the replicas that this draft puts to sleep."""
         self._revoked = NO_GPUS
         self._sleep: list[Move] = []
         self._wake: list[Move] = []
         self._grant: list[Grant] = []
 
     def sleep(self, pipeline_id: str, rank: int, reason: str) -> None:
-        """An active or promised rank gives up its GPUs."""
+        """Plan to put an active or promised replica to sleep, making its GPUs available."""
         self._sleep.append(Move(pipeline_id, rank, reason))
         self.slept[pipeline_id] |= 1 << rank
         gpus = self.view.pipelines[pipeline_id].ranks[rank].gpus
@@ -69,17 +78,17 @@ class Draft:
         self._revoked |= gpus
 
     def wake(self, pipeline_id: str, rank: int, reason: str) -> None:
-        """A rank that slept before the draft gets its GPUs, all of them in `room`."""
+        """Plan to wake a replica that was asleep before this draft. Its GPUs must all be available."""
         self._wake.append(Move(pipeline_id, rank, reason))
         self.room &= ~self.view.pipelines[pipeline_id].ranks[rank].gpus
 
     def grant(self, gang: GangView, reason: str) -> None:
-        """A waiting gang gets its GPUs, all of them in `room`."""
+        """Plan to grant a waiting GPU request. Its GPUs must all be available."""
         self._grant.append(Grant(gang.cluster_id, reason))
         self.room &= ~gang.gpus
 
     def in_the_way(self, gpus: GpuSet) -> list[tuple[str, int]]:
-        """Active and promised ranks that touch these GPUs: pipeline and rank, in order of registration."""
+        """Return (pipeline id, rank) of each active or promised replica on `gpus`, in registration order."""
         found: list[tuple[str, int]] = []
         gpus &= ~self._revoked
         for name, pipeline in self.view.pipelines.items() if gpus else ():
@@ -91,7 +100,7 @@ class Draft:
         return found
 
     def plan(self, look_again_s: float = inf) -> FleetPlan:
-        """What has been written."""
+        """Return the accumulated sleeps, wakes and grants as a `FleetPlan`."""
         if look_again_s == inf and not (self._sleep or self._wake or self._grant):
             return NO_CHANGE
         return FleetPlan(tuple(self._sleep), tuple(self._wake), tuple(self._grant), look_again_s)

@@ -1,20 +1,4 @@
-"""Our own rule, and the default: gangs in order, and rollout evened out by weight where that pays.
-
-1. Gangs first, as `gangs` has it: sleeps and grant in one plan, or a reservation and nobody sleeps.
-2. A pipeline with open demand wants all of its ranks, but no more than trajectories are to come. What nobody wants
-   stays where it is.
-3. The next rank goes to whoever has fewest GPUs by weight; of equals, to who has been without any for longest. It
-   takes GPUs that are free, else those of ranks without use, else those of a pipeline that has more.
-4. Who has more gives at once where it is not the lower one afterwards. Where GPUs do not divide evenly, the odd rank
-   goes round, each having it for so long that all is even on average. So do all ranks where pipelines are more than
-   those; nobody starves.
-5. A rank moves only where the taker ends sooner by it, and from another only where it then serves for longer than the
-   move takes. The first rank of a pipeline always does. Once awake it stays for a while.
-6. Of several ranks, one on GPUs that no other pipeline names, else where no other trains, else where fewest tokens
-   in flight are lost.
-
-Work that remains does not raise a share: whoever asks for larger batches gets no more GPUs by that.
-"""
+"""Libra's own GPU allocator, and the default, which shares rollout GPUs by pipeline weight."""
 
 from dataclasses import dataclass
 
@@ -27,14 +11,18 @@ from libra.fleet.view import FleetPlan, FleetView
 
 @dataclass(frozen=True, slots=True)
 class FairShareConfig:
-    """Divides rollout GPUs by the pipelines' weights."""
+    """Options of the allocator that divides rollout GPUs by the pipelines' weights."""
 
     min_hold_s: float = 20.0
-    """Minimum time before another pipeline's rollout may take a woken replica's GPUs."""
+    """The minimum time that a woken replica serves before another pipeline's rollout may take its GPUs."""
     turn_s: float = 90.0
-    """Time slice of the replicas that rotate; it is extended if sleeping and waking take over a ninth of it."""
+    """The time slice of replicas that rotate between pipelines. It is extended to at least nine times the
+    time to sleep and wake.
+    """
     priority_level_s: float = 30.0
-    """Waiting time that one level of a gang's priority is worth. Keep it below a usual train step."""
+    """The waiting time that one priority level is worth when ordering non-rollout GPU requests. Keep it below
+    a typical train step.
+    """
 
     def __post_init__(self) -> None:
         if not self.min_hold_s > 0:
@@ -46,7 +34,26 @@ class FairShareConfig:
 
 
 class FairShare:
-    """See the module."""
+    """An allocator that shares rollout GPUs by pipeline weight, moving replicas only if that pays off.
+
+    1. All-or-nothing requests, such as a trainer's, go first (see `gangs`). Each either preempts replicas and
+       is granted in one plan, or gets a reservation and preempts nothing.
+    2. A pipeline that needs rollout GPUs wants all its replicas, but at most one per remaining trajectory.
+       Unwanted GPUs stay where they are.
+    3. The next replica goes to the pipeline with the fewest GPUs per weight, or on a tie to the one longest
+       without any. It takes free GPUs, else those of unneeded replicas, else those of a pipeline that has
+       more.
+    4. A donor gives immediately if it does not end up below the recipient. Otherwise the leftover replica
+       rotates, in time slices that equalize the average shares. With more pipelines than replicas, all
+       replicas rotate, so none starves.
+    5. A replica moves only if the recipient finishes sooner and, if taken from another pipeline, it will
+       serve for longer than the move takes. A pipeline's first replica is exempt. A woken replica stays for
+       at least `min_hold_s`.
+    6. Placement prefers GPUs that no other pipeline lists, then those where no other trains, then those that
+       lose the fewest in-flight tokens.
+
+    Remaining work does not raise a share, so larger batches earn no extra GPUs.
+    """
 
     minds_progress = False
 
@@ -55,7 +62,7 @@ class FairShare:
         self._holders: Holders | None = None
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """One plan for gangs and rollout."""
+        """Return a plan that serves waiting GPU requests first, and then rebalances rollout replicas."""
         config = self._config
         draft = Draft(view)
         reservations = serve_gangs(draft, config.priority_level_s)

@@ -1,10 +1,10 @@
-"""Gangs: who waits for exact GPUs, in which order, and what those that cannot be served yet keep others from.
+"""Scheduling of gangs (all-or-nothing requests for specific GPUs), with reservations and backfilling.
 
-1. Earlier requests go first; a level of priority is worth so many seconds of waiting, so nobody is passed for ever.
-2. A gang whose GPUs are free or of rollout gets them, and ranks on them go to sleep, in one plan.
-3. One that waits for GPUs of other gangs makes nobody sleep. It reserves: a later gang may take GPUs of it only where
-   it is expected to be done before the first could begin, or where its pipeline holds what the first waits for and
-   has held it since before the first asked; that pipeline might never finish otherwise.
+1. Earlier requests go first. A priority level is worth a fixed waiting time, so no gang starves.
+2. If a gang's GPUs are free or used for rollout, one plan puts the replicas there to sleep and grants it.
+3. A gang blocked by other gangs preempts nothing and gets a reservation. A later gang may use reserved GPUs
+   only if it should finish before the first can start, or if its pipeline has held GPUs that the first needs
+   since before the first's request. That pipeline might otherwise never finish.
 """
 
 from collections.abc import Iterable
@@ -16,29 +16,40 @@ from libra.fleet.allocators.draft import Draft
 from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.view import FleetView, GangState, GangView
 
-_WAITING: Final = GangState.WAITING  # see `Word`
+_WAITING: Final = GangState.WAITING  # Cached, because enum member lookup is slow (see `Word`).
 
 Held: TypeAlias = tuple[GpuSet, float]
-"""GPUs, and when they are expected to come back."""
+"""A set of GPUs and the time at which they are expected to be released."""
 
 
 @value
 class Reservation:
-    """Of a gang that waits for others. start_s: when it may expect its GPUs; infinite where nobody knows."""
+    """A reservation for a GPU request that is blocked by other requests.
+
+    Attributes:
+        start_s: When it is expected to get its GPUs, or infinity if unknown.
+    """
 
     gang: GangView
     start_s: float
 
 
 def serve_gangs(draft: Draft, level_s: float = 0.0) -> list[Reservation]:
-    """Grant what can be granted and reserve the rest. level_s: see rule 1; 0: strictly in order of request."""
+    """Grant the waiting all-or-nothing GPU requests that can start, and return reservations for the rest.
+
+    Args:
+        level_s: The waiting time that one priority level is worth. 0 keeps strict request order.
+    """
     waiting = [gang for gang in draft.view.gangs.values() if gang.state is _WAITING]
     waiting.sort(key=lambda gang: gang.requested_s + gang.priority * level_s)
     return _Gangs(draft).serve(waiting) if waiting else []
 
 
 def barred(view: FleetView, reservations: Iterable[Reservation], within_s: float = 0.0) -> Held:
-    """GPUs that a waiting gang is expected to get so soon that no rank should wake there, and when to look again."""
+    """Return the GPUs whose reservations start within `within_s`, and when to check again.
+
+    No rollout replica should wake on those GPUs.
+    """
     gpus, look_again_s = NO_GPUS, inf
     for one in reservations:
         if one.start_s - view.now_s <= within_s:
@@ -49,7 +60,7 @@ def barred(view: FleetView, reservations: Iterable[Reservation], within_s: float
 
 
 class _Gangs:
-    """One decision."""
+    """The working state of one scheduling pass over the waiting all-or-nothing GPU requests."""
 
     def __init__(self, draft: Draft) -> None:
         self._draft = draft
@@ -59,10 +70,11 @@ class _Gangs:
         for gang in draft.view.gangs.values():
             if gang.state is not _WAITING:
                 end_s = gang.since_s + gang.expected_s
-                self._held.append((gang.gpus, end_s if end_s > self._now_s else inf))  # longer than expected
+                # The end is unknown once a gang overruns its estimate.
+                self._held.append((gang.gpus, end_s if end_s > self._now_s else inf))
 
     def serve(self, waiting: Iterable[GangView]) -> list[Reservation]:
-        """In this order; returns what is left."""
+        """Try to grant the requests in the given order, and return reservations for the rest."""
         to_be_had, reserved = self._draft.room, NO_GPUS
         for pipeline in self._draft.view.pipelines.values():
             to_be_had |= pipeline.revocable_gpus
@@ -79,9 +91,9 @@ class _Gangs:
         return self._reservations
 
     def _grant(self, gang: GangView, ahead: list[Reservation]) -> bool:
-        """Give it its GPUs, unless those that are ahead of it would wait longer for that."""
+        """Grant a GPU request unless that may delay a reservation in `ahead`. Return whether it was granted."""
         if self._delays(gang, self._now_s + gang.expected_s, ahead):
-            return False  # however quickly ranks go to sleep
+            return False  # Too late even if the replicas went to sleep instantly.
         draft = self._draft
         in_the_way = draft.in_the_way(gang.gpus & ~draft.room)
         sleep_s = max((draft.view.pipelines[name].spec.costs.sleep_s for name, _ in in_the_way), default=0.0)
@@ -95,11 +107,14 @@ class _Gangs:
         return True
 
     def _delays(self, gang: GangView, end_s: float, ahead: list[Reservation]) -> bool:
-        """Whether one that is ahead may wait longer if it holds its GPUs until then."""
+        """Return whether letting `gang` hold its GPUs until `end_s` may delay a reservation in `ahead`."""
         return not all(end_s <= one.start_s < inf or self._is_needed(gang, one.gang) for one in ahead)
 
     def _is_needed(self, gang: GangView, first: GangView) -> bool:
-        """Whether its pipeline may need it to give back what the first waits for: see rule 3."""
+        """Return whether `gang` must be allowed to overtake `first` to avoid a deadlock.
+
+        That is so if its pipeline has held GPUs that `first` needs since before `first` was requested.
+        """
         return any(
             other.state is GangState.HELD and other.since_s <= first.requested_s and other.gpus & first.gpus
             for other in self._draft.view.gangs.values()
@@ -107,7 +122,7 @@ class _Gangs:
         )
 
     def _start_s(self, missing: GpuSet, ahead: Iterable[Reservation]) -> float:
-        """When a gang may expect its GPUs, of which it cannot have `missing` now."""
+        """Estimate when a request can start, given its unavailable GPUs and the reservations ahead of it."""
         start_s = self._now_s
         for gpus, end_s in self._held if missing else ():
             if its := gpus & missing:
@@ -116,4 +131,5 @@ class _Gangs:
                     break
         for one in ahead:
             start_s = max(start_s, one.start_s + one.gang.expected_s)
-        return inf if missing & self._draft.view.stopping else start_s  # nobody knows how long that takes
+        # Stopping a pipeline takes an unknown time.
+        return inf if missing & self._draft.view.stopping else start_s

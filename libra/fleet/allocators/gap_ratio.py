@@ -1,17 +1,4 @@
-"""The rule of the schedulers that this pool is compared with: GPUs in proportion to the work that is left.
-
-1. Nothing is planned while any rank changes; what happens meanwhile is looked at afterwards.
-2. Gangs by priority, then in order of request. Ranks on their GPUs go to sleep even where the gang cannot be served.
-3. A pipeline's share of rollout is its remaining trajectories times GPUs of a rank, over the sum of that. One that
-   has not been served since it opened its demand counts its target once more. The goal is that share of all GPUs that
-   are idle or serve, rounded to ranks, and never below one.
-4. Who is furthest below its share gets the next rank, of idle GPUs or of a pipeline above its share, until none
-   moves.
-
-Kept as it is, for comparison, with what is wrong with it: ranks come and go under a gang that cannot be served, wide
-gangs starve behind narrow ones, whoever has opened demand and not reported gives nothing, the count in 3 is taken
-back later, GPUs count that a pipeline cannot reach, and with more pipelines than ranks the last by name get nothing.
-"""
+"""A baseline GPU allocator that reproduces the rule of the external schedulers Libra is compared with."""
 
 from dataclasses import dataclass
 from math import floor
@@ -23,12 +10,14 @@ from libra.fleet.view import NO_CHANGE, FleetPlan, FleetView, GangState, Pipelin
 
 @dataclass(frozen=True, slots=True)
 class GapRatioConfig:
-    """Divides rollout GPUs by remaining work. The defaults are those of the published rule."""
+    """Options of the allocator that divides rollout GPUs by remaining work, with the published rule's defaults."""
 
     min_gap: float = 0.0
-    """Gap between a pipeline's shares of work and of GPUs beyond which it takes or gives GPUs."""
+    """A pipeline gains or loses GPUs only if its fractions of the work and of the GPUs differ by more than this."""
     poll_gap: float = 0.1
-    """Gap beyond which the allocator decides again without a new event."""
+    """The allocator runs again without a new event if a pipeline's fractions of the work and of the GPUs
+    differ by more than this.
+    """
 
     def __post_init__(self) -> None:
         for name in ("min_gap", "poll_gap"):
@@ -37,13 +26,33 @@ class GapRatioConfig:
 
 
 class GapRatio:
-    """See the module."""
+    """A baseline allocator that divides rollout GPUs in proportion to each pipeline's remaining work.
+
+    1. Nothing is planned while any replica is waking or draining. Events in that time are considered
+       afterwards.
+    2. Gangs (all-or-nothing requests) go by priority, then request order. Replicas on their GPUs sleep even
+       if the gang cannot be granted.
+    3. A pipeline's share is proportional to its remaining trajectories times its TP size. Its target is
+       counted again until its rollout is first served. Its goal is that share of all idle or serving GPUs,
+       rounded to whole replicas, and at least one.
+    4. The pipeline furthest below its share gets the next replica, from idle GPUs or a pipeline above its
+       share, until nothing moves.
+
+    Known flaws are kept for comparison:
+
+    - Replicas repeatedly sleep and wake under a blocked gang.
+    - Large gangs starve behind small ones.
+    - A pipeline that has opened demand but reported no progress donates nothing.
+    - The extra count in rule 3 is later withdrawn.
+    - Shares include GPUs that a pipeline cannot use.
+    - With more pipelines than replicas, the last by name get nothing.
+    """
 
     def __init__(self, config: GapRatioConfig | None = None) -> None:
         self._config = config or GapRatioConfig()
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """One cycle."""
+        """Return a plan that serves waiting GPU requests, and then divides rollout GPUs by remaining work."""
         if any(one.promised or one.loading or one.draining for one in view.pipelines.values()):
             return NO_CHANGE
         if not view.news and not self._is_uneven(view):
@@ -54,7 +63,7 @@ class GapRatio:
         return draft.plan()
 
     def _is_uneven(self, view: FleetView) -> bool:
-        """Whether to look although there is no news: somebody with work has no rank, or shares are far off."""
+        """Return whether to replan without new events, because a pipeline is starved or far from its share."""
         listed = [one for one in view.pipelines.values() if _is_listed(one)]
         if any(gang.state is GangState.WAITING for gang in view.gangs.values()) or any(map(_waits, listed)):
             return False
@@ -73,12 +82,12 @@ class GapRatio:
 
 
 def _waits(pipeline: PipelineView) -> bool:
-    """Whether its request for rollout has not been answered by a first rank."""
+    """Return whether the pipeline is still waiting for its current rollout's first replica."""
     return pipeline.demand.is_open and not pipeline.demand.served
 
 
 def _is_listed(pipeline: PipelineView) -> bool:
-    """Whether the rule sees it: it waits, or has reported progress."""
+    """Return whether a pipeline competes for rollout GPUs: it awaits a first replica or has reported progress."""
     return pipeline.is_built and pipeline.demand.is_open and (_waits(pipeline) or pipeline.demand.reported)
 
 
@@ -94,8 +103,12 @@ def _serve_gangs(draft: Draft) -> None:
 
 @dataclass(slots=True)
 class _Share:
-    """Of a listed pipeline. have, goal: GPUs. give: its ranks, as bits, that may still go to another. left: part of
-    its target that remains.
+    """One pipeline's current and target share of the rollout GPUs during a decision.
+
+    Attributes:
+        have, goal: Its current and target GPU counts.
+        give: A bit mask of the replicas that it can still donate.
+        left: The fraction of its target trajectories that remains.
     """
 
     name: str
@@ -110,13 +123,13 @@ class _Share:
 
     @property
     def budget(self) -> int:
-        """Ranks that it may give away."""
+        """The number of replicas that the pipeline may donate."""
         tp = self.pipeline.tp
         return max(0, self.have // tp - max(1, self.goal // tp))
 
 
 class _Generation:
-    """Step 3 and 4 of the module."""
+    """One pass that computes each pipeline's share of the rollout GPUs and moves replicas to match."""
 
     def __init__(self, draft: Draft, min_gap: float) -> None:
         self._draft = draft
@@ -139,7 +152,7 @@ class _Generation:
             one.goal = max(floor(one.share * self._gpus / tp + 0.5), 1) * tp
 
     def share_out(self) -> None:
-        """Give ranks until nobody can get one."""
+        """Give replicas to pipelines below their share until no more can be assigned."""
         while self._gpus:
             for one in self._shares:
                 one.gap = one.share - one.have / self._gpus
@@ -149,7 +162,10 @@ class _Generation:
                 return
 
     def _give_one(self, taker: _Share) -> bool:
-        """The rank whose GPUs cost least: idle ones, then those of donors with most work left, then the lowest."""
+        """Try to wake one replica for `taker`, and return whether that succeeded.
+
+        Prefer idle GPUs, then donors with the most work left, then the lowest replica index.
+        """
         donors = [one for one in self._shares if one.gap < -self._min_gap and one.budget]
         donors.sort(key=lambda one: one.gap)
         best: tuple[tuple[float, ...], int, list[tuple[_Share, int]]] | None = None
@@ -173,7 +189,7 @@ class _Generation:
 
 
 def _find_donors(donors: list[_Share], missing: GpuSet) -> list[tuple[_Share, int]]:
-    """Ranks that free these GPUs, of the most over-served first; none where not all can be had."""
+    """Return donor replicas that free all `missing` GPUs, most over-served donor first, or [] if impossible."""
     given: list[tuple[_Share, int]] = []
     for donor in donors:
         budget = donor.budget

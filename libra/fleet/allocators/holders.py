@@ -1,7 +1,7 @@
-"""Caches, between allocation decisions, what each pipeline holds and when others may take from it.
+"""The fair-share allocator's cache of each pipeline's replicas and of when others may take them.
 
-Only the pipelines that an event affects are read again. One that got no rank is reconsidered only when a reason of
-its `Refusal` changes. The cache never affects the result: new `Holders` give the same plan.
+Only pipelines affected by an event are read again. A pipeline that got no replica is reconsidered only when a
+cause of its `Refusal` changes. The cache never affects the result: a new `Holders` gives the same plan.
 """
 
 from collections.abc import Mapping
@@ -18,27 +18,38 @@ from libra.fleet.view import FleetView, PipelineView
 Place: TypeAlias = tuple[float, float, float, int, str]
 
 TURN_PER_MOVE: Final = 9
-"""A turn lasts at least so many times what a rank takes to sleep and wake: a tenth of its time is lost at most."""
+"""The minimum time slice, as a multiple of a replica's sleep plus wake time. This caps the overhead at 10 %."""
 
 TAIL: Final = 4
-"""A rollout lasts at least so many times its work over its GPUs: its longest trajectories end late. One of r2e_gym
-takes 512 s on 8 GPUs and still 438 s on 48, so more than five times there."""
+"""The assumed minimum ratio of a rollout's duration to its work per GPU, due to long-tail trajectories.
+
+An r2e_gym rollout takes 512 s on 8 GPUs and still 438 s on 48, where the ratio thus exceeds five.
+"""
 
 
 DRAFTED: Final = -1
-"""The revision of a holder that is not as its pipeline is."""
+"""The revision that marks a `Holder` as out of sync with its pipeline, such as after draft changes."""
 
 
 class Holder:
-    """order: of registration. have, wants: ranks. level: GPUs that it has, by weight; the allocator evens it out.
+    """The fair-share allocator's cached state of one pipeline.
 
-    level_up, level_down: with one rank more, and one fewer.
-    place: among those who want more: lowest level, then longest without a rank, then without a change; last its name.
-    gpus: that it reaches. serving: GPUs of ranks that serve and may be taken. spare: of ranks that it has no use for.
-    waits_since_s: since then it has had no rank at all. changed_s: when it last got or lost one.
-    turn_s: how long a rank serves at least before others get their turn. left_gpu_s: work that remains.
-    owed: ranks that it would need for another turn to have had what was its due.
-    revision: of the pipeline when it was read.
+    Attributes:
+        order: Its registration index.
+        have, wants: Its current and desired replica counts.
+        level: Its GPUs per weight, which the allocator equalizes.
+        level_up, level_down: Its level with one replica more or fewer.
+        place: Its queue key: lowest level, then longest without a replica, then longest unchanged. The last
+            item is its name.
+        gpus: The GPUs that its rollout can use.
+        serving: The GPUs of its serving replicas that may be taken.
+        spare: The GPUs of replicas that it does not need.
+        waits_since_s: Since when it has had no replica.
+        changed_s: When it last gained or lost a replica.
+        turn_s: How long a replica serves at least before it rotates.
+        left_gpu_s: Its remaining work.
+        owed: The extra replicas that would repay its fair-share deficit in one time slice.
+        revision: The pipeline's revision when last read.
     """
 
     def __init__(self, order: int, pipeline: PipelineView, turn_s: float) -> None:
@@ -52,7 +63,7 @@ class Holder:
         self._changed(DRAFTED)
 
     def read(self, slept: int, owed_gpu_s: float, now_s: float) -> None:
-        """Be as the pipeline is, but for the ranks that a draft has put to sleep, given as bits."""
+        """Refresh the cache from the pipeline, treating the replicas in the bit mask `slept` as asleep."""
         pipeline = self.pipeline
         if self._num_moves != pipeline.num_moves:
             self._num_moves = pipeline.num_moves
@@ -79,27 +90,27 @@ class Holder:
 
     @property
     def as_giver(self) -> tuple[float, ...]:
-        """All that `ripe` and `terms` depend on, and that changes."""
+        """The mutable state that determines when this pipeline can donate replicas (`ripe` and `terms`)."""
         return self._num_moves, self.have, self.owed, self.serving, self.changed_s
 
     def level_with(self, more: int) -> float:
-        """The level that it would have with so many more ranks.
+        """Return the pipeline's deficit-adjusted GPUs per weight if it had `more` additional replicas.
 
-        Who has a rank counts as having one at least, and who has none as having none, whatever is owed: so nobody
-        waits for ever behind a debt.
+        Regardless of the deficit, no replicas count as zero and any count as at least one, so another
+        pipeline's deficit never causes starvation.
         """
         ranks = self.have + more
         counted = 0 if ranks <= 0 else ranks - self.owed if ranks > self.owed else 1
         return counted * self.pipeline.tp / self.pipeline.spec.weight
 
     def gain(self, now_s: float) -> None:
-        """It gets a rank."""
+        """Record that the pipeline gains a replica."""
         self.have += 1
         self.changed_s, self.waits_since_s = now_s, inf
         self._changed(DRAFTED)
 
     def lose(self, rank: int, now_s: float) -> None:
-        """One of its ranks goes to sleep."""
+        """Record that one of the pipeline's replicas goes to sleep."""
         self.have -= 1
         self.changed_s = now_s
         self.serving &= ~self.pipeline.ranks[rank].gpus
@@ -108,7 +119,7 @@ class Holder:
         self._changed(DRAFTED)
 
     def ripe(self, now_s: float, hold_s: float) -> tuple[GpuSet, float]:
-        """GPUs of ranks that have served for so long, and when there will be more of them."""
+        """Return the GPUs of replicas that have served for at least `hold_s`, and when the next qualifies."""
         gpus, next_s = self._ripe.get(hold_s, (NO_GPUS, now_s))
         if next_s <= now_s:
             gpus, next_s = NO_GPUS, inf
@@ -122,12 +133,16 @@ class Holder:
         return gpus & self.serving, next_s
 
     def terms(self, taker: "Holder", min_hold_s: float, ranks: int = 1) -> tuple[float, float]:
-        """From when on `taker` may have so many of its ranks for one of its own, and how long they must have served.
+        """Return when `taker` may preempt `ranks` of this pipeline's replicas, and their minimum serving time.
 
-        At once where the giver is not the lower one afterwards. Otherwise the two take turns, each so long that their
-        levels are equal on average: with x the time that the giver has the rank, and (1 - x) the taker,
-        x * giver + (1 - x) * giver_without = x * taker + (1 - x) * taker_with. A turn begins with the last change of
-        both; of the taker alone where it has nothing, so that nothing that happens to others makes it wait longer.
+        The taker gains one replica. It may do so immediately if the giver's level (GPUs per weight) stays at
+        least as high as its own. Otherwise the two alternate so that their average levels are equal. If the
+        giver has the replica for a fraction x of the time:
+
+            x * giver + (1 - x) * giver_without = x * taker + (1 - x) * taker_with
+
+        A time slice starts at either pipeline's latest change. If the taker has no replica, only its own
+        changes count, so that others cannot prolong its wait.
         """
         taker_with = taker.level_up
         giver_without = self.level_down if ranks == 1 else self.level_with(-ranks)
@@ -138,18 +153,21 @@ class Holder:
         return since_s + (turns if turns > 1.0 else 1.0) * self.turn_s, self.turn_s
 
     def patience_s(self, *, taken: bool) -> float:
-        """How long one more rank may take to come, to be worth it. Without end for the first.
+        """Return the longest delay at which one more replica still pays off, or infinity for the first.
 
-        With h GPUs and R GPU-seconds to go it ends sooner if R / h > delay. Where it is taken from somebody who has a
-        use for it, it must also serve for longer than that: (R - h * delay) / (h + tp) > delay. R is the time that
-        GPUs are wanted, `TAIL` times the work.
+        With h GPUs and R GPU-seconds left, the rollout ends sooner if R / h > delay. A replica `taken` from a
+        pipeline that needs it must also serve for longer than the delay: (R - h * delay) / (h + tp) > delay.
+        R is `TAIL` times the remaining work, to estimate how long GPUs are needed.
         """
         gpus = self.have * self.pipeline.tp
         return TAIL * self.left_gpu_s / (2 * gpus + self.pipeline.tp if taken else gpus) if gpus else inf
 
 
 def _idle(pipeline: PipelineView, serving: int, most: int) -> GpuSet:
-    """GPUs of ranks without a token in flight, at most so many; none where no rank has any: nobody has counted."""
+    """Return the GPUs of up to `most` serving replicas that have no tokens in flight.
+
+    If no replica has any, assume that tokens were not counted and return no GPUs.
+    """
     idle = [rank for rank in gpu_ids(serving) if not pipeline.ranks[rank].inflight_tokens]
     is_counted = len(idle) < serving.bit_count()
     return gpus_of(pipeline, sum(1 << rank for rank in idle[:most])) if is_counted else NO_GPUS
@@ -157,7 +175,12 @@ def _idle(pipeline: PipelineView, serving: int, most: int) -> GpuSet:
 
 @value
 class Refusal:
-    """A pipeline could get no rank. until_s: time alone does not change that before. givers: who was tried."""
+    """A cached record that a pipeline could not get another replica.
+
+    Attributes:
+        until_s: The earliest time at which waiting alone could change the outcome.
+        givers: The donor pipelines that were tried.
+    """
 
     place: Place
     until_s: float
@@ -165,10 +188,16 @@ class Refusal:
 
 
 class Holders:
-    """Of the pipelines that a view has now. turn_s: see `FairShareConfig`.
+    """The fair-share allocator's cache of per-pipeline state, valid while the set of pipelines is unchanged.
 
-    wanting: those with a use for ranks. spare: GPUs of ranks that nobody has a use for, as last read.
-    refusals: those that hold. withdrawn: those that have ceased to, for whoever empties the list.
+    Args:
+        turn_s: The rotation time slice from `FairShareConfig`.
+
+    Attributes:
+        wanting: The pipelines that need replicas.
+        spare: The GPUs of unneeded replicas, as last read.
+        refusals: The cached failures to get a replica that are still valid.
+        withdrawn: The invalidated failures. The caller clears this list.
     """
 
     def __init__(self, view: FleetView, turn_s: float) -> None:
@@ -178,7 +207,8 @@ class Holders:
         self._owed_gpu_s: Mapping[str, float] = {}
         self._sources = NO_GPUS, NO_GPUS, NO_GPUS
         costs = [one.spec.costs for one in self._pipelines]
-        # More than one's sleep and another's wake: who can wait so long is refused nothing for lack of time.
+        # An upper bound on any sleep plus any wake. A pipeline that can wait this long is never denied a
+        # replica because the move is too slow.
         self._ample_s = 3.0 * max((one.sleep_s + one.wake_s for one in costs), default=0.0)
         self.claims = Claims(view)
         self.wanting: dict[str, Holder] = {}
@@ -187,12 +217,12 @@ class Holders:
         self.withdrawn: list[Refusal] = []
 
     def are_of(self, view: FleetView) -> bool:
-        """Whether no pipeline has come or gone."""
+        """Return whether this cache was built for exactly the pipelines in `view`."""
         pipelines = view.pipelines.values()
         return len(pipelines) == len(self._pipelines) and all(map(is_, pipelines, self._pipelines))
 
     def neighbours(self, holder: Holder) -> list[Holder]:
-        """Others that reach some of its GPUs."""
+        """Return the other pipelines whose rollout GPUs overlap with `holder`'s."""
         found = self._neighbours.get(holder)
         if found is None:
             found = [one for one in self._all if one.gpus & holder.gpus and one is not holder]
@@ -200,13 +230,13 @@ class Holders:
         return found
 
     def read(self, draft: Draft) -> None:
-        """Take in what has happened since the last decision, and what the draft has put to sleep."""
+        """Update the cache with changes since the last decision, including replicas that `draft` puts to sleep."""
         owed_gpu_s, slept, now_s = draft.view.owed_gpu_s, draft.slept, draft.view.now_s
         changed = self._all
         if owed_gpu_s is self._owed_gpu_s:
             changed = [one for one in changed if one.revision != one.pipeline.revision or one.name in slept]
         self._owed_gpu_s = owed_gpu_s
-        for one in changed:  # all first: a GPU may have gone from one to another
+        for one in changed:  # Clear all old spare GPUs first, because a GPU may have moved between pipelines.
             self.spare ^= one.spare
         for one in changed:
             self._read(one, slept.get(one.name, 0), owed_gpu_s.get(one.name, 0.0), now_s)
@@ -230,18 +260,23 @@ class Holders:
             self._withdraw_on(spare ^ one.spare)
 
     def _is_patient(self, one: Holder) -> bool:
-        """Whether it wants another rank whatever the move costs, so that its progress does not matter."""
+        """Return whether a pipeline wants another replica at any move cost, making its progress irrelevant."""
         return one.have < one.wants and one.patience_s(taken=True) >= self._ample_s
 
     def has_changed(self, holder: Holder, serving: GpuSet, level: float) -> None:
-        """It may take and give on other terms. serving, level: the most of before and after."""
+        """Invalidate the cached allocation failures that a change to `holder` may affect.
+
+        Args:
+            serving: Its serving GPUs before and after the change, combined.
+            level: The higher of its GPUs per weight before and after.
+        """
         self._withdraw(holder)
         for one in self.neighbours(holder) if serving else ():
             if one.level < level and one.gpus & serving and one in self.refusals:
                 self._withdraw(one)
 
     def set_sources(self, room: GpuSet, spare: GpuSet, barred: GpuSet) -> None:
-        """These GPUs are to be had without a giver from now on, and the barred ones not at all."""
+        """Record the free, spare and off-limits GPUs, and invalidate the cached failures that they affect."""
         old_room, old_spare, old_barred = self._sources
         self._sources = room, spare, barred
         changed = (room ^ old_room) | (spare ^ old_spare) | (barred ^ old_barred)

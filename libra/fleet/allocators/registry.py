@@ -1,4 +1,4 @@
-"""Allocators by name."""
+"""The registry of GPU allocators, by name."""
 
 import dataclasses
 from collections.abc import Callable, Mapping
@@ -13,7 +13,7 @@ from libra.fleet.view import Allocator
 
 
 class AllocatorEntry(NamedTuple):
-    """An allocator's class and that of its config."""
+    """An allocator class paired with its config class."""
 
     allocator: Callable[[Any], Allocator]
     config: type[Any]
@@ -29,7 +29,11 @@ DEFAULT_ALLOCATOR: Final = "fair_share"
 
 
 def make_allocator(kind: str = DEFAULT_ALLOCATOR, **options: object) -> Allocator:
-    """A new one. options: fields of its config. Raises UserError for an unknown name, field or value."""
+    """Create the allocator named `kind`, with `options` as its config fields.
+
+    Raises:
+        UserError: If the kind, an option or a value is invalid.
+    """
     entry = ALLOCATORS.get(kind)
     if entry is None:
         raise UserError(f"allocator {kind!r}: must be one of {', '.join(ALLOCATORS)}")

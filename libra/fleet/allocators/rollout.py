@@ -1,4 +1,4 @@
-"""Rollout of pipelines that share GPUs: who gets the next rank, whose GPUs, and which. `fair_share` has the rule."""
+"""The rollout step of the `fair_share` allocator, which picks each replica's recipient, donor and GPUs."""
 
 from heapq import heapify, heappop, heappush
 from math import inf
@@ -10,13 +10,18 @@ from libra.fleet.dues import next_told_s
 from libra.fleet.gpus import GpuSet
 
 Victims: TypeAlias = list[tuple[str, int]]
-"""Ranks that go to sleep: pipeline and rank."""
+"""The replicas to put to sleep, as (pipeline id, rank) pairs."""
 
 
 class Rollout:
-    """One decision. barred: GPUs on which nobody may wake. min_hold_s: see `FairShareConfig`.
+    """One fair-share pass that distributes rollout replicas among pipelines.
 
-    look_again_s: when somebody may get a rank that may not have it now.
+    Args:
+        barred: The GPUs on which no replica may wake.
+        min_hold_s: The minimum time that a replica serves before it may be taken.
+
+    Attributes:
+        look_again_s: The next time at which a pipeline may get a replica that it cannot have now.
     """
 
     def __init__(self, draft: Draft, holders: Holders, barred: GpuSet, min_hold_s: float) -> None:
@@ -27,20 +32,21 @@ class Rollout:
         self._holders, self._spare, self._claims = holders, holders.spare, holders.claims
         self._barred = barred
         self._min_hold_s = min_hold_s
-        self._offers: dict[str, dict[str, list[int]]] = {}  # of this round, by taker and giver
-        self._until_s = inf  # of the attempt under way: when it may end otherwise
+        # This round's candidate replicas, by taker and giver.
+        self._offers: dict[str, dict[str, list[int]]] = {}
+        self._until_s = inf  # When the current attempt could have a different outcome.
         self.look_again_s = next_told_s(self._now_s) if len(holders.wanting) > 1 else inf
 
     def share_out(self) -> None:
-        """Give ranks, one by one, to whoever has least, until nobody can get one.
+        """Give replicas one at a time to the pipeline with the fewest GPUs per weight, until none can get more.
 
-        In rounds: who could get none may be able to once others have more.
+        This runs in rounds, because a pipeline that got nothing may succeed once others have more.
         """
         while self._round():
             self._offers.clear()
 
     def _round(self) -> bool:
-        """Ask everybody who wants more and whose refusal does not hold; whether anybody got some."""
+        """Try each pipeline that wants more replicas and has no cached failure. Return whether any got one."""
         has_moved, wanting, refusals = False, self._holders.wanting, self._holders.refusals
         self._holders.withdrawn.clear()
         self._queue = [one.place for one in wanting.values() if one not in refusals and one.have < one.wants]
@@ -48,7 +54,8 @@ class Rollout:
         furthest: Place | None = None
         while self._queue:
             place = heappop(self._queue)
-            if furthest is None or place > furthest:  # who loses a rank queues again, further ahead
+            # A pipeline that loses a replica is requeued further ahead.
+            if furthest is None or place > furthest:
                 furthest = place
             taker = wanting[place[-1]]
             if taker.have < taker.wants and place == taker.place and self._ask(taker):
@@ -58,7 +65,10 @@ class Rollout:
         return has_moved
 
     def _queue_withdrawn(self, furthest: Place) -> None:
-        """After a move: who is still to come in this round is asked after all; the others count as asked in vain."""
+        """Requeue pipelines whose cached failure a move invalidated, if their queue key is after `furthest`.
+
+        The others count as having already failed in this round.
+        """
         while self._holders.withdrawn:
             refusal = self._holders.withdrawn.pop()
             if refusal.place > furthest:
@@ -69,8 +79,9 @@ class Rollout:
                 self._offers[refusal.place[-1]] = {giver: [] for giver in refusal.givers}
 
     def _ask(self, taker: Holder) -> bool:
-        """Whether it got one more rank."""
-        is_afresh = taker.name not in self._offers  # else it overlooks what has changed since those were made
+        """Try to give `taker` one more replica, cache a failure, and return whether it succeeded."""
+        # Existing candidates miss later changes, so a failure based on them is not cached.
+        is_afresh = taker.name not in self._offers
         self._until_s = inf
         has_got = self._take(taker, taker.gpus & ~self._barred)
         self.look_again_s = min(self.look_again_s, self._until_s)
@@ -82,7 +93,7 @@ class Rollout:
         return has_got
 
     def _take(self, taker: Holder, reach: GpuSet) -> bool:
-        """One more rank on GPUs of `reach`: free ones, else those of spare ranks, else of whoever has more."""
+        """Try to wake a replica within `reach`, on free GPUs, else spare ones, else a better-served pipeline's."""
         room, spare = self._draft.room & reach, self._spare & reach
         for source in (room, room | spare) if spare else (room,):
             if source:
@@ -99,14 +110,15 @@ class Rollout:
         return any(self._take_from(giver, ripe, taker, source) for giver, ripe in givers)
 
     def _givers(self, taker: Holder, reach: GpuSet) -> list[tuple[Holder, GpuSet]]:
-        """Those above its level that may give to it now, and GPUs that they can give."""
+        """Return the better-served pipelines that may donate to `taker` now, each with the GPUs it can give."""
         patience_s = taker.patience_s(taken=True) - taker.pipeline.spec.costs.wake_s
         level, level_up = taker.level, taker.level_up
         found: list[tuple[Holder, GpuSet]] = []
         for giver in self._holders.neighbours(taker):
             if giver.level <= level or not giver.serving & reach:
                 continue
-            # A quick no, for most: they take turns (`terms`), and the next one is later than it asks again anyway.
+            # Fast path for most givers: the two alternate (`terms`), and the next switch comes after the
+            # retry that is already scheduled.
             if giver.level_down < level_up and taker.changed_s + giver.turn_s >= self._until_s:
                 continue
             if giver.pipeline.spec.costs.sleep_s <= patience_s:
@@ -119,13 +131,16 @@ class Rollout:
         return found
 
     def _is_due(self, at_s: float) -> bool:
-        """Whether that time has come; if not, somebody looks again then."""
+        """Return whether `at_s` has been reached. If not, make sure that a retry is scheduled by then."""
         if self._now_s < at_s < self._until_s:
             self._until_s = at_s
         return at_s <= self._now_s
 
     def _take_from(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> bool:
-        """The rank whose GPUs are least disturbed by others' gangs; of those, where fewest tokens are lost."""
+        """Try to wake one of `taker`'s replicas on GPUs from `giver`, and return whether that succeeded.
+
+        Prefer GPUs that other pipelines' trainers do not preempt, then those that lose the fewest tokens.
+        """
         by_giver = self._offers.setdefault(taker.name, {})
         if giver.name not in by_giver:
             by_giver[giver.name] = self._rank_offers(giver, ripe, taker, source)
@@ -137,7 +152,7 @@ class Rollout:
         return False
 
     def _rank_offers(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> list[int]:
-        """Sleeping ranks of the taker that can be had and touch the giver's, the best last."""
+        """Return `taker`'s sleeping replicas that fit in `source` and overlap the GPUs in `ripe`, best last."""
         ranks, asleep = taker.pipeline.ranks, taker.pipeline.asleep
         touched = ranks_on(taker.pipeline, ripe & source)
         offers = [rank for rank in touched if asleep >> rank & 1 and not ranks[rank].gpus & ~source]
@@ -157,7 +172,7 @@ class Rollout:
         return sorted(offers, key=cost, reverse=True)
 
     def _move(self, taker: Holder, rank: int, *, taken: bool) -> bool:
-        """Wake the rank and put to sleep who is in its way, if all of them may be and it pays."""
+        """Wake a replica and put those on its GPUs to sleep, if allowed and worthwhile. Return whether it woke."""
         draft, now_s = self._draft, self._now_s
         missing = taker.pipeline.ranks[rank].gpus & ~draft.room
         victims = draft.in_the_way(missing) if missing else []
@@ -181,7 +196,7 @@ class Rollout:
         return True
 
     def _may_go(self, taker: Holder, missing: GpuSet, victims: Victims) -> bool:
-        """Whether all of these GPUs come free by ranks that have served their time and are the taker's to have."""
+        """Return whether `victims` free all `missing` GPUs, have served long enough, and may yield to `taker`."""
         taken: dict[str, list[GpuSet]] = {}
         for name, rank in victims:
             gpus = self._draft.view.pipelines[name].ranks[rank].gpus

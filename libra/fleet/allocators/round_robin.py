@@ -1,9 +1,4 @@
-"""Ranks are given in turn to the pipelines that have open demand.
-
-All GPUs that no gang has are dealt out at every decision, a rank to each in turn, and whoever begins changes with
-time, so that everybody is served. A pipeline takes the ranks that serve it already, then GPUs where nobody serves,
-then any. What a move costs, and what a pipeline weighs, is not asked. Gangs go first, in order of request.
-"""
+"""A baseline GPU allocator that assigns rollout replicas round-robin."""
 
 from dataclasses import dataclass
 
@@ -16,10 +11,12 @@ from libra.fleet.view import FleetPlan, FleetView, PipelineView
 
 @dataclass(frozen=True, slots=True)
 class RoundRobinConfig:
-    """Deals out replicas in turn."""
+    """Options of the allocator that assigns rollout replicas to the pipelines in turn."""
 
     turn_s: float = 300.0
-    """Time after which another pipeline is dealt first; the default is about ten times the cost of a move."""
+    """The interval at which the next pipeline gets first pick. The default is about ten times the cost of
+    moving a replica.
+    """
 
     def __post_init__(self) -> None:
         if not self.turn_s > 0:
@@ -27,7 +24,12 @@ class RoundRobinConfig:
 
 
 class RoundRobin:
-    """See the module."""
+    """An allocator that gives one replica in turn to each pipeline that needs rollout GPUs.
+
+    All-or-nothing requests, such as a trainer's, go first, in request order. Every decision redistributes all
+    other GPUs. The first pick rotates over time, so every pipeline is served. A pipeline prefers its serving
+    replicas, then idle GPUs, then any. Move costs and weights are ignored.
+    """
 
     minds_progress = False
 
@@ -35,7 +37,7 @@ class RoundRobin:
         self._config = config or RoundRobinConfig()
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """Deal, then move what lies elsewhere."""
+        """Assign the GPUs round-robin, and return the sleeps and wakes needed to match that assignment."""
         draft = Draft(view)
         reserved, look_again_s = barred(view, serve_gangs(draft))
         turn = int(view.now_s // self._config.turn_s)
@@ -55,7 +57,7 @@ class RoundRobin:
 
 
 def _deal(draft: Draft, pipelines: dict[str, PipelineView], allowed: GpuSet) -> dict[str, GpuSet]:
-    """GPUs for each. Ranks that are on their way count; their GPUs are not dealt."""
+    """Return each pipeline's round-robin GPUs. Waking replicas count as picks, and are not reassigned."""
     serving = NO_GPUS
     for name, one in draft.view.pipelines.items():
         serving |= one.serving_gpus & ~gpus_of(one, draft.slept.get(name, 0))

@@ -1,10 +1,4 @@
-"""Every pipeline keeps its own GPUs, whether it uses them or not.
-
-Its own are those that no other names, and a fixed part of the rest: dealt out rank by rank to whoever has fewest GPUs
-by weight, away from other pipelines' trainers first. Only a change of who is there changes it. With more pipelines
-than ranks the last ones get none, ever. Gangs go first, in order of request; what they take of others' ranks comes
-back.
-"""
+"""A baseline GPU allocator that partitions the pool statically."""
 
 from dataclasses import dataclass
 
@@ -19,11 +13,19 @@ from libra.fleet.view import FleetPlan, FleetView
 
 @dataclass(frozen=True, slots=True)
 class StaticSplitConfig:
-    """It has no options."""
+    """The allocator that gives each pipeline a fixed set of GPUs has no options."""
 
 
 class StaticSplit:
-    """See the module."""
+    """An allocator that gives each pipeline a fixed set of rollout GPUs, whether or not it uses them.
+
+    A pipeline gets the GPUs that only it lists. The rest go replica by replica to the pipeline with the
+    fewest GPUs per weight, avoiding other pipelines' trainers if possible. The partition changes only when
+    pipelines join or leave. With more pipelines than replicas, the last get none.
+
+    All-or-nothing requests, such as a trainer's, go first, in request order. GPUs that they preempt return
+    afterwards.
+    """
 
     minds_progress = False
 
@@ -32,13 +34,15 @@ class StaticSplit:
         self._own: dict[str, GpuSet] = {}
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """Wake what is its own and free, for whoever has open demand."""
+        """Return a plan that wakes replicas in their own partition for pipelines that need rollout GPUs."""
         draft = Draft(view)
         reserved, look_again_s = barred(view, serve_gangs(draft))
         own = self._split(view)
-        strangers = NO_GPUS  # ranks that woke while fewer pipelines were there
+        # GPUs of replicas outside their partition, woken while there were fewer pipelines.
+        strangers = NO_GPUS
         for name, pipeline in view.pipelines.items():
-            slept = gpus_of(pipeline, draft.slept.get(name, 0))  # for a gang, whose GPUs they are by now
+            # These GPUs have just been granted to a gang.
+            slept = gpus_of(pipeline, draft.slept.get(name, 0))
             strangers |= pipeline.serving_gpus & ~own[name] & ~slept
         for name, pipeline in view.pipelines.items():
             allowed = own[name] & ~reserved if pipeline.is_built and pipeline.demand.is_open else NO_GPUS
@@ -51,7 +55,7 @@ class StaticSplit:
         return draft.plan(look_again_s)
 
     def _split(self, view: FleetView) -> dict[str, GpuSet]:
-        """GPUs of each pipeline; worked out when pipelines have come or gone."""
+        """Return each pipeline's fixed GPUs, recomputing the partition if pipelines have joined or left."""
         specs = [pipeline.spec for pipeline in view.pipelines.values()]
         if specs != self._specs:
             claims = Claims(view)
