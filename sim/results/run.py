@@ -1,4 +1,4 @@
-"""One run: its tables as frames, its figures as a series, its plots and its report."""
+"""The result of a single run, with its tables, metrics, plots and report."""
 
 from os import PathLike
 from pathlib import Path
@@ -18,12 +18,14 @@ from sim.sweeps.config import SWEEP_FILE
 
 
 class RunResult(ShownRun):
-    """A finished run directory, with what the simulator can say about it: its costs, warnings and bottleneck."""
+    """A finished run loaded from its directory, with its cost sources, warnings and bottleneck."""
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` with its figures, tables and traces, and return its path.
 
-        out: by default the result's folder, or `runs/NAME-report` if it has none of its own.
+        Args:
+            out: The output directory. Defaults to the result's directory, or `runs/NAME-report` if it has
+                none of its own.
         """
         return report_of(self, self.directory, report_folder(out, self.directory, self.name))
 
@@ -32,7 +34,10 @@ class RunResult(ShownRun):
 
 
 def run_of(name: str, given: object) -> RecordedRun:
-    """Return a result as it is, and open a run's folder. Raises UserError for anything else."""
+    """Open `given` as a run directory, or return it unchanged if it is already a run result.
+
+    Raises UserError, citing the argument `name`, for anything else.
+    """
     if isinstance(given, RecordedRun):
         return given
     if isinstance(getattr(given, "job", None), Path):
@@ -48,10 +53,11 @@ def run_of(name: str, given: object) -> RecordedRun:
 
 
 def compare_runs(a: RunResult | Path | str, b: RunResult | Path | str) -> Frame:
-    """Figures of two runs side by side: columns metric (with unit), a, b, difference [%].
+    """Return a table that compares the metrics of two runs.
 
-    A real run's folder stands for its last attempt. Figures that neither run knows are left out; the difference is
-    nan where one is unknown or `a` is 0.
+    The columns are `metric` (with its unit), `a`, `b` and `difference [%]`. For a real run's directory, the
+    last attempt is used. Metrics that both runs lack are omitted. The difference is NaN if a value is missing
+    or only `a` is 0.
     """
     first, second = run_of("a", a), run_of("b", b)
     rows = []

@@ -1,15 +1,16 @@
-"""Differences between the arms of a sweep, with intervals over seeds.
+"""Paired differences between a sweep's variants (arms), with confidence intervals over seeds.
 
-Guarantees that arms are compared seed by seed (two arms under one seed meet the same world, so the difference
-of a pair is the policy's doing), that a seed without both values is counted and not filled in, and that the
-same frame gives the same interval to the last bit: the resamples come from their own named stream.
+Variants are compared seed by seed. Both see the same random draws under one seed, so their difference is due
+to the policy. A seed that lacks either value is counted, never imputed. Resampling uses its own named random
+stream, so intervals are bit-for-bit reproducible.
 
-The interval is a 95 % expanded percentile bootstrap over pairs: a plain percentile interval of n values is too
-narrow by about sqrt((n - 1) / n) and by the normal instead of the t quantile, so the tail probabilities are
-taken from Phi(-sqrt(n / (n - 1)) * t) (T. Hesterberg, "What Teachers Should Know About the Bootstrap", The
-American Statistician 69(4), 2015, section 5.3). A bootstrap cannot leave the range of its values, so it misses
-the mean of five normal values 8 % of the time. Below `MIN_BOOTSTRAP_PAIRS` the interval is therefore Student's t,
-and one pair gives none.
+The interval is a 95 % expanded percentile bootstrap over pairs. A plain percentile interval of n values is
+too narrow by about sqrt((n - 1) / n), and by using the normal instead of the t quantile. The tail probability
+is therefore Phi(-sqrt(n / (n - 1)) * t) (T. Hesterberg, "What Teachers Should Know About the Bootstrap", The
+American Statistician 69(4), 2015, section 5.3).
+
+A bootstrap cannot leave the range of its values, so it misses the mean of five normal values 8 % of the time.
+Below `MIN_BOOTSTRAP_PAIRS` pairs, Student's t interval is used instead. A single pair gives no interval.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from libra.core.streams import stream
 from libra.record._summary.metrics import METRICS
 from sim.results._grouping import grouped
 
-if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
+if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
 
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -47,7 +48,7 @@ MIN_BOOTSTRAP_PAIRS: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """Mean of some values and its interval, in their unit; the bounds are nan where `method` is none."""
+    """A sample mean and its confidence interval, whose bounds are NaN if `method` is "none"."""
 
     mean: float
     low: float
@@ -57,16 +58,20 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class PairedDifference:
-    """One arm against the baseline on one metric.
+    """A seed-by-seed comparison of one sweep variant with the baseline on one metric.
 
-    others: the points of the other axes, the same for both. difference: mean of (arm - baseline) over pairs in
-    the metric's unit, with low and high. relative_percent: the same over the baseline's mean, in %; nan for a
-    baseline of 0. num_missing: seeds without both values. verdict: by the metric's better direction where the
-    interval excludes 0; `higher` and `lower` for metrics without one; `equal` where every pair is. A sweep
-    replaces it by `unequal work` where the arms cannot be ranked, and by `too close to call` where its range
-    across the uncertain costs includes 0. It says why in `caveat`. It adds `other data` to `better` and `worse` where
-    the arms train on different data, and says by how much in `data_difference`, whatever the verdict. Where every
-    seed gave the same run, it removes the interval, and the verdict is `undecided` or `equal`.
+    Attributes:
+        others: The values of the other sweep axes, which both share.
+        difference: The mean of (variant - baseline) in the metric's unit, with interval `low` to `high`.
+        relative_percent: `difference` as a percentage of the baseline's mean, or NaN if that is 0.
+        num_missing: The number of seeds that lack either value.
+        verdict: `better` or `worse` if the interval excludes 0 (`higher` or `lower` for a neutral metric),
+            and `equal` if every pair is equal. A sweep substitutes `unequal work` if the variants cannot be
+            ranked, or `too close to call` if the range under cost uncertainty includes 0. It appends `other
+            data` to `better` and `worse` if the training data differ. If every seed gave the same run, it
+            removes the interval, leaving `undecided` or `equal`.
+        caveat: The reason for `unequal work` or `too close to call`.
+        data_difference: How much the training data differ, whatever the verdict.
     """
 
     metric: str
@@ -89,27 +94,31 @@ class PairedDifference:
     caveat: str = ""
     data_difference: str = ""
     is_preferred: bool = field(default=False, compare=False)
-    """Whether the arm is the one that the user asked about, or else has a policy of the user's."""
+    """Whether the user asked about this variant or, if none was specified, it has a user-defined policy."""
     cost_low_percent: float | None = None
-    """With the next, the range of `relative_percent` across the uncertain costs, if the sweep has one."""
+    """The lowest `relative_percent` when the uncertain costs are varied, if the sweep computed that range.
+    `cost_high_percent` is the highest.
+    """
     cost_high_percent: float | None = None
     across_costs: str = ""
-    """That range in words, with the cost that decides it, or else that the interval covers only seeds."""
+    """A sentence on how far the difference moves when the uncertain costs are varied, and on which cost
+    decides it. Without such a range, it notes that the interval covers only variation between seeds.
+    """
 
     @property
     def points(self) -> tuple[dict[str, str], dict[str, str]]:
-        """The baseline's and the arm's point on every axis."""
+        """The axis-to-value mappings of the baseline and of the compared variant."""
         return {**self.others, self.axis: self.baseline_point}, {**self.others, self.axis: self.point}
 
 
 def direction(metric: str) -> Better:
-    """Which direction of a metric is better; neutral for one that the registry does not know."""
+    """Return whether "higher" or "lower" is better for a metric; "neutral" if neither or unknown."""
     known = METRICS.get(metric)
     return "neutral" if known is None else known.better
 
 
 def mean_interval(values: Floats) -> Interval:
-    """Mean of a sample and its 95 % interval (see the module). Not finite values must be gone already."""
+    """Return a sample's mean and 95 % confidence interval. All values must be finite."""
     count = len(values)
     if count == 0:
         return Interval(nan, nan, nan, "none")
@@ -124,12 +133,12 @@ def mean_interval(values: Floats) -> Interval:
 
 
 def interval_over_seeds(values: Floats) -> Interval:
-    """Return `mean_interval` of one arm's values, but no interval if the seeds did not change them."""
+    """Return the mean and confidence interval of per-seed values, with no interval if all are equal."""
     return mean_interval(values if len(set(values)) > 1 else values[:1])
 
 
 def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[str, Any]:
-    """The numeric fields of `PairedDifference` for two samples of one length, pair by pair."""
+    """Compare two paired samples, and return the statistics as `PairedDifference` fields."""
     if len(baseline) != len(arm):
         raise ValueError(f"{len(baseline)} baseline values and {len(arm)} of the arm do not make pairs")
     change = arm - baseline
@@ -140,7 +149,7 @@ def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[s
     if absolute.method == "bootstrap" and base_mean:
         rows = _resamples(len(change))
         base = np.abs(baseline[rows].mean(axis=1))
-        # A baseline whose resampled mean is 0 has no relative difference there; the scaled bounds stand.
+        # A resampled baseline mean of 0 has no relative difference, so keep the scaled bounds in that case.
         if base.all():
             ratios = 100.0 * change[rows].mean(axis=1) / base
             low_percent, high_percent = _percentiles(ratios, len(change))
@@ -167,10 +176,13 @@ def paired_difference(
     other_axes: Sequence[str],
     seeds: Sequence[int],
 ) -> list[PairedDifference]:
-    """Every other point of `axis` against `baseline_point`, within each combination of the other axes.
+    """Compare each value of a sweep axis with the baseline, for each combination of the other axes.
 
-    `frame`: one row per cell with the axis columns, `seed` and the metric (nan for a failed cell), as
-    `sim.results.SweepResult.frame`. Rows come in the frame's order of first appearance.
+    Results are in order of first appearance in `frame`.
+
+    Args:
+        frame: One row per simulation, with the axes, `seed` and the metric (NaN if it failed), like
+            `sim.results.SweepResult.frame`.
     """
     rows: list[PairedDifference] = []
     for others, group in grouped(frame, other_axes):
@@ -224,12 +236,12 @@ def _student_bounds(values: Floats) -> tuple[float, float]:
 
 @lru_cache(maxsize=16)
 def _resamples(count: int) -> npt.NDArray[np.int64]:
-    """Row numbers of the resamples, (NUM_RESAMPLES, count); one set per sample size, shared by all metrics."""
+    """Return bootstrap indices of shape (NUM_RESAMPLES, count), shared by all metrics."""
     return stream(0, "bootstrap", count).integers(0, count, size=(NUM_RESAMPLES, count))
 
 
 def _percentiles(resampled: Floats, count: int) -> tuple[float, float]:
-    from scipy.special import ndtr  # the normal CDF
+    from scipy.special import ndtr  # The normal CDF.
 
     tail = float(ndtr(-sqrt(count / (count - 1)) * _t_quantile(count)))
     low, high = np.quantile(resampled, [tail, 1.0 - tail])

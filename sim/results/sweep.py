@@ -1,4 +1,4 @@
-"""A sweep: every cell as a row, arms against the baseline, their causes, plots over cells, and the report."""
+"""The result of a sweep, with its metrics, baseline comparisons, plots and report."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -14,10 +14,10 @@ from sim.results.run import RunResult
 
 
 class SweepResult(ShownSweep[RunResult]):
-    """A sweep directory, finished or not. Opening raises UserError for a directory that is no sweep.
+    """The results of a finished or partial sweep, loaded from its directory.
 
-    A method takes an arm as its name, its policy's class, or a mapping of axes to points. Wrong arguments raise
-    UserError.
+    Methods accept an arm (a variant of the experiment) as its name, its policy class or a mapping of axes to
+    values. Invalid arguments, including a directory without a sweep, raise UserError.
     """
 
     def _open_run(self, folder: Path) -> RunResult:
@@ -26,8 +26,10 @@ class SweepResult(ShownSweep[RunResult]):
     def report(self, out: str | Path | None = None, *, point: Arm | None = None) -> Path:
         """Write `report.html` with its figures, tables and traces, and return its path.
 
-        out: by default the result's folder, or `runs/NAME-report` if it has none of its own.
-        point: the arm to explain, as in `details`.
+        Args:
+            out: The output directory. Defaults to the result's directory, or `runs/NAME-report` if it has
+                none of its own.
+            point: The variant to explain, as in `details`.
         """
         own = self.directory if read_sweep_file(self.directory) == self.file else None
         return report_of(self._about(point), self.directory, report_folder(out, own, self.name))
@@ -39,5 +41,5 @@ class SweepResult(ShownSweep[RunResult]):
 
         def __getattr__(self, name: str) -> NoReturn:
             if name.startswith("_") or hasattr(type(self), name) or not hasattr(RunResult, name):
-                return object.__getattribute__(self, name)  # raises Python's own error
+                return object.__getattribute__(self, name)  # Raises the standard AttributeError.
             raise AttributeError(f"{name} belongs to one run of a sweep; use .run(ARM, SEED).{name}")

@@ -1,4 +1,4 @@
-"""The comparison of a sweep as rows of text, and what a reader of them has to know."""
+"""Builds a sweep's comparison table and its footnotes as text."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -13,7 +13,7 @@ from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, me
 
 
 class Sweep(Protocol):
-    """What a table needs of `sim.results.sweep.SweepResult`, which says what each is."""
+    """The subset of `sim.results.sweep.SweepResult` that the comparison table needs."""
 
     @property
     def file(self) -> SweepFile: ...
@@ -32,7 +32,10 @@ class Sweep(Protocol):
 
 
 def sweep_rows(sweep: Sweep) -> list[list[str]]:
-    """Cells of the table, the head first; no rows at all where no cell has finished. n: seeds in the means."""
+    """Return the rows of a sweep's comparison table, header first, or [] if no run has finished.
+
+    Column `n` counts the seeds in each mean.
+    """
     extra = [name for name in HEADLINE if name in sweep.metrics and name != sweep.file.metric]
     shown = label(sweep.file.metric)
     compared = {(row.axis, _key(sweep, row)): row for row in sweep.differences()}
@@ -67,7 +70,7 @@ def sweep_rows(sweep: Sweep) -> list[list[str]]:
 
 
 def sweep_footnotes(sweep: Sweep) -> list[str]:
-    """What a reader of the table has to know, line by line."""
+    """Return the footnotes for a sweep's comparison table."""
     notes: list[str] = []
     rows = sweep.differences()
     if rows:
@@ -88,7 +91,7 @@ def sweep_footnotes(sweep: Sweep) -> list[str]:
 
 
 def verdict_notes(sweep: Sweep) -> list[str]:
-    """Those of `sweep_footnotes` that withhold a verdict, or say which cells it lacks."""
+    """Return the footnotes about inconclusive comparisons and failed, missing or cut-off runs."""
     notes: list[str] = []
     rows = sweep.differences()
     if any(row.method == "none" and row.num_pairs < 2 for row in rows):
@@ -110,5 +113,8 @@ def _key(sweep: Sweep, row: PairedDifference) -> tuple[str, ...]:
 
 
 def ordered_points(sweep: Sweep) -> list[dict[str, str]]:
-    """Points by the other axes first, the baseline first among those compared with it."""
+    """Return the sweep's grid points in table order.
+
+    Points that differ only on the comparison axis are adjacent, with the baseline first.
+    """
     return points_in_order(sweep.file, sweep.axis)

@@ -1,4 +1,4 @@
-"""Tables as aligned text and as HTML."""
+"""Renders tables as aligned text or HTML."""
 
 from collections.abc import Collection, Iterable, Sequence
 from html import escape
@@ -11,9 +11,9 @@ MAX_CELL = 30
 
 
 def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MAX_CELL) -> list[str]:
-    """Lines of aligned columns, the first row being the head: the first `left` of them flush left.
+    """Format rows, header first, as aligned text with the first `left` columns left-aligned.
 
-    Cells longer than `max_cell` lose their middle, unless two would then look alike.
+    Cells longer than `max_cell` are abbreviated, unless that would make two identical.
     """
     short = shortened((cell for row in rows for cell in row), max_cell)
     cells = [[short[cell] for cell in row] for row in rows]
@@ -30,13 +30,16 @@ def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MA
 
 
 def _columns(text: str) -> int:
-    """A terminal gives two columns to a Chinese character."""
+    """Return the terminal width of `text`, counting wide (CJK) characters twice."""
     return len(text) + sum(east_asian_width(char) in ("W", "F") for char in text)
 
 
 def fit_columns(rows: Sequence[Sequence[str]], left: int, keep: int) -> list[str]:
-    """`columns_of_text` in at most `MAX_WIDTH` characters: columns after the first `keep` go from the right,
-    then cells are shortened. Names that cannot be shortened may leave it wider."""
+    """Format rows as an aligned text table at most `MAX_WIDTH` characters wide.
+
+    Columns after the first `keep` are dropped from the right, and then cells are abbreviated. Names that
+    cannot be abbreviated may leave the table wider.
+    """
     counts = range(len(rows[0]), keep - 1, -1)
     tables = ([row[:count] for row in rows] for count in counts)
     kept = next((each for each in tables if _width(each, left, MAX_CELL) <= MAX_WIDTH), None)
@@ -52,7 +55,7 @@ def _width(rows: Sequence[Sequence[str]], left: int, max_cell: int) -> int:
 
 
 def paragraphs(lines: Iterable[str]) -> str:
-    """HTML paragraphs of the lines that are not empty; every text is escaped."""
+    """Return each non-empty line as an escaped HTML paragraph."""
     return "".join(f"<p>{escape(line)}</p>\n" for line in lines if line)
 
 
@@ -64,7 +67,7 @@ def markup(
     left: int = 1,
     classes: Collection[tuple[int, int, str]] = (),
 ) -> str:
-    """An HTML table; every text is escaped. `classes`: (row, column, class name) of marked cells."""
+    """Return an escaped HTML table. `classes` styles cells, as (row, column, CSS class)."""
     marked = {(row, column): name for row, column, name in classes}
 
     def cell(tag: str, column: int, value: object, name: str = "") -> str:

@@ -1,13 +1,13 @@
-"""Who wins: for each pair of policies, in how many cases one is better, as good, or worse than the other.
+"""Counts the head-to-head wins, ties and losses of each pair of policies in a sweep.
 
-A case is a combination of the points of the other axes. In each, the two are compared seed by seed on the sweep's
-metric (`sim.results.stats.difference_of_pairs`), and
+A case is one combination of values of the other axes. In each case, two policies are compared seed by seed on
+the sweep's metric (`sim.results.stats.difference_of_pairs`):
 
-    won, lost     the mean difference is 1 % or more and its 95 % interval leaves 0 out
-    tied          the mean difference is below 1 %, and the interval is no wider than 1 % to either side
-    undecided     the seeds do not tell: run more of them; or the difference is within the error of the costs
+- won, lost: The mean difference is at least 1 %, and its 95 % interval excludes 0.
+- tied: The mean difference is below 1 %, and the interval extends at most 1 % to either side.
+- undecided: More seeds are needed, or the difference is within the cost model's error.
 
-Two policies that did unequal work (`sim.results.work`) or trained on different data are not compared in that case.
+A case is skipped if the two did unequal work (`sim.results.work`) or trained on different data.
 """
 
 from collections import Counter
@@ -28,8 +28,12 @@ from sim.results.text import MAX_WIDTH, columns_of_text
 
 @dataclass(frozen=True, slots=True)
 class Duel:
-    """`first` against `second` in one case. difference_percent: of the metric, first over second; half_width_percent:
-    of its interval (nan for one seed, or for seeds that repeat one run)."""
+    """A head-to-head comparison of two policies at fixed values of the other sweep axes.
+
+    Attributes:
+        difference_percent: The metric's relative difference, `first` against `second`.
+        half_width_percent: The confidence interval's half-width, or NaN for one seed or identical runs.
+    """
 
     first: str
     second: str
@@ -40,12 +44,15 @@ class Duel:
 
 
 def compared_metric(sweep: Sweep) -> str:
-    """The sweep's metric, or the makespan where no direction of that is better."""
+    """Return the sweep's metric, or the makespan if neither higher nor lower values are better."""
     return sweep.file.metric if direction(sweep.file.metric) != "neutral" else MAKESPAN
 
 
 def duels(sweep: Sweep) -> list[Duel]:
-    """Every ordered pair of policies in every case that both have a seed of."""
+    """Compare every ordered pair of policies head to head, at each combination of the other sweep axes.
+
+    A pair is skipped if it shares no seed, did unequal work or trained on different data.
+    """
     axis, metric = policy_axis(sweep), compared_metric(sweep)
     if not axis or metric not in sweep.frame:
         return []
@@ -62,7 +69,7 @@ _TURNED: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
 
 
 def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
-    """One comparison, told from both sides; none where no seed has both, or the two are not comparable."""
+    """Return a comparison from both policies' sides, or [] if they share no seed or are incomparable."""
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
@@ -78,7 +85,10 @@ def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
 
 
 def win_rows(sweep: Sweep, found: list[Duel]) -> list[list[str]]:
-    """Cells of the matrix, the head first: row against column as won-tied-lost, `?n` for n undecided cases."""
+    """Return the rows of the policy-versus-policy win matrix, header first.
+
+    Entries read won-tied-lost for row against column, with `?n` for n undecided cases.
+    """
     points = [p for p in sweep.file.axes.get(policy_axis(sweep), []) if any(d.first == p for d in found)]
     if len(points) < 2:
         return []
@@ -99,14 +109,14 @@ def _cell(count: Counter[Outcome] | None, is_self: bool) -> str:
 
 
 def win_title(sweep: Sweep) -> str:
-    """What the matrix is of."""
+    """Return the title of the win matrix."""
     return (
         f"won-tied-lost at {MARGIN_PERCENT:g} % of {label(compared_metric(sweep)).name}, row against column"
     )
 
 
 def win_notes(found: list[Duel]) -> list[str]:
-    """How wide the intervals are, so that a reader sees what they could tell."""
+    """Return footnotes on the confidence intervals' widths, which limit what the win matrix can show."""
     widths = [duel.half_width_percent for duel in found[::2] if isfinite(duel.half_width_percent)]
     if not widths:
         return [
@@ -122,7 +132,7 @@ def win_notes(found: list[Duel]) -> list[str]:
 
 
 def win_lines(rows: list[list[str]]) -> list[str]:
-    """The matrix as text of at most `MAX_WIDTH` columns, in blocks of columns where it is wider."""
+    """Format the win matrix as text, split into blocks of columns if wider than `MAX_WIDTH`."""
     lines: list[str] = []
     start = 1
     while start < len(rows[0]):

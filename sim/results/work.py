@@ -1,8 +1,8 @@
-"""Finds work that a run left undone, and comparisons that it makes unfair.
+"""Detects work that a run skipped, and the comparisons that this makes unfair.
 
-An arm that refuses long prompts, drops trajectories or runs out of prompts can look faster than one that does all
-its work, so such a comparison gets no verdict. Arms that drop trajectories but train as many do get one, with the
-difference in their data (`sim.results._verdicts`).
+A variant that rejects long prompts, drops trajectories or runs out of prompts can look faster than one that
+does all its work, so such a comparison gets no verdict. Variants that drop trajectories but train on equally
+many do get one, along with the difference in their data (`sim.results._verdicts`).
 """
 
 from collections.abc import Sequence
@@ -19,17 +19,26 @@ from sim.results._trained_data import with_estimates
 from sim.results.labels import number
 
 TOLERANCE: Final = 0.01
-"""Shares of lost trajectories that differ by less are equal: a trainer's last step cuts each run off elsewhere."""
+"""Fractions of lost trajectories within this tolerance count as equal, because the last train step cuts off
+each run at a different point.
+"""
 
 _COUNTS_WORK: Final = ("num_", "wasted_", "dropped_", "leftover_")
-"""Prefixes of the metrics that measure the difference in work itself."""
+"""Prefixes of the metrics that measure the amount of work itself. These can be compared even if two runs did
+unequal work.
+"""
 _CHARGES_DROPS: Final = ("trained_tokens_per_s", "train_tokens_per_s")
 _TOTALS: Final = ("makespan_s", "gpu_time_s")
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What a run did. `planned_steps` is 0 without a trainer, and `size` counts the trajectories that it was for."""
+    """The amount of work that a run completed, rejected and dropped.
+
+    Attributes:
+        planned_steps: The configured train steps, or 0 without a trainer.
+        size: The trajectories in the completed train steps, or all trajectories without a trainer.
+    """
 
     num_trajectories: float
     num_refused: float
@@ -44,11 +53,11 @@ class Work:
 
     @classmethod
     def of(cls, run: Run) -> "Work":
-        """From a run's summary and configuration."""
+        """Build a `Work` from a run's summary and config."""
         summary = run.summary
         num_steps = summary["num_train_steps"]
         if run.manifest.get("world") == "executor" and run.manifest["level"] == "full" and num_steps:
-            num_steps = float(run.train_steps["version"].to_numpy().max())  # earlier attempts count
+            num_steps = float(run.train_steps["version"].to_numpy().max())  # Includes earlier attempts.
         planned = setting(run, "total_steps", 0) if setting(run, "train_gpus") else 0
         size = num_steps * setting(run, "batch_size", 1) if planned else summary["num_trajectories"]
         num_trained = summary["num_train_steps"] * setting(run, "batch_size", 1)
@@ -67,7 +76,7 @@ class Work:
 
 
 def _shorter_responses(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]:
-    """Say by how much dropping long samples, or passing them over, has shortened the trained ones."""
+    """Return a warning if dropping or skipping long samples has shortened the trained responses."""
     metrics = [work.metrics for work in seeds]
     bias = mean_of(metrics, "length_bias")
     if not (bias <= -TOLERANCE and (has_dropped or seeds[0].may_pass_over)):
@@ -79,7 +88,7 @@ def _shorter_responses(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]
 
 
 def work_warnings(seeds: Sequence[Work]) -> list[str]:
-    """What one experiment left undone, one line each; counts are means over its seeds."""
+    """Return warnings about rejected, dropped or unfinished work, with counts averaged over seeds."""
     if not seeds:
         return []
     total = fmean(work.num_trajectories for work in seeds)
@@ -88,7 +97,7 @@ def work_warnings(seeds: Sequence[Work]) -> list[str]:
     lines: list[str] = []
     if refused:
         fix = "raise heterogeneous_rollout.max_model_len, or tp if the KV cache is the limit"
-        if not seeds[0].has_episodes:  # A real job has neither key.
+        if not seeds[0].has_episodes:  # A training job has neither key.
             keys = "workload.max_new_tokens (a response limit) or workload.max_context_tokens"
             fix = f"truncate them with {keys}, or {fix}"
         lines.append(f"{number(refused)} of {number(total)} trajectories were refused as too long; {fix}")
@@ -107,7 +116,10 @@ def work_warnings(seeds: Sequence[Work]) -> list[str]:
 
 
 def unequal_work(pairs: Sequence[tuple[Work, Work]], metric: str) -> str:
-    """Why two arms, paired by seed, cannot be ranked by `metric`; empty if they can."""
+    """Return a reason if two variants did different amounts of work and cannot be ranked by `metric`.
+
+    Returns "" if they are comparable. `pairs` has the two variants' work for each seed.
+    """
     if not pairs or metric.startswith(_COUNTS_WORK):
         return ""
 

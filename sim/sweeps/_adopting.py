@@ -1,7 +1,7 @@
-"""Gives stamps to the cells of a sweep that a release up to 0.5 wrote.
+"""Computes fingerprints for the simulations of a sweep written by release 0.5 or earlier.
 
-Such a folder knows its experiment only by one hash. So the present experiment is cut down to the folder's seeds and
-arms, and must then have that hash.
+Such a sweep identifies its experiment by a single hash. The current experiment is therefore reduced to the
+stored seeds and variants, and must then match that hash.
 """
 
 from collections.abc import Iterator, Mapping
@@ -32,9 +32,13 @@ from sim.sweeps.grid import Cell, Grid, hash_files
 def adopted_stamps(
     directory: Path, found: Mapping[str, Any], grid: Grid, document: Document, level: str
 ) -> dict[str, str]:
-    """Return the stamp of each finished cell by its name. Raises UserError for the sweep of another job."""
+    """Return a fingerprint for each finished simulation of a legacy sweep, by name.
+
+    Raises UserError if the sweep belongs to a different job.
+    """
     begun, cells = document, grid.cells
-    with suppress(LookupError, TypeError, StopIteration):  # The check below then finds another experiment.
+    # On failure, the check below reports a different experiment.
+    with suppress(LookupError, TypeError, StopIteration):
         versions = _smaller_versions(document, found)
         begun = next(each for each in versions if hash_tree(without_site(each)) == found["experiment_hash"])
         cells = _first_cells(grid, found)
@@ -57,7 +61,11 @@ def _stamp(arm: Arm, level: str, recorded: Mapping[str, str]) -> str:
 
 
 def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[Document]:
-    """Yield the experiment, and then each way of writing it with the folder's seeds, arms, baseline and metric."""
+    """Yield candidates for the config with which a stored sweep was originally started.
+
+    The first is the current config. The rest are each way to write it with the stored seeds, axes, baseline
+    and metric.
+    """
     yield document
     block: dict[str, Any] = document.tree.get("sweep") or {}
     axes = {axis: _only(given, found["axes"][axis]) for axis, given in block.get("axes", {}).items()}
@@ -79,7 +87,7 @@ def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[
 
 
 def _only(axis: Any, names: list[str]) -> Any:
-    """Return an axis with just these points, in their order."""
+    """Return a sweep axis restricted to the named values, in their order."""
     if isinstance(axis, list):
         values = {value_name(each): each for each in cast(list[Any], axis)}
         return [values[name] for name in names]
@@ -87,7 +95,7 @@ def _only(axis: Any, names: list[str]) -> Any:
 
 
 def _first_cells(grid: Grid, found: Mapping[str, Any]) -> list[Cell]:
-    """Return a cell for each of the folder's arms, on its first seed."""
+    """Return one simulation per variant of the stored sweep, using its first seed."""
     seed = found["seeds"][0]
     cells: list[Cell] = []
     for cell in {arm_name(each): each for each in grid.cells}.values():

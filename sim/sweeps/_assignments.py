@@ -1,4 +1,4 @@
-"""Lets `--set` (in Python: `set=`) win over the points of a sweep, as it does with `executor run --cell`."""
+"""Gives `--set` (`set=` in Python) precedence over sweep axes, as in `executor run --cell`."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
@@ -13,16 +13,16 @@ from libra.config.unchecked import defaults_of, origin_at, value_at
 from libra.core.errors import UserError
 
 Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
-"""The overrides of each point of each axis."""
+"""The config overrides of a sweep, by axis and then by point name."""
 
 
 def assignments(base: Document) -> dict[str, Any]:
-    """Return the values that the caller assigned, by key. A mapping counts by its single values."""
+    """Return the config values that came from `--set` or `set=`, flattened to dotted keys."""
     return _given_by(base, Rank.ASSIGNMENT)
 
 
 def assign(document: Document, base: Document, values: Mapping[str, Any]) -> list[str]:
-    """Put back the assigned values that points have replaced, and return their keys."""
+    """Reapply the `--set` values that a sweep point has overridden, and return their keys."""
     replaced = [key for key, value in values.items() if value_at(document, key) != value]
     for key in replaced:
         apply_overrides(document, {key: values[key]}, origin_at(base, key))
@@ -30,9 +30,10 @@ def assign(document: Document, base: Document, values: Mapping[str, Any]) -> lis
 
 
 def limit_to_their_policies(arms: Sequence[Document], assigned: Iterable[str]) -> list[str]:
-    """Take an assigned setting of a policy from the arms whose policy lacks it, in place, and return notes.
+    """Remove each `--set` policy setting from the variants whose policy lacks it, and return notes.
 
-    A setting that no arm's policy has stays, so that validation refuses it.
+    `arms` is modified in place. A setting that no variant's policy has is kept, so that validation rejects
+    it.
     """
     notes: list[str] = []
     for role in SECTIONS:
@@ -48,9 +49,9 @@ def limit_to_their_policies(arms: Sequence[Document], assigned: Iterable[str]) -
 
 
 def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
-    """Yield a line for each key that both a point and the caller give.
+    """Yield a warning for each config key that both a sweep axis and the caller set.
 
-    Raises UserError where an assignment would leave two points of an axis the same.
+    Raises UserError if a `--set` value would make two points of an axis identical.
     """
     base = base.copy()
     rename_aliases(base)
@@ -58,7 +59,7 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
     for axis, named in points.items() if assigned or exported else ():
         documents = {name: base.copy() for name in named}
         for name, document in documents.items():
-            # The highest rank shows what the point would replace, in either spelling.
+            # Apply the point at top precedence to reveal what it would override, under a key or its alias.
             apply_overrides(document, named[name], Origin(f"{axis}={name}", Rank.ARGUMENT))
             rename_aliases(document)
         for key, value in exported.items():
@@ -75,7 +76,7 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
                     f"out, or remove the axis {axis} from sweep.axes"
                 )
         for key in dict.fromkeys(key for own in keys.values() for key in own):
-            # A point that replaces the key's section, and says nothing of the key, loses nothing.
+            # Skip points that replace the key's section without setting the key, because they lose nothing.
             names = [
                 name for name, own in keys.items() if key in own and value_at(stated[name], key) is not None
             ]

@@ -1,4 +1,4 @@
-"""Gives each cell of a sweep the snapshot of its own policies, which it then runs wherever it is sent."""
+"""Attaches a snapshot of user policy code to each simulation of a sweep, so that it runs anywhere."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -9,7 +9,7 @@ from sim.sweeps.grid import Cell
 
 
 def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the cells with their snapshots. Those that have the same policies share one."""
+    """Return the sweep cells with snapshots of user policy code attached, shared between equal policies."""
     captured: dict[object, CapturedPolicies] = {}
     carrying: list[Cell] = []
     for cell in cells:
@@ -23,13 +23,16 @@ def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
 
 
 def snapshots_of(cells: Sequence[Cell]) -> list[Snapshot]:
-    """Return the snapshots that these cells carry, each once."""
+    """Return the distinct policy code snapshots attached to the sweep cells."""
     carried = (cell.document.policies for cell in cells)
     return list(dict.fromkeys(each.snapshot for each in carried if isinstance(each, CapturedPolicies)))
 
 
 def with_policies(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the cells in a form that another machine can run. Raises UserError for a class that cannot travel."""
+    """Return the sweep cells with their policy code attached, ready to run on another machine.
+
+    Raises UserError if a policy class cannot be pickled.
+    """
     cells = with_snapshots(cells)
     for snapshot in snapshots_of(cells):
         check_can_travel(snapshot)

@@ -1,4 +1,7 @@
-"""Keeps a resumed sweep or search on the job that it began with, whatever Libra would choose today."""
+"""Makes a resumed sweep or search reuse the settings that Libra chose when it was first started.
+
+This keeps the job the same, even if the current version would choose differently.
+"""
 
 import json
 from collections.abc import Mapping
@@ -17,27 +20,42 @@ from libra.system._usercode.reads import is_unchanged
 from sim.sweeps.config import SWEEP_FILE
 
 CHOSEN: Final = "chosen"
-"""A key of `sweep.json`: what Libra chose for each arm. A sweep without it was begun by a release up to 0.5."""
+"""The `sweep.json` key for the settings that Libra chose per variant. Sweeps from release 0.5 or earlier lack it."""
 ARMS_INHERIT: Final = "arms_inherit"
-"""Another. In a sweep without it, an arm's policy has none of the settings of the experiment's."""
+"""A `sweep.json` compatibility flag. Without it, a variant's policy inherits no settings from the
+experiment's policy.
+"""
 PRESETS_FOLLOW_TASKS: Final = "presets_follow_tasks"
-"""Another. In a sweep without it, the preset of a real job depends on whether the job names its replicas."""
+"""A `sweep.json` compatibility flag. Without it, a training job's workload preset depends on whether the job
+specifies its replicas.
+"""
 OBEYS_NAMES: Final = "obeys_router_names"
-"""Another. In a sweep without it, an arm with `load_balance` inherits the strategy of the experiment's alias."""
+"""A `sweep.json` compatibility flag. Without it, a `load_balance` variant inherits the strategy of the
+experiment's router alias.
+"""
 
 
 def without_site(document: Document) -> dict[str, Any]:
-    """Where cells run changes none of them: a sweep may resume with a longer time limit, or without Slurm."""
+    """Return the config tree without its `slurm` section, which does not affect results.
+
+    A sweep can thus resume with a longer time limit, or without Slurm.
+    """
     return {key: value for key, value in document.tree.items() if key != "slurm"}
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """How the sweep in a folder completed its arms. The default is that of a new sweep.
+    """The defaults that an existing sweep was started with, so that resuming builds the same configs.
 
-    is_earlier: an earlier release began it, which completed the experiment once, before it applied the axes.
-    chosen: by arm, the value and the origin of each key that Libra chose. arms_inherit: see `ARMS_INHERIT`.
-    presets_follow_tasks: see `PRESETS_FOLLOW_TASKS`. obeys_names: see `OBEYS_NAMES`.
+    The field defaults describe a new sweep.
+
+    Attributes:
+        is_earlier: Whether an earlier release started the sweep. Such releases filled in the config once,
+            before applying the axes.
+        chosen: The value and origin of each config key that Libra chose, by variant.
+        arms_inherit: Whether a variant's policy inherits the experiment's policy settings.
+        presets_follow_tasks: Whether `sweep.json` has the `PRESETS_FOLLOW_TASKS` flag.
+        obeys_names: Whether `sweep.json` has the `OBEYS_NAMES` flag.
     """
 
     is_earlier: bool = False
@@ -48,9 +66,13 @@ class Begun:
 
     @classmethod
     def read(cls, directory: Path, document: Document) -> "Begun":
-        """Read the folder in which this experiment is to be swept. Another experiment's choices do not count."""
+        """Load the defaults that the sweep in `directory` was started with.
+
+        Stored config choices are ignored if they were made for an experiment other than `document`.
+        """
         begun = cls()
-        with suppress(OSError, KeyError, TypeError, ValueError):  # Opening the sweep explains such a file.
+        # An invalid file is reported when the sweep is opened.
+        with suppress(OSError, KeyError, TypeError, ValueError):
             described = {**json.loads((directory / SWEEP_FILE).read_bytes())}
             begun = cls(
                 is_earlier=CHOSEN not in described,
@@ -69,14 +91,17 @@ class Begun:
         return begun
 
     def identified(self, document: Document, *, frees_trainer: bool = False) -> Document:
-        """Return the experiment by which the folder is known, and to which its axes apply. Raises UserError."""
+        """Return the base config that identifies the sweep, and to which its axes apply.
+
+        Raises UserError if it is invalid.
+        """
         document = document.copy()
         if self.is_earlier:
             released.complete(document, finds_split=frees_trainer)
         return document
 
     def complete_arm(self, arm: str, document: Document, *, frees_trainer: bool = False) -> list[str]:
-        """Complete an arm's experiment in place, and return notes. Raises UserError."""
+        """Fill in a variant's unset config values in place and return notes, or raise UserError."""
         if self.is_earlier:
             released.price_trained_model(document)
             return []

@@ -1,7 +1,7 @@
-"""Keeps a sweep the same sweep after it has moved with its project, although its settings have other absolute paths.
+"""Keeps a sweep's identity stable when its project moves and absolute paths in its config change.
 
-`sweep.json` has the digests of its inputs under the paths that they had at first. An input of the same name and
-content shows where their folder is now, and settings are hashed as if it had stayed.
+`sweep.json` stores input digests under their original paths. An input with the same name and content reveals
+the directory's new location, and settings are hashed as if it had not moved.
 """
 
 import json
@@ -21,15 +21,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class FirstPaths:
-    """folders: the first path of each folder that has moved, by its present one."""
+    """A mapping from the current to the original paths of a sweep's moved input directories."""
 
     folders: Mapping[PurePath, PurePath]
 
     @classmethod
     def of(cls, directory: Path, now: Identity) -> "FirstPaths":
-        """Compare the present inputs with those of the sweep in a folder."""
+        """Detect moved directories by matching the current inputs with those stored in a sweep directory."""
         known: dict[str, str] = {}
-        with suppress(OSError, ValueError, LookupError, TypeError):  # Opening the sweep explains such a file.
+        # An invalid file is reported when the sweep is opened.
+        with suppress(OSError, ValueError, LookupError, TypeError):
             inputs = json.loads((directory / SWEEP_FILE).read_bytes())["inputs"]
             known = {**inputs["files"], **inputs["policies"]}
         present = {**now.files, **now.policies}
@@ -40,16 +41,16 @@ class FirstPaths:
         return cls(dict(_folders(path, first) for path, first in pairs if first and path not in known))
 
     def document(self, document: Document) -> Document:
-        """Return a document to hash, which cannot be resolved."""
+        """Return the config with its original paths restored, for hashing only. It cannot be resolved."""
         return replace(document, tree=self._restored(document.tree)) if self.folders else document
 
     def arm(self, arm: Arm) -> Arm:
-        """Return an arm to hash."""
+        """Return the sweep variant with its original paths restored, for hashing."""
         first = replace(arm.first, document=self.document(arm.first.document))
         return replace(arm, first=first, files=self._restored(dict(arm.files)))
 
     def identity(self, identity: Identity) -> Identity:
-        """Return an identity whose policies have their first names."""
+        """Return the identity with the original paths restored in its policy names."""
         return replace(identity, policies=self._restored(dict(identity.policies)))
 
     def _restored(self, value: T) -> T:
@@ -66,7 +67,7 @@ class FirstPaths:
 
 
 def _folders(present: str, first: str) -> tuple[PurePath, PurePath]:
-    """Return two paths of one file without the ending that they share. Neither becomes the root."""
+    """Strip the common trailing components from two paths of a file, stopping short of the root."""
     now, before = PurePath(present), PurePath(first)
     while now.name == before.name and min(len(now.parts), len(before.parts)) > 2:
         now, before = now.parent, before.parent

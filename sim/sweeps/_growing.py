@@ -1,8 +1,9 @@
-"""Brings a sweep's folder to another grid, other settings or edited policies, and keeps every cell.
+"""Updates a sweep directory for a changed grid, settings or policies, without losing any result.
 
-Each cell's manifest has a stamp of its job and of its policies' code. `cells/` holds those that the present grid
-asks for. All others move to `earlier/`, from where a later grid takes them back. They leave before `sweep.json` is
-replaced, and return after it, so a kill at any moment leaves cells missing but none stale.
+Each cell (one simulation) has a fingerprint of its job and policy code in its manifest. `cells/` contains
+those that the current grid needs. The others move to `earlier/`, from which a later grid can restore them.
+Cells move out before `sweep.json` is replaced and back in afterwards, so a kill can leave cells missing but
+never stale.
 """
 
 import json
@@ -41,14 +42,19 @@ from sim.sweeps.execute import FAILED
 from sim.sweeps.grid import Grid
 
 _ADOPTED: Final = "adopted"
-"""A key of `sweep.json`: the stamps of the cells whose manifests have none, by name."""
+"""The `sweep.json` key for the fingerprints of simulations whose manifests lack one, by name."""
 _SHOWN: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash")
-"""The keys of `sweep.json` that are kept up to date even if no cell is new."""
+"""The `sweep.json` keys that are updated even if no new simulation is needed."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    """A finished cell. libra: the hash of Libra's code. changed_file: one that its policies read, or empty."""
+    """A finished simulation on disk.
+
+    Attributes:
+        libra: The hash of the Libra code that ran it.
+        changed_file: A file that its policies read and that has since changed, or "".
+    """
 
     folder: Path
     stamp: str
@@ -58,7 +64,7 @@ class _Stored:
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """described: the new `sweep.json`, or None if the folder can stay as it is."""
+    """A planned update of a sweep directory. `described` is the new `sweep.json`, or None if unchanged."""
 
     described: Mapping[str, Any] | None
     leaving: Sequence[Path]
@@ -69,7 +75,7 @@ class _Change:
 
 @contextmanager
 def only_opener(directory: Path) -> Iterator[None]:
-    """Wait until no other process is beginning or changing the sweep, and keep others from doing so."""
+    """Hold an exclusive lock for creating or changing the sweep, waiting until it is available."""
     with ExitStack() as stack:
         while True:
             try:
@@ -78,7 +84,7 @@ def only_opener(directory: Path) -> Iterator[None]:
                 wait_for_writer(directory / SWEEP_FILE)
                 continue
             except UserError:
-                pass  # A finished sweep may be read-only. Whoever has to write there explains it.
+                pass  # A finished sweep may be read-only. Any later write reports the error.
             break
         yield
 
@@ -92,9 +98,10 @@ def grow(
     *,
     allow_code_change: bool,
 ) -> str:
-    """Make the folder that of the described sweep. Returns a warning about other code, or an empty string.
+    """Update a sweep directory to match `described`, archiving or restoring results as needed.
 
-    Needs `only_opener`. It waits for a sweep that runs there on another grid. Raises UserError.
+    The caller must hold `only_opener`. Waits for any sweep running there with a different grid. Returns a
+    warning if kept results come from different code, or "". Raises UserError on failure.
     """
     file = directory / SWEEP_FILE
     change = _change(directory, grid, document, described, libra_code, allow_code_change)
@@ -136,7 +143,7 @@ def _change(
     compared = _SHOWN if is_complete else (*_SHOWN, STAMPS)
     if shown == needed and all(found.get(key) == described[key] for key in compared):
         return _Change(None, (), (), warning)
-    # A sweep stays under the defaults that it began with.
+    # A sweep keeps the defaults that it started with.
     newer = {
         SAMPLES_TRACES,
         AUTHORS_RULES,
@@ -154,7 +161,7 @@ def _change(
 
 
 def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
-    """Return all finished cells, those of the present grid first."""
+    """Return all finished simulations on disk, the current grid's before the archived ones."""
     is_same = cache(partial(is_unchanged, folder=Path()))
     manifests = sorted((directory / CELLS).glob("[!.]*/manifest.json"))
     manifests += sorted((directory / EARLIER).glob("*/*/manifest.json"))
@@ -176,7 +183,7 @@ def _usable(
     libra_code: str,
     allow_code_change: bool,
 ) -> dict[str, _Stored]:
-    """Return the stored cell that stands for each wanted one, by name."""
+    """Return the stored results that can be reused for the wanted simulations, by name."""
     usable: dict[str, _Stored] = {}
     for each in stored:
         name, place = each.folder.name, directory / CELLS / each.folder.name

@@ -1,7 +1,8 @@
-"""Identifies a sweep and its arms by all that their cells are computed from.
+"""Fingerprints a sweep and its variants (arms) by all the inputs of their simulations.
 
-`sweep.json` has what is known at the start: each arm's settings, the files that resolving it reads, in their order,
-and the code. A cell's `host.json` has the files that turned up only while it ran, such as a policy's own table.
+`sweep.json` records what is known at the start: each variant's settings, the files read to resolve it, in
+order, and the code. A simulation's `host.json` records files first read at run time, such as a policy's own
+table.
 """
 
 import json
@@ -25,24 +26,25 @@ from libra.record.directory import read_json
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system._usercode.reads import Reads, digest_of, is_input, is_unchanged, watching_reads
 from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, OBEYS_NAMES, PRESETS_FOLLOW_TASKS
-from sim.sweeps._choices import without_site as without_site  # released under this module
+from sim.sweeps._choices import without_site as without_site  # Re-exported for compatibility.
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 
 SAMPLES_TRACES: Final = "samples_traces"
-"""A key of `sweep.json`. A sweep without it began with traces in file order."""
+"""A `sweep.json` compatibility flag. Without it, traces are read in file order."""
 AUTHORS_RULES: Final = "cmlfq_has_its_authors_rules"
-"""Another. A sweep without it began under the earlier defaults of `cmlfq`."""
+"""A `sweep.json` compatibility flag. Without it, `cmlfq` uses its earlier defaults."""
 STAMPS: Final = "stamps"
-"""Another: the stamp of each arm. A sweep without it was begun by a release up to 0.5, or is a search."""
+"""The `sweep.json` key for each variant's fingerprint. Searches, and sweeps from release 0.5 or earlier, lack it."""
 _BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """arms_hash: of each arm's settings and the contents of its files. It holds no path, so a project may move.
+    """Digests of a sweep's inputs, used to detect changes on resume.
 
-    settings, policies, files: digests by name, from which a refusal says what has changed.
+    `arms_hash` covers each variant's settings and file contents, but no paths, so a project can move. The
+    other fields map names to digests, so that errors can say what changed.
     """
 
     arms_hash: str = ""
@@ -53,32 +55,38 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Arm:
-    """What the seeds of an arm share. files: the digest of each file that resolving it reads, in their order."""
+    """The inputs that all seeds of a sweep variant share.
+
+    `files` has the digest of each file read to resolve the config, in order.
+    """
 
     first: Cell
     resolved: Resolved
     files: Mapping[str, str]
 
     def stamp(self, level: str, policies: Mapping[str, str] | None = None) -> str:
-        """Return `JOB-CODE`, two digests. policies: hashes by role, in place of those of the loaded code."""
+        """Return the variant's fingerprint `JOB-CODE`: digests of its inputs and of the user's policy code.
+
+        `policies`, if given, replaces the loaded code's hashes, by role.
+        """
         settings = {key: value for key, value in without_site(self.first.document).items() if key != "seed"}
         hashes = policies or self.resolved.policy_hashes()
         job = hash_tree([settings, list(self.files.values()), level])
         return f"{job[:16]}-{hash_tree(self.of_own_policies(hashes))[:16]}"
 
     def of_own_policies(self, hashes: Mapping[str, str]) -> dict[str, str]:
-        """Return those of these hashes by role that belong to the user's own policies."""
+        """Filter a role-to-hash mapping to the roles filled by user-defined policies."""
         chosen = self.resolved.policies
         return {role: hashes.get(role, "") for role in chosen if chosen[role].entry.is_own}
 
 
 def arm_name(cell: Cell) -> str:
-    """Return the name under which `sweep.json` knows a cell's arm."""
+    """Return the name of a simulation's variant, as used in `sweep.json`."""
     return cell_name(cell.point, "")
 
 
 def arms_of(cells: Sequence[Cell]) -> dict[str, Arm]:
-    """Describe the inputs of each arm as they are now. Raises UserError."""
+    """Resolve each sweep variant and hash its current input files, or raise UserError."""
     arms: dict[str, Arm] = {}
     digest = cache(digest_of)
     for cell in cells:
@@ -91,12 +99,12 @@ def arms_of(cells: Sequence[Cell]) -> dict[str, Arm]:
 
 
 def identity_of(grid: Grid, document: Document) -> Identity:
-    """Describe the inputs of a whole sweep as they are now. This is the released form. Raises UserError."""
+    """Return digests of a sweep's current inputs, or raise UserError. Kept for compatibility."""
     return identity_of_arms(arms_of(grid.cells).values(), grid.baseline, document)
 
 
 def identity_of_arms(arms: Collection[Arm], baseline: Mapping[str, str], document: Document) -> Identity:
-    """Describe the inputs of a whole sweep, whose arms are known."""
+    """Return digests of a sweep's inputs, given its resolved variants."""
     digests = {
         arm.first.name: [hash_tree(without_site(arm.first.document)), *arm.files.values()] for arm in arms
     }
@@ -133,23 +141,23 @@ def description(
 
 
 def began_in_file_order(directory: Path) -> bool:
-    """Whether the folder holds a sweep whose seeds do not sample a trace unless the experiment says so."""
+    """Return whether the directory has a legacy sweep that, by default, reads traces in file order."""
     return _began_without(directory, SAMPLES_TRACES)
 
 
 def began_under_earlier_rules(directory: Path) -> bool:
-    """Whether the folder holds a sweep in which `cmlfq` has its earlier defaults."""
+    """Return whether the directory has a legacy sweep that uses the earlier `cmlfq` defaults."""
     return _began_without(directory, AUTHORS_RULES)
 
 
 def _began_without(directory: Path, key: str) -> bool:
-    with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
+    with suppress(OSError, TypeError, ValueError):  # `check_same` reports an unreadable file.
         return not {**json.loads((directory / SWEEP_FILE).read_bytes())}.get(key)
     return False
 
 
 def own_settings(resolved: Resolved) -> Iterator[object]:
-    """Yield each value among the settings of the user's policies, any of which may name a file."""
+    """Yield every setting value of the user-defined policies, since any may be a file path."""
     for chosen in resolved.policies.values():
         if chosen.entry.is_own:
             tree = to_plain(chosen.config)
@@ -158,9 +166,9 @@ def own_settings(resolved: Resolved) -> Iterator[object]:
 
 
 def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], sweep: Path) -> dict[str, str]:
-    """Return the digests of the files that a cell has read besides those of `frozen`, which the sweep began with.
+    """Return digests of the files that a simulation read besides the sweep's initial inputs, `frozen`.
 
-    Raises UserError if one of its files has changed since the sweep began, or since the cell read it.
+    Raises UserError if a file has changed since the sweep started or since the simulation read it.
     """
     read = [path for path in reads.files() if not Path(path).is_relative_to(os.path.abspath(sweep))]
     known = (*(path for path in reads.opened if path in frozen), *_declared(resolved))
@@ -172,7 +180,10 @@ def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], s
 
 
 def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_change: bool) -> str:
-    """Raise UserError unless `file` describes this sweep. Returns a warning about other code, or an empty string."""
+    """Check that the stored `sweep.json` matches the sweep to be run, or raise UserError.
+
+    Returns a warning if the code version differs, or "".
+    """
     found = read_description(file)
     check_same_inputs(file.parent, found, described)
     if path := _changed_further_file(file.parent):
@@ -185,7 +196,7 @@ def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_
 
 
 def read_description(file: Path) -> dict[str, Any]:
-    """Read `sweep.json`. Raises UserError."""
+    """Read `sweep.json`, or raise UserError."""
     try:
         found = {**json.loads(file.read_bytes())}
     except (OSError, TypeError, ValueError) as error:
@@ -197,23 +208,26 @@ def read_description(file: Path) -> dict[str, Any]:
 
 
 def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapping[str, Any]) -> None:
-    """Raise UserError if two descriptions differ in their settings or files."""
+    """Raise UserError if the stored and the new `sweep.json` differ in settings or input files."""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
     if what := _other_input(found, described, before, now):
         raise UserError(("holds the sweep of ", what), place=directory, fix=_BEGIN_ANEW)
 
 
 def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> str:
-    """Name a policy, file or setting in which two descriptions differ, or return an empty string."""
+    """Return a policy, file or setting that differs between two versions of `sweep.json`, or ""."""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
-    # A path that only one of them has may be the same file in a project that has moved.
+    # Ignore paths that only one side has, which may be the same file in a moved project.
     known, present = {**before.policies, **before.files}, {**now.policies, **now.files}
     edited = (name for name, digest in present.items() if known.get(name, digest) != digest)
     return next(edited, "") or _first_change(before.settings, now.settings)
 
 
 def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
-    """Return the warning that cells of other code are kept, or raise UserError. edited: a policy, if it is one."""
+    """Return a warning that results from another code version are kept, or raise UserError if disallowed.
+
+    `edited` names the edited policy, if any.
+    """
     other_code = f"{directory}: holds the sweep of another version of the code"
     if edited:
         other_code += f" ({edited} was edited)"
@@ -228,7 +242,10 @@ def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
 def _other_input(
     found: Mapping[str, Any], described: Mapping[str, Any], before: Identity, now: Identity
 ) -> Text:
-    """Say which input differs. Released sweeps have no `Identity`, but only the hashes."""
+    """Describe which input differs between two sweeps, or return "".
+
+    Sweeps from earlier releases have only hashes, and no `Identity`.
+    """
     if found.get("experiment_hash") != described["experiment_hash"]:
         key = _first_change(before.settings, now.settings)
         return f"another experiment ({key} differs)" if key else "another experiment"
@@ -257,7 +274,7 @@ def _first_change(before: Mapping[str, str], now: Mapping[str, str]) -> str:
 
 
 def _is_up_to_date(directory: Path, cell: Cell) -> bool:
-    """Whether the cell is finished, and none of the user's own policies has been edited since."""
+    """Return whether a simulation has finished and no user-defined policy has been edited since."""
     try:
         recorded = json.loads((directory / CELLS / cell.name / "manifest.json").read_bytes())["policies"]
     except (OSError, ValueError, KeyError):
@@ -272,7 +289,7 @@ def _declared(resolved: Resolved) -> Sequence[str]:
 
 
 def _settings(tree: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield a short digest of each value, down to the third level of keys."""
+    """Yield the dotted key and a short digest of each config value, down to three levels of keys."""
     return ((dotted(path), hash_tree(value)[:12]) for path, value in leaves(tree, _is_upper_section))
 
 

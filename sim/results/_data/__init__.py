@@ -1,1 +1,1 @@
-"""What runs and sweeps recorded, and the jobs that they were made with. Nothing here judges or explains."""
+"""Access to the recorded data and job configs of runs and sweeps, without any interpretation."""

@@ -1,4 +1,4 @@
-"""States what a result was made with: GPUs, model, workload, and the source of its costs."""
+"""Describes the setup behind a result: its GPUs, model, workload and cost model."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from libra.config.job._profiles import VERSIONS
 from libra.core._names import listed
 from libra.cost.hardware import find_gpu
 
-if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
+if TYPE_CHECKING:  # This loads pandas, which would delay error messages.
     from libra.config.schema import ExperimentConfig
     from libra.record.reader import Run
 
@@ -27,7 +27,7 @@ _METHODS: Final = {
 _PROFILE, _IMPLEMENTATION = "cost.profile", "trainer.implementation"
 _ENGINE_FACTORS: Final = "cost.rollout.step_time_factors"
 _FACTORS: Final[Mapping[str, object]] = {_ENGINE_FACTORS: {}, "cost.train.time_factor": 1}
-"""The keys that scale modelled times, with the values that change nothing."""
+"""The config keys that scale modelled times, with their neutral values."""
 _OLD_SOURCES: Final = (
     ("analytic:", "analytic"),
     ("(measured)", "measured"),
@@ -36,7 +36,7 @@ _OLD_SOURCES: Final = (
 
 
 def setting(run: Run, path: str, default: Any = None) -> Any:
-    """The value at a dotted path of the run's configuration."""
+    """Return the value at a dotted path in the run's config, or `default`."""
     value: Any = run.config
     for key in path.split("."):
         if not isinstance(value, dict) or key not in value:
@@ -46,7 +46,7 @@ def setting(run: Run, path: str, default: Any = None) -> Any:
 
 
 def setup_line(runs: Sequence[Run]) -> str:
-    """GPUs, model and workload of some runs; alternatives are joined with `or`."""
+    """Describe the runs' GPUs, model and workload in one line, joining differing values with "or"."""
     described = [setup_parts(run) for run in runs if "hardware_config" in run.config]
     if not described:
         return ""
@@ -60,19 +60,22 @@ def setup_line(runs: Sequence[Run]) -> str:
 
 
 def sample_line(runs: Sequence[Run]) -> str:
-    """The line of `setup_line`, with the seeds of these runs."""
+    """Describe the runs' GPUs, model, workload and seeds in one line."""
     seeds = sorted({seed for run in runs if (seed := run.manifest.get("seed")) is not None})
     named = f"seed{'s' * (len(seeds) > 1)} {listed(map(str, seeds))}" if seeds else ""
     return "; ".join(filter(None, [setup_line(runs), named]))
 
 
 def job_statement(runs: Sequence[Run]) -> list[str]:
-    """Which job some runs were of, in a line or two; alternatives are joined with `or`."""
+    """Summarize the runs' job settings in a line or two, joining differing values with "or"."""
     return job_lines([(run.config, run.manifest.get("job") or {}) for run in runs])
 
 
 def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
-    """A line where the placements that Libra chose blur the comparison of the arms, or leave nothing to compare."""
+    """Return a warning if the GPU placement undermines a comparison of the runs.
+
+    This happens if Libra chose different placements, or if routers are compared on a single replica.
+    """
     placed = [run for run in runs if PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())]
     fix = "set train_gpus and heterogeneous_rollout.instances"
     placements: dict[tuple[str, ...], set[str]] = {}
@@ -91,7 +94,7 @@ def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
 
 
 def basis_line(runs: Sequence[Run]) -> str:
-    """The setup of some simulated runs and the kind of their costs, which `costs_line` has at length."""
+    """Describe the runs' setup and type of cost model in one line. `costs_line` gives more detail."""
     found = {method for run in runs for method in cost_methods(run).values()}
     methods = sorted("tabulated" if method == "table" else method for method in found)
     costs = f"simulated with {' and '.join(methods)} costs" if methods else "simulated"
@@ -103,12 +106,12 @@ def _either(values: Iterable[str]) -> str:
 
 
 def played_workload(workload: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The part of a `workload` section that the simulator plays, which a real job has under `simulated`."""
+    """Return the workload config to simulate: the `simulated` subsection if present, else the whole."""
     return workload.get("simulated") or workload
 
 
 def setup_parts(run: Run) -> tuple[str, ...]:
-    """The GPUs, the model and the workload of a run, by name."""
+    """Return the names of a run's GPUs, model and workload."""
     gpu = run.config["hardware_config"]
     num_gpus = setting(run, "cluster.num_nodes", 1) * setting(run, "cluster.gpus_per_node", 1)
     given = setting(run, "model_arch_config.name") or run.config.get("model_arch_config", "")
@@ -119,7 +122,10 @@ def setup_parts(run: Run) -> tuple[str, ...]:
 
 
 def cost_methods(run: Run) -> dict[int, str]:
-    """`ReplicaCost.method` by TP degree. Records of the first release have it only inside `calibration_id`."""
+    """Return how a run's engine costs were obtained (`ReplicaCost.method`), by TP size.
+
+    Records from the first release store this only inside `calibration_id`.
+    """
     stored: Mapping[str, str] | None = run.manifest.get("cost_methods")
     if stored is not None:
         return {int(tp): method for tp, method in stored.items()}
@@ -131,7 +137,7 @@ def cost_methods(run: Run) -> dict[int, str]:
 
 
 def costs_line(runs: Sequence[Run]) -> str:
-    """Where the times of some runs come from; empty where their records do not say."""
+    """Describe the source of the runs' timings (measured or modelled), or return "" if unrecorded."""
     if runs and all(run.manifest.get("world") == "executor" for run in runs):
         return "costs: measured, as this is a real run"
     methods = [pair for run in runs for pair in cost_methods(run).items()]
@@ -147,7 +153,10 @@ def costs_line(runs: Sequence[Run]) -> str:
 
 
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
-    """The `cost_error` of the least certain run; None for real runs and for records of earlier releases."""
+    """Return the cost model error (`cost_error`) of the least certain run.
+
+    Returns None for real runs and for records from earlier releases.
+    """
     errors = [error for run in runs if (error := run.manifest.get("cost_error"))]
     return least_certain(errors) if errors else None
 
@@ -159,7 +168,10 @@ def describe_costs(
     error: Mapping[str, Any] | None = None,
     experiments: Sequence[ExperimentConfig] = (),
 ) -> str:
-    """The line of `costs_line` for pairs of TP degree and method, a `cost_error`, and the experiments' factors."""
+    """Describe the cost model's source, error and scaling factors in one line, like `costs_line`.
+
+    `methods` contains (TP size, method) pairs, and `error` is a `cost_error`.
+    """
     factors = [
         key
         for key, neutral in _FACTORS.items()
@@ -170,7 +182,10 @@ def describe_costs(
 
 
 def _profile(named: str | None, implementation: str) -> str:
-    """The profile that priced a job. Without a name it follows the trainer, which a setting may also replace."""
+    """Return a label for the cost profile that modelled a job.
+
+    The profile defaults to the trainer implementation, which can also be set separately.
+    """
     if named is None or (named == "libra") == (implementation == "libra"):
         return f"{named} ({VERSIONS[named]})" if named in VERSIONS else named or implementation
     return f"{named} with the {implementation} trainer"
@@ -202,7 +217,7 @@ def _describe(
 
 
 def mixed_cost_warnings(runs: Sequence[Run]) -> list[str]:
-    """A line where runs that are compared were priced by different methods."""
+    """Return a warning if the compared runs' costs were modelled by different methods."""
     if len({frozenset(cost_methods(run).values()) for run in runs}) < 2:
         return []
     return [

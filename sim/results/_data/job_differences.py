@@ -1,4 +1,4 @@
-"""Says in what two resolved jobs differ, with the policies apart from all other settings."""
+"""Diffs two resolved job configs, separating policy changes from other settings."""
 
 import json
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from libra.core._names import listed
 from libra.policies.registry import Role
 
 Config: TypeAlias = Mapping[str, Any]
-"""A resolved configuration, as a run's record has it."""
+"""A resolved config, as stored in a run's record."""
 
 _ROLES: Final[dict[Role, str]] = {
     "routing": "router",
@@ -23,23 +23,32 @@ _ROLES: Final[dict[Role, str]] = {
 }
 _LABELS: Final = ("name", "description", "seed")
 _FIRST_PLAN: Final = "global_resource_planner.initial_allocation_strategy"
-"""A planned job records its first plan as configured, so this key shows in the placement alone."""
+"""A config key that is ignored when comparing jobs.
+
+A planned job records its first plan as if it were configured, so this key's effect shows only in the GPU
+placement.
+"""
 _PLANNER_SWITCH: Final = "global_resource_planner.enabled"
-"""Where only one job has a planner, this key says no more than that."""
+"""A key that diffs omit as redundant if only one job has a planner."""
 _PLACEMENT: Final = ("colocate", "train_gpus", "heterogeneous_rollout.instances")
 _TRAINER: Final = (
     *(f"trainer.train_{each}_size" for each in ("tp", "pp", "cp", "dp", "ep")),
     "trainer.micro_batch_tokens",
 )
-"""These follow from a placement, unless they are all that differs."""
+"""Trainer keys that follow from the GPU placement, so are reported only if the placement is the same."""
 _MOST_SETTINGS: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
 class JobDifference:
-    """policies: the roles whose policy or its settings differ. settings: all else, each with both values.
+    """The differences between a job's config and its baseline's.
 
-    placement, base_placement: empty unless they differ, and then they are the first of the settings.
+    Attributes:
+        policies: The roles whose policy or policy settings differ.
+        settings: All other differing settings, each with both values.
+        placement: The job's GPU placement, or "" if it equals the baseline's. A differing placement is also
+            the first of `settings`.
+        base_placement: Likewise, the baseline's placement.
     """
 
     policies: tuple[str, ...]
@@ -48,12 +57,12 @@ class JobDifference:
     base_placement: str = ""
 
     def without_base_placement(self) -> "JobDifference":
-        """Return the difference for a reader who already knows the baseline's placement."""
+        """Return a copy that omits the baseline's GPU placement, for readers who already know it."""
         return replace(self, settings=(f"the placement ({self.placement})", *self.settings[1:]))
 
     @property
     def is_mixed(self) -> bool:
-        """Whether a difference in speed could be a policy's or a setting's."""
+        """Whether both policies and other settings differ, so either could explain a change in speed."""
         return bool(self.policies and self.settings)
 
     def __bool__(self) -> bool:
@@ -67,7 +76,10 @@ class JobDifference:
 
 
 def job_difference(base: Config, own: Config) -> JobDifference:
-    """Return what `own` has that `base` has not. Earlier releases lack some keys, so only shared ones count."""
+    """Return how the config `own` differs from `base`.
+
+    Only shared keys are compared, because earlier releases lack some.
+    """
     policies = [_policy_difference(role, base, own) for role in _ROLES]
     before, after = other_settings(base), other_settings(own)
     shared = [key for key in after if key in before and key not in (*_LABELS, _FIRST_PLAN)]
@@ -85,27 +97,30 @@ def job_difference(base: Config, own: Config) -> JobDifference:
 
 
 def other_settings(config: Config) -> dict[str, Any]:
-    """Return each value outside the policies' sections, by its dotted key."""
+    """Return the config values outside the policy sections, by dotted key."""
     sections = set(SECTIONS.values())
     found = leaves(config, lambda path, value: isinstance(value, dict) and path not in sections)
     return {dotted(path): value for path, value in found if path not in sections}
 
 
 def policy_section(role: Role, config: Config) -> Config:
-    """Return the name and the settings of a role's policy, or nothing if the job has none."""
+    """Return the config section of the policy for `role`, or {} if there is none."""
     block, name = map(str, SECTIONS[role])
     return config.get(block, {}).get(name) or {}
 
 
 def policy_name(role: Role, config: Config) -> str:
-    """Return what a sweep calls a role's policy."""
+    """Return the short name that sweeps use for the policy of `role`."""
     section = policy_section(role, config)
     kind = str(section.get(kind_key(role), "none"))
     return section.get("load_balance_strategy", kind) if kind == "load_balance" else kind.rpartition(":")[2]
 
 
 def own_roles(config: Config) -> list[Role]:
-    """Return the roles that a policy of the user's has. The published methods are named like those."""
+    """Return the policy roles (routing, admission and so on) that are filled by user-defined policies.
+
+    Libra's implementations of published methods use the same `module:Class` form, but are excluded.
+    """
     kinds: dict[Role, str] = {role: str(policy_section(role, config).get(kind_key(role))) for role in _ROLES}
     return [role for role, kind in kinds.items() if ":" in kind and not kind.startswith("libra.")]
 
@@ -115,11 +130,11 @@ def _policy_difference(role: Role, base: Config, own: Config) -> str:
     if policy_name(role, base) != policy_name(role, own):
         return f"the {_ROLES[role]}"
     keys = [key for key in after if key in before and before[key] != after[key]]
-    # A real run knows a class of a notebook by the file of its snapshot.
+    # A real run identifies a notebook's class by the path of its snapshot file.
     if (kind := kind_key(role)) in keys and not any("/" in str(each[kind]) for each in (before, after)):
         return f"the {_ROLES[role]}"
     settings = [key for key in keys if key != kind]
-    if not own_roles(own):  # The name of a user's arm already gives its values.
+    if not own_roles(own):  # The name of a user's variant already includes its values.
         settings = [f"{key} ({_shown(after[key])} against {_shown(before[key])})" for key in settings]
     return f"the {_ROLES[role]}'s {listed(settings)}" if settings else ""
 

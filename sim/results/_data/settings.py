@@ -1,4 +1,4 @@
-"""The numeric settings of a sweep's arms, as columns of its frame."""
+"""Extracts the numeric settings of a sweep's variants as DataFrame columns."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -13,13 +13,18 @@ from sim.results._data.job_differences import Config, own_roles
 from sim.results._data.sweep_files import CellKey
 
 _TAKEN: Final = "_value"
-"""Ends the name of a column if an axis or a metric has that name."""
+"""The suffix for a column whose name collides with an axis or a metric."""
 _NO_NUMBER: Final = ("None", "none")
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """key: as `set=` takes it. role: of the policy that has it, if any. values: by arm, of those that have it."""
+    """A numeric config setting and its value in each sweep variant that has it.
+
+    Attributes:
+        key: The dotted key, as passed to `set=`.
+        role: The role of the policy that owns the setting, if any.
+    """
 
     key: str
     role: Role | None
@@ -27,16 +32,18 @@ class Setting:
 
     @property
     def name(self) -> str:
-        """A policy's setting goes by its own name, and any other by its key."""
+        """The setting's dotted key, without the section prefix if it belongs to a policy."""
         return self.key.removeprefix(f"{section_key(self.role)}.") if self.role else self.key
 
 
 def setting_columns(
     axes: Mapping[str, Sequence[str]], configs: Mapping[CellKey, Config | None], taken: Collection[str]
 ) -> dict[str, Setting]:
-    """Return by column the numeric axes, the settings of the user's policies, and all others that vary.
+    """Return a sweep's numeric axes, user policy settings and other varying settings, by column name.
 
-    configs: of each arm, or None while it has no record. taken: the names of the frame's other columns.
+    Args:
+        configs: Each variant's config, or None if it has no record yet.
+        taken: The column names already in use.
     """
     values: dict[str, dict[CellKey, float]] = {}
     of_users: set[str] = set()
@@ -67,7 +74,7 @@ def _is_section(path: tuple[Any, ...], value: object) -> bool:
 
 
 def _as_numbers(points: Sequence[str]) -> dict[str, float]:
-    """Return the value of each point, or nothing unless the axis lists numbers."""
+    """Parse an axis's values as floats, or return {} if it is not numeric."""
     try:
         return {point: nan if point in _NO_NUMBER else float(point) for point in points}
     except ValueError:

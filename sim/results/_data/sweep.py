@@ -1,7 +1,7 @@
-"""A sweep's cells: every one as a row, and the runs of each arm.
+"""Loads a sweep's cells, each one simulation of a variant (arm) with one seed.
 
-No cell goes missing unseen: one that failed, was cut off or has not run yet is a row with its status. A cell that was
-cut off (`time_limit`) is in no mean: it did less work than the cells that it would be compared with.
+Failed, cut-off and missing cells still get a row with their status. Cells that were cut off (`time_limit`)
+are excluded from means, because they did less work than the others.
 """
 
 import reprlib
@@ -46,7 +46,7 @@ RunT = TypeVar("RunT", bound=RecordedRun, covariant=True)
 
 
 class SweepData(ABC, Generic[RunT]):
-    """What a sweep directory holds, finished or not."""
+    """The runs and metrics stored in the directory of a finished or partial sweep."""
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = folder_of("directory", directory)
@@ -58,31 +58,34 @@ class SweepData(ABC, Generic[RunT]):
 
     @abstractmethod
     def _open_run(self, folder: Path) -> RunT:
-        """Open one cell."""
+        """Open the run stored in `folder`."""
 
     @property
     def name(self) -> str:
-        """Name of the experiment, else of the directory."""
+        """The experiment's name, or else the directory's."""
         return self.file.name or self.directory.name
 
     @property
     def axes(self) -> list[str]:
-        """Names of the axes."""
+        """The names of the sweep's axes."""
         return list(self.file.axes)
 
     @property
     def axis(self) -> str:
-        """The compared axis: the first with a baseline, else the first; empty for a sweep of seeds alone."""
+        """The axis along which variants are compared: the first with a baseline, or else the first.
+
+        Empty if the sweep varies only the seed.
+        """
         return next(iter([*self.file.baseline, *self.file.axes]), "")
 
     @property
     def other_axes(self) -> list[str]:
-        """The axes beside the compared one."""
+        """The sweep's axes other than the comparison axis, `axis`."""
         return [axis for axis in self.axes if axis != self.axis]
 
     @property
     def scheduling(self) -> list[tuple[Mapping[str, str], Any]]:
-        """Point and `heterogeneous_rollout.scheduling` of every finished cell; None where a record has none."""
+        """Each finished run's grid point and `heterogeneous_rollout.scheduling` config (None if absent)."""
         found: list[tuple[Mapping[str, str], Any]] = []
         for key, run in self._cells.items():
             rollout = run.manifest["config"].get("heterogeneous_rollout")
@@ -92,10 +95,11 @@ class SweepData(ABC, Generic[RunT]):
 
     @cached_property
     def frame(self) -> Frame:
-        """One row per cell of the grid: the axes, seed, status (finished, failed, missing, or how it was cut off:
-        `time_limit`), error, and a column per metric in the metric's own unit (nan unless finished).
+        """A DataFrame with one row per simulation (grid point and seed) of the sweep.
 
-        The last columns have the numeric `settings`.
+        The columns are the axes, `seed`, `status`, `error`, each metric in its own unit (NaN unless
+        finished), and the numeric `settings`. The status is `finished`, `failed`, `missing` or a cut-off
+        reason such as `time_limit`.
         """
         arms = list(self._measured[self.axes].itertuples(index=False, name=None))
         arms = arms or [()] * len(self._measured)
@@ -104,10 +108,10 @@ class SweepData(ABC, Generic[RunT]):
 
     @property
     def settings(self) -> list[str]:
-        """The columns of `frame` that hold a number of the job: those of your policies, and all that vary.
+        """The columns of `frame` with numeric config settings: your policies' settings, and all that vary.
 
-        A policy's setting has its own name, and any other its key. The column of an axis names its points, so an
-        axis of numbers has a second one that ends in `_value`.
+        A policy's setting uses its short name, and any other its dotted key. An axis column contains labels,
+        so a numeric axis gets a second column ending in `_value`.
         """
         return list(self._settings)
 
@@ -120,12 +124,12 @@ class SweepData(ABC, Generic[RunT]):
 
     @cached_property
     def _configs(self) -> dict[CellKey, Config]:
-        """The resolved job of each arm that has a record."""
+        """The resolved config of each variant that has a record."""
         return {key[:-1]: run.record.config for key, run in self._cells.items()}
 
     @cached_property
     def _measured(self) -> Frame:
-        """`frame` without the settings."""
+        """The per-simulation results of `frame`, without the settings columns."""
         errors = {cell.key: cell.error for cell in self.failed}
         rows: list[dict[str, Any]] = []
         for point in self.file.points():
@@ -144,11 +148,11 @@ class SweepData(ABC, Generic[RunT]):
         frame = pd.DataFrame(rows, columns=[*head, *metrics])
         return frame.astype(
             dict.fromkeys(metrics, "float64")
-        ).copy()  # pandas warns of over 100 separate columns
+        ).copy()  # Consolidate, because pandas warns about more than 100 separate columns.
 
     @property
     def metrics(self) -> list[str]:
-        """Metrics that at least one cell knows."""
+        """The metrics for which at least one run has a value."""
         return list(self._measured.iloc[:, len(self.axes) + 3 :].dropna(axis="columns", how="all").columns)
 
     def _arm_key(self, point: Arm | None) -> CellKey:
@@ -156,7 +160,7 @@ class SweepData(ABC, Generic[RunT]):
 
     @cached_property
     def _arms(self) -> dict[CellKey, dict[int, Run]]:
-        """The finished runs by arm and seed."""
+        """The finished runs, by variant and seed."""
         arms: dict[CellKey, dict[int, Run]] = {}
         for key, run in self._cells.items():
             if status_of(run) == "finished":
@@ -164,38 +168,47 @@ class SweepData(ABC, Generic[RunT]):
         return arms
 
     def _records(self, point: Arm | None = None) -> list[Run]:
-        """The finished runs of one arm, or of all."""
+        """Return the finished runs of one variant, or of all if `point` is None."""
         arms = self._arms.values() if point is None else [self._arms.get(self._arm_key(point), {})]
         return [run for runs in arms for run in runs.values()]
 
     def arm_name(self, point: Arm) -> str:
-        """The points of an arm, that of the compared axis first."""
+        """Return a variant's display name: its axis values, with the comparison axis first."""
         full = self.complete_point(point)
         return ", ".join(full[axis] for axis in (self.axis, *self.other_axes) if axis) or self.name
 
     @property
     def description(self) -> str:
-        """The experiment's own description."""
+        """The `description` from the experiment's config."""
         return next((str(run.config.get("description", "")).strip() for run in self._records()), "")
 
     @property
     def setup(self) -> str:
-        """GPUs, model and workload in one line."""
+        """A one-line summary of the GPUs, model and workload."""
         return setup_line(self._records())
 
     @property
     def costs(self) -> str:
-        """Whether the times are measured, from a table or analytic, in one line."""
+        """A line that states whether the simulated timings are measured, tabulated or analytic."""
         return costs_line(self._records())
 
     @property
     def job_summary(self) -> str:
-        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        """A summary of the job's main settings, marking those that Libra chose.
+
+        It covers batch size, group size, staleness bound, samples in flight and placement.
+        """
         return "\n".join(job_statement(self._records()))
 
     def run(self, point: Arm | None = None, seed: int | None = None) -> RunT:
-        """One cell. Axes that `point` leaves out stand at the baseline, else at their first point; `seed` at the
-        first. Raises UserError for an unknown point, and for a cell that is not finished."""
+        """Return the run for one grid point and seed.
+
+        Axes omitted from `point` default to the baseline, or else to their first value. `seed` defaults to
+        the first.
+
+        Raises:
+            UserError: If the point is unknown or its run has not finished.
+        """
         key = (*self.complete_point(point).values(), self._seed(seed))
         if key not in self._cells:
             raise UserError(
@@ -204,9 +217,9 @@ class SweepData(ABC, Generic[RunT]):
         return self._cells[key]
 
     def job_file(self, point: Arm | None = None, seed: int | None = None) -> Path:
-        """Return the experiment file of one cell, for the executor. The cell is chosen as in `run`.
+        """Return the experiment file for running one grid point and seed on the real executor.
 
-        Raises UserError unless the sweep is of a real job.
+        Arguments default as in `run`. Raises UserError unless the sweep is of a training job.
         """
         name = cell_name(self.complete_point(point), self._seed(seed))
         run = self._cells.get((*self._arm_key(point), self._seed(seed)))
@@ -217,32 +230,40 @@ class SweepData(ABC, Generic[RunT]):
         return existing_cell_file(self.directory, name)
 
     def complete_point(self, point: Arm | None = None) -> dict[str, str]:
-        """`point` with the axes that it leaves out at the baseline, else at their first point. Raises UserError."""
+        """Return `point` with omitted axes set to the baseline, or else to their first value.
+
+        Raises UserError for an unknown point.
+        """
         full = {axis: self.file.baseline.get(axis, points[0]) for axis, points in self.file.axes.items()}
         return full | points_of(point, self.file.axes)
 
     def cell_name(self, key: Sequence[Any]) -> str:
-        """`axis=point, ..., seed=n` for a person."""
+        """Format a simulation's key for display, as `axis=point, ..., seed=n`."""
         if not isinstance(key, tuple | list) or len(key) != len(self.axes) + 1:
             refuse("key", key, f"give a tuple of {', '.join([*self.axes, 'seed'])}")
         return ", ".join(f"{name}={value}" for name, value in zip([*self.axes, "seed"], key, strict=True))
 
     def runs(self, point: Arm | None = None) -> list[RunT]:
-        """Recorded cells at the points that `point` names, in grid order, those that were cut off included."""
+        """Return the recorded runs that match `point`, in grid order, including cut-off runs."""
         at = {self.axes.index(axis): name for axis, name in points_of(point, self.file.axes).items()}
         return [run for key, run in self._cells.items() if all(key[i] == name for i, name in at.items())]
 
     def places(self) -> list[dict[str, str]]:
-        """Every combination of the points of the axes beside the compared one; one empty one without any."""
+        """Return every combination of values of the sweep axes other than the comparison axis.
+
+        Returns one empty dict if there are no other axes.
+        """
         names = (self.file.axes[axis] for axis in self.other_axes)
         return [dict(zip(self.other_axes, place, strict=True)) for place in product(*names)]
 
     def representative(self) -> RunT | None:
-        """The baseline's cell of the first seed, or the cell with tables that comes closest to it; finished ones
-        come before those that were cut off."""
+        """Return the baseline's run for the first seed, or the closest run that has full tables.
+
+        Finished runs are preferred to cut-off runs.
+        """
         baseline = self.complete_point().values()
         full = [(key, run) for key, run in self._cells.items() if run.is_full]
-        # max keeps the first of equals, which is the one with the earliest seed.
+        # On a tie, `max` keeps the first item, which has the earliest seed.
 
         def closeness(item: tuple[CellKey, RunT]) -> tuple[bool, int]:
             return status_of(item[1]) == "finished", sum(map(str.__eq__, item[0][:-1], baseline))
@@ -251,7 +272,7 @@ class SweepData(ABC, Generic[RunT]):
         return None if best is None else best[1]
 
     def at(self, point: Arm) -> Frame:
-        """Rows of `frame` at the points that `point` names."""
+        """Return the rows of `frame` that match the axis values in `point`."""
         chosen = self.frame
         for axis, name in points_of(point, self.file.axes).items():
             chosen = chosen[chosen[axis] == name]
@@ -274,6 +295,6 @@ class SweepData(ABC, Generic[RunT]):
 
 
 def status_of(run: RecordedRun) -> str:
-    """`finished`, or how a run that did not come to its end was ended."""
+    """Return "finished", or the exit reason of a run that ended early."""
     reason = str(run.manifest["exit_reason"])
     return "finished" if reason in FINISHED else reason

@@ -1,4 +1,4 @@
-"""The files of a sweep directory, checked: what is wrong with one of them is a UserError with its name."""
+"""Reads and validates a sweep directory's files, raising a UserError that names any invalid file."""
 
 import itertools
 import json
@@ -18,13 +18,18 @@ from sim.sweeps.config import CELLS, EARLIER, SWEEP_VERSION
 SWEEP_SCHEMA_VERSION: Final = SWEEP_VERSION
 
 CellKey: TypeAlias = tuple[Any, ...]
-"""Points in the order of the axes, then the seed."""
+"""The key of one simulation: its value on each sweep axis, then its seed."""
 _Run = TypeVar("_Run", bound=RecordedRun)
 
 
 @dataclass(frozen=True, slots=True)
 class SweepFile:
-    """`sweep.json`. axes: name to points. baseline: axis to the point that the others are compared with."""
+    """The contents of `sweep.json`.
+
+    Attributes:
+        axes: The values of each axis.
+        baseline: For each axis, the value that the others are compared with.
+    """
 
     name: str
     axes: Mapping[str, list[str]]
@@ -35,12 +40,12 @@ class SweepFile:
     code_hash: str
 
     def points(self) -> Iterator[dict[str, str]]:
-        """Every point of the grid, the first axis slowest; one empty point where there is no axis."""
+        """Yield every grid point, varying the first axis slowest, or one empty point if there are no axes."""
         for names in itertools.product(*self.axes.values()):
             yield dict(zip(self.axes, names, strict=True))
 
     def key(self, point: Mapping[str, Any], seed: Any, path: Path) -> CellKey:
-        """Key of a cell, checked against the grid."""
+        """Return a simulation's key (axis values, then seed), checking that the point is in the grid."""
         key = (*(str(point.get(axis)) for axis in self.axes), seed)
         if any(name not in points for name, points in zip(key, self.axes.values(), strict=False)):
             raise UserError(f"{path}: belongs to point {dict(point)}, which is not in sweep.json; remove it")
@@ -49,7 +54,7 @@ class SweepFile:
 
 @dataclass(frozen=True, slots=True)
 class FailedCell:
-    """A cell that ended with an error, in one line."""
+    """A simulation of a sweep that failed, with its one-line error message."""
 
     key: CellKey
     point: Mapping[str, str]
@@ -58,7 +63,7 @@ class FailedCell:
 
 
 def points_in_order(file: SweepFile, compared: str) -> list[dict[str, str]]:
-    """Return the points by the axes beside the compared one first, and on that one the baseline first."""
+    """Return the grid points grouped by the axes other than `compared`, each group's baseline first."""
     first = file.baseline.get(compared)
     order = {axis: {name: i for i, name in enumerate(points)} for axis, points in file.axes.items()}
 
@@ -71,12 +76,12 @@ def points_in_order(file: SweepFile, compared: str) -> list[dict[str, str]]:
 
 
 def is_sweep(directory: Path) -> bool:
-    """Whether the directory holds a sweep."""
+    """Return whether the directory contains a sweep."""
     return (directory / "sweep.json").is_file()
 
 
 def result_folder(directory: Path | str) -> Path:
-    """Return the folder of a run or a sweep; for a real run, that of its last attempt. Raises UserError."""
+    """Return the directory of a sweep, a run or a real run's last attempt, or raise UserError."""
     path = last_attempt(folder_of("directory", directory))
     if path.is_dir() and not is_sweep(path) and not (path / "manifest.json").is_file():
         raise UserError(
@@ -109,11 +114,11 @@ def read_sweep_file(directory: Path) -> SweepFile:
 
 
 def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], _Run]) -> dict[CellKey, _Run]:
-    """The finished runs by key, in the order of the grid."""
+    """Return a sweep's finished runs by key, in grid order."""
     found: dict[CellKey, _Run] = {}
     for path in sorted((directory / "cells").glob("[!.]*")):
         if not any((path / name).exists() for name in ("manifest.json", "summary.json")):
-            continue  # only the user's files, which --fresh has kept
+            continue  # The directory contains only user files, which --fresh kept.
         run = open_run(path)
         run.record.may_move_to(partial(_places_of, directory, path.name))
         cell = run.manifest.get("cell")
@@ -126,12 +131,12 @@ def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], 
 
 
 def _places_of(directory: Path, name: str) -> list[Path]:
-    """Return the folders to which a growing sweep may move a cell."""
+    """Return the paths to which a run's directory may move when its sweep is changed."""
     return [folder / name for folder in (directory / CELLS, *(directory / EARLIER).glob("*"))]
 
 
 def read_failed(directory: Path, file: SweepFile) -> list[FailedCell]:
-    """The failed cells, by file name."""
+    """Return the sweep's failed simulations, sorted by file name."""
     cells: list[FailedCell] = []
     for path in sorted((directory / "failed").glob("[!.]*.json")):
         content = _read_object(path)

@@ -1,4 +1,4 @@
-"""Names the settings that were switched on and never acted, since such a run is the run without them."""
+"""Detects settings that were enabled but never triggered, so had no effect on the run."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from math import isnan, nan
@@ -23,11 +23,11 @@ _EFFECTS: Final = (
     ),
     ("global_resource_planner.elastic_hybrid_planning_enabled", True, ("gpu_lent_share",), "no GPU was lent"),
 )
-"""A key, its value, the metrics that stay 0 unless it acts, and what that means."""
+"""Tuples of a config key, its enabling value, the metrics that stay 0 unless it triggers, and an explanation."""
 
 
 def unused_settings(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield a line for each setting of one experiment that acted on none of its seeds."""
+    """Yield a warning for each enabled setting that never triggered on any seed of an experiment."""
     for key, value, metrics, meaning in _EFFECTS:
         if setting(runs[0], key) == value and all(
             run.summary.get(name) == 0 for run in runs for name in metrics
@@ -41,10 +41,13 @@ def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> boo
 
 
 def stored_warnings(runs: Sequence[Run]) -> list[str]:
-    """Return the warnings of an arm's records."""
+    """Return the recorded warnings of one variant, given its runs for all seeds."""
     return warnings_of_seeds([run.manifest.get("warnings", []) for run in runs])
 
 
 def warnings_of_seeds(stored: Sequence[Sequence[str]]) -> list[str]:
-    """Return the warnings of the first seed, but not of a policy that acted on another."""
+    """Return the warnings of an experiment's first seed, given the warnings of each seed.
+
+    A warning that a policy never acted is kept only if every seed has it.
+    """
     return [line for line in stored[0] if NEVER_ACTED not in line or all(line in each for each in stored)]

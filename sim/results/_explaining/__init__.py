@@ -1,1 +1,1 @@
-"""Puts a result into words: its conditions, its bottleneck, and what to try next."""
+"""Generates prose about a result: its setup, its bottleneck and what to try next."""

@@ -1,7 +1,7 @@
-"""Names what limits a run, and a setting to try, by fixed rules on its metrics. The largest cause wins.
+"""Diagnoses a run's largest bottleneck by fixed rules on its metrics, and suggests a setting.
 
-`sim.results._explaining.hints` then simulates the suggestion. A metric that a record lacks is nan, so a rule that
-needs it does not apply.
+`sim.results._explaining.hints` then simulates the suggestion. Missing metrics are NaN, so rules that need
+them do not apply.
 """
 
 import json
@@ -19,19 +19,21 @@ from sim.results._data.conditions import setting
 from sim.results._explaining.outside import own_time_cause, slot_cause
 
 LARGE_SHARE: Final = 0.2
-"""An overhead counts from this share on."""
+"""The minimum fraction of time at which an overhead counts as a bottleneck."""
 BUSY_SHARE: Final = 0.7
-"""A resource or limit that is used to this share is saturated."""
+"""The utilization at which a resource or limit counts as saturated."""
 
 _TAIL_SHARE: Final = 0.1
-"""The last tenth of the trajectories is a tail if it takes more than this share of the time."""
+"""A run has a long tail if its last 10 % of trajectories take more than this fraction of the time."""
 _LONG: Final = 1.25
-"""A trajectory is long from this multiple of the median on."""
+"""The multiple of the median length at which a trajectory counts as long."""
 
 EVALUATION_INTERVAL: Final = "executor.evaluation.interval_steps"
 REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
 _DISK_SHARE: Final = 0.1
-"""A sync through the disk counts from this share of a step on, because one setting removes it."""
+"""The fraction of a step at which weight sync via disk counts as a bottleneck. The threshold is low because
+one setting removes that cost.
+"""
 
 _ROLLOUT: Final = "heterogeneous_rollout"
 _ADMISSION: Final = "policies.admission.kind"
@@ -43,10 +45,14 @@ _PLANNER: Final = "global_resource_planner"
 
 @dataclass(frozen=True, slots=True)
 class Bottleneck:
-    """`settings` maps key paths to values, as `set=` takes them; `advice` stands in where no one value is obvious.
+    """A diagnosis of what limits a run's speed, with a suggested fix.
 
-    alternatives: settings to simulate if `settings` gains nothing. simulated: the outcome, once they are simulated.
-    untried: the words for a suggestion without an outcome.
+    Attributes:
+        settings: The suggested values by dotted key, as passed to `set=`.
+        advice: A suggestion in words, used if no single value is obvious.
+        alternatives: Settings to simulate if `settings` gains nothing.
+        simulated: The outcome of simulating the suggestion, once known.
+        untried: The label for a suggestion that was not simulated.
     """
 
     kind: str
@@ -68,7 +74,7 @@ class Bottleneck:
 
 
 _Cause: TypeAlias = tuple[float, Bottleneck]
-"""A candidate, after the share of the cluster's GPU time that it takes or holds up."""
+"""A candidate bottleneck, preceded by the fraction of cluster GPU time that it consumes or blocks."""
 _SEARCH: Final = "`libra search` tries other setups"
 
 
@@ -77,7 +83,10 @@ def _shown(value: Any) -> str:
 
 
 def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
-    """`metrics` may be means over seeds; `run` gives the configuration. None for a record without one."""
+    """Return the largest bottleneck that `metrics` show, or None if the run has no recorded config.
+
+    `metrics` may be means over seeds.
+    """
     if _ROLLOUT not in run.config:
         return None
     known = defaultdict(lambda: nan, metrics)
@@ -90,16 +99,16 @@ def _percent(share: float) -> str:
 
 
 def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
-    """Training or rollout, whichever holds the other up."""
+    """Yield training or rollout as a bottleneck candidate, whichever delays the other."""
     if not setting(run, "train_gpus"):
         lost = max(0.0, metrics["gpu_rollout_wait_share"], metrics["gpu_recompute_share"])
         yield lost, _rollout(metrics, run, "Rollout is slow")
         return
     assigned = 1 - max(0.0, metrics["gpu_idle_share"])
     busy, waiting = metrics["train_busy_share"], _of_step(metrics, "step_rollout_wait_s")
-    # New weights that are still on their way hold up the next rollouts, but that is the sync's doing.
+    # Weights in transit delay the next rollouts, but that wait is attributed to weight sync.
     waited = waiting - max(0.0, _sync_share(metrics) - _of_step(metrics, "step_publish_s"))
-    # An evaluation holds up the replicas' sleep if they have to make room, and otherwise the end of a train step.
+    # Under colocation, an evaluation delays the replicas' sleep. Otherwise it delays the end of a train step.
     if setting(run, "colocate"):
         waited -= _held_share(metrics)
     else:
@@ -123,7 +132,7 @@ def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     cause = f"The run waits for evaluations {_percent(held)} of the time"
     interval = setting(run, "workload.evaluation.interval_steps") or setting(run, EVALUATION_INTERVAL, 0)
     settings = {EVALUATION_INTERVAL: 2 * interval} if interval else {}
-    # Beside them the engines also have less room for rollouts, so their whole time counts.
+    # Evaluations also take engine capacity from rollouts, so their whole duration counts.
     share = metrics["evaluation_s"] / metrics["makespan_s"]
     yield share, Bottleneck("evaluation", cause, settings, "a lower executor.evaluation.max_tasks")
 
@@ -133,7 +142,7 @@ def _of_step(metrics: Mapping[str, float], name: str) -> float:
 
 
 def _sync_share(metrics: Mapping[str, float]) -> float:
-    """The share of a step in which a sync is in progress and the trainer does not compute meanwhile."""
+    """Return the fraction of a step during which weight sync runs and the trainer is idle."""
     idle = _of_step(metrics, "step_publish_s") + _of_step(metrics, "step_rollout_wait_s")
     return min(_of_step(metrics, "sync_s"), idle)
 
@@ -166,7 +175,11 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
 
 
 def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck:
-    """Name a setting that had a say in the changes: no gain is asked of a forced plan, and loans have their own."""
+    """Return a bottleneck for time lost to reallocating GPUs, and suggest a setting that reduces it.
+
+    The setting must be one that applied: a forced plan ignores the planner's minimum gain, and lending
+    rollout replicas to the trainer has its own threshold.
+    """
     if setting(run, f"{_PLANNER}.force_runtime_reconfigure"):
         advice = "more total_steps to spread the forced change over"
         return Bottleneck("transitions", cause, {f"{_PLANNER}.force_runtime_reconfigure": False}, advice)
@@ -198,7 +211,7 @@ def _trainer(busy: float, run: Run) -> Bottleneck:
 
 
 def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
-    """Why trajectories do not finish sooner. `lead` begins the sentence."""
+    """Diagnose why rollout is slow. `lead` is the start of the explanatory sentence."""
     if slots := slot_cause(metrics, run):
         return Bottleneck(slots.kind, f"{lead} because {slots.reason}", slots.settings, slots.advice)
     found, outside = _on_engines(metrics, run, lead), own_time_cause(metrics, run)
@@ -206,7 +219,7 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
         return found
     if found.kind == "concurrency":
         return replace(found, cause=f"{found.cause}, and {outside.reason}")
-    # More work in flight hides such a wait, but a setting that removes it comes first.
+    # More work in flight would hide this wait, but try a setting that removes it first.
     tried = [each for each in (outside.settings, found.settings) if each] or [{}]
     return Bottleneck(
         outside.kind, f"{lead} because {outside.reason}", tried[0], outside.advice, tuple(tried[1:])
@@ -214,10 +227,10 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
 
 
 def _on_engines(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
-    """The same, as far as engines and admission are the cause."""
+    """Diagnose why rollout is slow, considering only the inference engines and admission control."""
     generation = metrics["gpu_generation_share"] or nan
     recompute, prefill = (metrics[f"gpu_{part}_share"] / generation for part in ("recompute", "prefill"))
-    # Replicas also idle while a trainer works, which is no fault of the rollouts.
+    # Replicas also idle while the trainer works, which is not caused by rollout.
     idle = metrics["rollout_idle_share"] - max(0.0, metrics["train_busy_share"])
     if recompute >= LARGE_SHARE and not idle > recompute * metrics["rollout_busy_share"]:
         return _recompute(
@@ -236,7 +249,7 @@ def _on_engines(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck
     if at_cap and (not setting(run, "train_gpus") or cap < window):
         room = " while the engines have room" * (
             batch == batch and not is_full
-        )  # A real run has no batch size.
+        )  # Real runs do not record the decode batch size.
         cause = f"{lead} {'because' if room else 'while'} admission holds it at {cap:,} trajectories{room}"
         return Bottleneck("concurrency", cause, {_CAP: 2 * cap})
     if found := _imbalance(metrics, run, lead):
@@ -264,7 +277,7 @@ def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck
     if is_default and metrics["num_turns"] >= 2 * metrics["num_finished"]:
         relief = {_ADMISSION: "kv_aware"}
     keep = {} if setting(run, "colocate") or setting(run, _KEEP) else {_KEEP: True}
-    # A weight load preempts each turn in flight once, so only further preemptions show a full cache.
+    # A weight load preempts each in-flight turn once, so only extra preemptions indicate a full cache.
     by_loads = metrics["num_train_steps"] * metrics["in_flight_mean"] if keep else 0
     if metrics["num_preemptions"] > by_loads or not setting(run, "train_gpus"):
         return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", relief)
@@ -306,7 +319,7 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
         )
         return Bottleneck("tail", because("the longest trajectories finish alone"), advice=advice)
     staleness = floor(stored_batches_ahead(run.config))
-    if staleness + 1 >= metrics["num_train_steps"]:  # the bound held nothing back
+    if staleness + 1 >= metrics["num_train_steps"]:  # The staleness bound was never reached.
         cause = because("the run is as long as its longest trajectories")
         return Bottleneck("tail", cause, advice=f"a larger tp in {_ROLLOUT}.instances, or more total_steps")
     settings = {_STALENESS: staleness + 1} if setting(run, _STALENESS, 0) <= staleness else {}
@@ -318,7 +331,7 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
 
 
 def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
-    """Whether the record shows that a few trajectories finish late, and that some are longer than most."""
+    """Return whether a few trajectories finish late, and some are well above the median length."""
     if not metrics["step_tail_share" if setting(run, "train_gpus") else "tail_share"] > _TAIL_SHARE:
         return False
     if run.manifest.get("level") != "full":

@@ -1,4 +1,4 @@
-"""Says in one sentence where one arm saved or lost GPU time against another."""
+"""Explains in one sentence where a sweep variant saved or lost GPU time against another."""
 
 from collections.abc import Sequence
 from math import isfinite
@@ -14,14 +14,18 @@ _WORDS: Final = {
     "transitions": "time in transitions",
 }
 _LEAST_PART: Final = 0.2
-"""A part is named if it changed by at least this share of the largest change."""
+"""A category of GPU time is mentioned if its change is at least this fraction of the largest change."""
 _LEAST_TOTAL: Final = 0.0005
 
 
 def cause(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> str:
-    """Return the sentence, or an empty string if the records do not split their GPU time.
+    """Explain in one sentence where a variant saved or lost GPU time against its baseline.
 
-    pairs: the metrics of baseline and arm, by seed. For a rate, the arm's time is scaled to the baseline's tokens.
+    Returns "" if the records have no GPU time breakdown. For a rate metric, the variant's time is scaled to
+    the baseline's token count.
+
+    Args:
+        pairs: The (baseline, variant) metrics for each seed.
     """
     bases, arms = [base for base, _ in pairs], [arm for _, arm in pairs]
     before, after = _gpu_seconds(bases), _gpu_seconds(arms)
@@ -50,7 +54,7 @@ def cause(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> str:
 
 
 def _gpu_seconds(runs: Sequence[Metrics]) -> dict[str, float]:
-    """Return the mean GPU seconds of each part that all these runs know."""
+    """Return the mean GPU seconds of each activity that all the runs recorded."""
     found: dict[str, float] = {}
     for part, share in GPU_PARTS.items():
         seconds = [run[share] * run["gpu_time_s"] for run in runs if share in run and "gpu_time_s" in run]
@@ -60,7 +64,7 @@ def _gpu_seconds(runs: Sequence[Metrics]) -> dict[str, float]:
 
 
 def _work_ratio(bases: Sequence[Metrics], arms: Sequence[Metrics]) -> float:
-    """Return the baseline's tokens over the arm's: those that were trained on, or all without a trainer."""
+    """Return the ratio of baseline to variant output tokens, counting only trained tokens if any."""
     for name in ("trained_output_tokens", "output_tokens"):
         before, after = mean_of(bases, name), mean_of(arms, name)
         if before > 0 and after > 0:

@@ -1,4 +1,4 @@
-"""The lines that say what a run's changes of plan and loans gained or lost."""
+"""Reports the time that a run gained or lost by plan transitions and by lending rollout replicas."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,15 +9,18 @@ from sim.results.labels import number
 
 
 def change_lines(run: Run) -> list[str]:
-    """Return the net gain, and that of each change if twins tell them apart. A run without changes has no lines."""
+    """Return lines on the net time gained by a run's GPU reallocations, or [] if it had none.
+
+    Each reallocation also gets a line if twin runs (reruns without it) isolate its gain.
+    """
     if twins := run.manifest.get("twins"):
         return _by_twins(twins, run.summary["makespan_s"])
     figures = dict(run.summary)
     if figures.get("num_plan_changes", 0) > 0:
-        # Releases up to 0.5 stored a gain that leaves out the pause, so only the tables can be trusted.
+        # Releases up to 0.5 stored a gain that omits the pause, so recompute it from the tables.
         if run.manifest.get("level") != "full":
             return ["changes: a record without tables or twins cannot tell what its changes gained"]
-        from libra.record.frames import changes_of_plan  # loads pandas, which a summary alone does not need
+        from libra.record.frames import changes_of_plan  # Loads pandas, which summaries do not need.
 
         figures["plan_gain_realised"] = float(changes_of_plan(run)["saved_share"].to_numpy().sum())
     return [f"changes: {text}"] if (text := describe_changes(figures)) else []

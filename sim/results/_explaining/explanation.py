@@ -1,4 +1,4 @@
-"""Explains results: where the GPU time went, which metrics moved with a verdict, and what limits each arm."""
+"""Explains results through GPU time breakdowns, changes in related metrics, and bottlenecks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sim.results._explaining.hints import checked
 from sim.results.labels import label, number
 from sim.results.stats import DECIDED, PairedDifference, direction
 
-if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
+if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
 
 _MOVERS: Final[dict[str, str | None]] = {
@@ -31,13 +31,13 @@ _MOVERS: Final[dict[str, str | None]] = {
     **dict.fromkeys(("prefix_hit_rate", "gpu_recompute_share", "gpu_transition_share", "gpu_lent_share")),
     **dict.fromkeys(("gpu_trainer_wait_share", "gpu_rollout_wait_share", "wasted_share")),
 }
-"""Metrics that can explain a verdict, each with the whole that its change is weighed against; None for a share."""
+"""Metrics that can explain a result, each mapped to the metric that normalizes its change (None for a fraction)."""
 _NUM_MOVERS: Final = 3
 _LEAST_MOVE: Final = 0.01
 
 
 class Sweep(Protocol):
-    """What is needed of `sim.results.sweep.SweepResult`."""
+    """The subset of `sim.results.sweep.SweepResult` that this module needs."""
 
     @property
     def metrics(self) -> list[str]: ...
@@ -45,7 +45,10 @@ class Sweep(Protocol):
 
 
 def gpu_time_rows(frame: Frame) -> list[list[str]]:
-    """A `gpu_time_frame` as a table with a column per arm, the head first. Two arms also get their difference."""
+    """Format a GPU time breakdown as table rows, header first, with columns for each variant.
+
+    With exactly two variants, a difference column is added.
+    """
     if frame.empty:
         return []
     unit, unit_s = gpu_time_unit(frame)
@@ -62,7 +65,10 @@ def gpu_time_rows(frame: Frame) -> list[list[str]]:
 
 
 def mean_bottleneck(runs: Sequence[Run], *, simulate: bool = True) -> Bottleneck | None:
-    """The bottleneck of one experiment, from the means over its seeds. Its hint is simulated on the first seed."""
+    """Return an experiment's bottleneck, diagnosed from its mean metrics over seeds.
+
+    The suggested fix is simulated on the first seed.
+    """
     if not runs:
         return None
     found = find_bottleneck(_means([run_metrics(run) for run in runs]), runs[0])
@@ -72,7 +78,7 @@ def mean_bottleneck(runs: Sequence[Run], *, simulate: bool = True) -> Bottleneck
 
 
 def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Each metric's mean over the summaries that know it; those that none knows are left out."""
+    """Return each metric's mean, ignoring NaNs and omitting metrics that have no value."""
     known: dict[str, list[float]] = {}
     for summary in summaries:
         for name, value in summary.items():
@@ -82,9 +88,10 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
 
 def featured(sweep: Sweep) -> PairedDifference | None:
-    """The comparison to explain: the largest win, else the largest decided difference, else the largest one.
+    """Return the comparison with the baseline that a sweep's report should highlight.
 
-    If the user has arms of their own, it is the best of those.
+    This is the user's best own variant, if any. Otherwise it is the largest win, else the largest significant
+    difference, else the largest difference.
     """
     known = [row for row in sweep.differences() if row.num_pairs]
     if own := [row for row in known if row.is_preferred]:
@@ -98,13 +105,16 @@ def featured(sweep: Sweep) -> PairedDifference | None:
 
 
 def _gain(row: PairedDifference) -> float:
-    """Return the difference in the metric's better direction, or its size if the metric has none."""
+    """Return the difference signed so that positive is better, or its magnitude for a neutral metric."""
     size = row.relative_percent if isfinite(row.relative_percent) else row.difference
     return {"higher": size, "lower": -size, "neutral": abs(size)}[direction(row.metric)]
 
 
 def movers(sweep: Sweep, row: PairedDifference) -> str:
-    """The other metrics that moved most in a decided comparison, each with an interval that excludes 0."""
+    """Describe the other metrics that changed most in a statistically significant comparison.
+
+    Only changes whose confidence interval excludes 0 are included.
+    """
     if row.verdict not in DECIDED:
         return ""
     position, known = [other.points for other in sweep.differences()].index(row.points), sweep.metrics

@@ -1,4 +1,4 @@
-"""The lines that say what a sweep's comparisons measure: what differs between the arms, and on which layout."""
+"""Reports how a sweep's variants differ in config, and whether the GPU layout skews a comparison."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -16,7 +16,7 @@ _MOST_NAMED: Final = 3
 
 
 def difference_of(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> JobDifference | None:
-    """Return in what the jobs of a comparison differ, or None while one of them has no record."""
+    """Return how the configs of two compared variants differ, or None if either has no record."""
     base, arm = (sweep.runs(point) for point in row.points)
     return job_difference(base[0].record.config, arm[0].record.config) if base and arm else None
 
@@ -24,7 +24,10 @@ def difference_of(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Job
 def arms_by_difference(
     sweep: JudgedSweep[RecordedRun], name: Callable[[str, str], str] = named
 ) -> dict[tuple[str, JobDifference], list[str]]:
-    """Return the arms that differ from a baseline in the same way. name: words for a point of an axis."""
+    """Group a sweep's variants by their baseline and by how their config differs from it.
+
+    `name` formats an axis and its value as a label.
+    """
     arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
     for row in sweep.differences():
         if found := difference_of(sweep, row):
@@ -34,7 +37,10 @@ def arms_by_difference(
 
 
 def difference_lines(sweep: JudgedSweep[RecordedRun]) -> list[str]:
-    """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
+    """Return a line for each way in which the variants' configs differ from their baseline.
+
+    Differences that involve both policies and other settings come first.
+    """
     arms = arms_by_difference(sweep)
     lines: list[str] = []
     stated: set[tuple[str, str]] = set()
@@ -58,7 +64,7 @@ def _subject(names: list[str]) -> str:
 
 
 def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iterator[str]:
-    """Yield why the result of a comparison may not be that of its policies, or may not last."""
+    """Yield caveats that a comparison is confounded by other settings, or depends on a poor GPU layout."""
     found = difference_of(sweep, row)
     if not (found and found.policies):
         return

@@ -1,4 +1,4 @@
-"""Simulate the settings that a bottleneck suggests, and keep the first that makes the run faster."""
+"""Simulates the settings suggested for a bottleneck, and keeps the first that speeds up the run."""
 
 from dataclasses import replace
 from typing import Final
@@ -16,14 +16,14 @@ from sim.results.labels import number
 _LEAST_GAIN: Final = 1.02
 """The factor by which a setting must shorten the run and raise its throughput."""
 _checked: dict[str, Bottleneck] = {}
-"""By run and suggestion, since a table and a report show the same ones."""
+"""A cache by run and suggestion, because the table and the report show the same results."""
 
 
 def checked(found: Bottleneck, run: Run) -> Bottleneck:
-    """Return the bottleneck with the outcome of simulating its settings.
+    """Simulate a bottleneck's suggested settings, and return the bottleneck with the outcome added.
 
-    It is unchanged for a real run, a run with fitted costs or the user's own policies, and where the workload's files
-    are gone.
+    It is returned unchanged for a real run, a run with fitted costs or user-defined policies, or if the
+    workload's files are missing.
     """
     is_repeatable = run.manifest.get("cost_methods") and not any(own_kinds(Document(run.config)))
     if not (found.settings and is_repeatable):
@@ -44,7 +44,7 @@ def _try(found: Bottleneck, run: Run) -> Bottleneck:
     for settings in (found.settings, *found.alternatives):
         try:
             after, caveat = simulated(run, {**shorter, **settings})
-        except UserError:  # such as a setting for which the memory does not suffice
+        except UserError:  # For example, the setting needs too much memory.
             continue
         if (
             before["makespan_s"] >= _LEAST_GAIN * after["makespan_s"]

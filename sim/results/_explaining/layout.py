@@ -1,4 +1,4 @@
-"""Finds out whether a simulated job is far from its best layout: the planner proposes, and a simulation decides."""
+"""Checks whether a simulated job has a much faster GPU layout, by simulating the planner's proposal."""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +18,7 @@ from sim.results._data.job_differences import own_roles
 from sim.results._explaining.variants import baseline_metrics, shortened, simulated, variant
 
 _FAR: Final = 0.1
-"""A layout counts as better if it gains this share, in the planner's prediction and in the simulation."""
+"""The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""
 _RATE: Final = "trained_tokens_per_s"
 _QUEUE: Final = "max_queue_length"
 _OPEN_SIZES: Final = {
@@ -29,20 +29,21 @@ _OPEN_SIZES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class BetterLayout:
-    """placement: in words. gain: in throughput, as a share, on the run's seed."""
+    """A faster GPU layout: its description, and its relative throughput gain on the run's seed."""
 
     placement: str
     gain: float
 
 
 _found: dict[str, BetterLayout | None] = {}
-"""By run, since a table and a report ask for the same one."""
+"""A cache by run, because the table and the report need the same result."""
 
 
 def better_layout(run: Run) -> BetterLayout | None:
-    """Return a layout that is much faster than the run's.
+    """Return a GPU layout that is much faster than the run's, or None.
 
-    There is none for a layout that Libra chose, with fitted costs, and where the workload's files are gone.
+    Always returns None if Libra chose the layout, the planner is enabled, the run has no trainer, the costs
+    were fitted, or the workload's files are missing.
     """
     is_chosen = PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())
     is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")
@@ -58,15 +59,16 @@ def better_layout(run: Run) -> BetterLayout | None:
 
 
 def _try_plan(run: Run) -> BetterLayout | None:
-    # Reading a result must not run the user's code, so the default policies stand in for that.
+    # Reading a result must not run user code, so substitute the default policies.
     common: dict[str, Any] = {section_key(role): {} for role in own_roles(run.config)}
     given = variant(run, common)
     if not (plan := _much_better_plan(given)):
         return None
     if plan["train_gpus"] == given.experiment.train_gpus and plan["colocate"] == given.experiment.colocate:
-        # The result names only the placement, so its figure must hold with the user's own trainer.
+        # Only the placement is reported, so the gain must hold with the user's own trainer settings.
         plan = {key: value for key, value in plan.items() if not key.startswith("trainer.")}
-    if hasattr(given.policies["routing"].config, _QUEUE):  # The limit of many replicas would throttle fewer.
+    # A queue limit sized for many replicas would throttle a layout with fewer.
+    if hasattr(given.policies["routing"].config, _QUEUE):
         plan[f"{section_key('routing')}.{_QUEUE}"] = given.experiment.max_concurrent_rollouts
     common |= shortened(run)[0]
     before = baseline_metrics(run, common)
@@ -75,7 +77,10 @@ def _try_plan(run: Run) -> BetterLayout | None:
 
 
 def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
-    """Return the settings of the planner's best split or colocated plan, if it predicts a large gain for that."""
+    """Return the settings of the planner's best disaggregated or colocated GPU layout.
+
+    Returns {} unless the planner predicts a large gain over the current layout.
+    """
     current, sizes, problem = (
         configured_plan(resolved.experiment),
         workload_sizes(resolved),
@@ -88,7 +93,7 @@ def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
         current_s = predict(problem, current, sizes).step_s
     problem = replace(problem, trainer=replace(problem.trainer, **_OPEN_SIZES))
     options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _FAR), {})]
-    with suppress(UserError):  # No split fits.
+    with suppress(UserError):  # No disaggregated layout fits.
         split = solve(problem, sizes)
         options.append((split.prediction.step_s, {"colocate": False, **plan_settings(split.plan)}))
     if shared := best_shared(problem, sizes):

@@ -1,4 +1,4 @@
-"""What a real run has learnt, as sentences and a table. The terminal and the report show the same ones."""
+"""Summarizes a real run's learning progress as text, for both the terminal and the report."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -30,7 +30,11 @@ _PRINTED_STEPS: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class Learning:
-    """The rows of `steps.jsonl` and `eval.jsonl`, which cover all attempts. run: the last attempt."""
+    """The training and evaluation curves of a real run.
+
+    `steps` and `evaluations` are the rows of `steps.jsonl` and `eval.jsonl`, across all attempts. `run` is
+    the last attempt.
+    """
 
     steps: list[Row]
     evaluations: list[Row]
@@ -38,16 +42,17 @@ class Learning:
 
     @classmethod
     def read(cls, directory: Path, run: Run) -> "Learning | None":
-        """Return None unless the folder is that of a real run with a step or an evaluation."""
+        """Load a real run's learning curves, or return None if it has no step or evaluation."""
         curves = [read_curve(directory / name) for name in (STEPS_FILE, EVAL_FILE)]
-        if run.manifest["exit_reason"] == "running" and len(run.train_steps):  # It may have moved on since.
+        # The run may have advanced since its record was read.
+        if run.manifest["exit_reason"] == "running" and len(run.train_steps):
             last = run.train_steps["version"].max()
             curves = [[row for row in rows if row["version"] <= last] for rows in curves]
         found = cls([*curves[0]], [*curves[1]], run)
         return found if found.steps or found.evaluations else None
 
     def statements(self) -> dict[str, str]:
-        """Return the first and last rewards and the run's progress, by name."""
+        """Return descriptions of the first and last rewards and of the run's progress, by label."""
         curve = last_curve(self.evaluations)
         found = {"training reward": _ends(self.steps), "evaluation reward": _ends(curve)}
         if len(curve) < len(self.evaluations):
@@ -65,7 +70,7 @@ class Learning:
         return {name: text for name, text in found.items() if text}
 
     def notes(self) -> list[str]:
-        """Return sentences on why episodes ended, what the rewards leave out, an agent's calls, and resumes."""
+        """Return notes on why episodes ended, what the rewards omit, agent calls, and changes on resume."""
         ended = [
             f"Episodes of {name} ended: {shares}"
             for name, rows in (("training", self.steps), ("the last evaluation", self.evaluations[-1:]))
@@ -77,7 +82,7 @@ class Learning:
         return [each for each in (*ended, *sentences, *changes) if each]
 
     def warnings(self) -> list[str]:
-        """Return what kept the run from learning."""
+        """Return warnings about problems that kept the run from learning."""
         found: list[str] = []
         of_all = f"of {len(self.steps):,} steps"
         if (count := sum(map(is_cut_off, self.steps))) and not has_fixed_lengths(self.run.config):
@@ -93,7 +98,7 @@ class Learning:
         return found
 
     def table(self, most_steps: int) -> list[list[str]]:
-        """Return a head and a row for each step; of more than `most_steps`, evenly spaced ones."""
+        """Return a header and a row of metrics per train step, evenly subsampled to `most_steps`."""
         last, count = len(self.steps) - 1, min(most_steps, len(self.steps))
         shown = [self.steps[round(i * last / max(1, count - 1))] for i in range(count)]
         metrics = metrics_of(self.steps)
@@ -101,7 +106,7 @@ class Learning:
         return [["step", *(metric.name for metric in metrics)], *rows]
 
     def text(self, name: str) -> str:
-        """Return the report for a terminal. Its table has a row for each metric, so that many parts fit."""
+        """Return the learning report for a terminal, with one table row per metric so that many fit."""
         manifest = self.run.manifest
         lines = [f"{name}: {setup_line([self.run])}; {ending_of(self.run)}"]
         lines = wrapped([*lines, *(f"{key}: {text}" for key, text in self.statements().items())])

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Names what a run waits for outside the GPUs: slots, a tool, the sandboxes' starts, or the reward."""
+"""Diagnoses non-GPU bottlenecks: concurrency limits (slots), tools, sandbox startup and rewards."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -18,14 +18,19 @@ from libra.record.reader import Run
 from sim.results._data.conditions import setting
 
 _SLOT_SHARE: Final = 0.25
-"""Waits for slots count from this share of the stragglers' time on, because one setting removes them."""
+"""The fraction of the stragglers' time at which queueing for tool or reward calls counts as a bottleneck. The
+threshold is low because one setting removes the wait.
+"""
 _MOST_SHARE: Final = 0.5
 _AHEAD: Final = "start_ahead.enabled"
 
 
 @dataclass(frozen=True, slots=True)
 class Outside:
-    """A cause, with the fields of a `Bottleneck`. reason: continues "because"."""
+    """A cause of slow rollout that lies outside the GPUs, such as tool calls or rewards.
+
+    `reason` is a clause that follows "because". The other fields are as in `Bottleneck`.
+    """
 
     kind: str
     reason: str
@@ -34,7 +39,10 @@ class Outside:
 
 
 def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
-    """Return the slots that hold the run up, with as many as would end the wait."""
+    """Diagnose whether a concurrency or rate limit on tool or reward calls is slowing the run.
+
+    Returns the cause, with a limit high enough to end the queueing, or None.
+    """
     of_calls, of_rewards = metrics["straggler_slot_wait_share"], metrics["straggler_reward_wait_share"]
     if not of_calls + of_rewards >= _SLOT_SHARE:
         return None
@@ -65,7 +73,10 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
 
 
 def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
-    """Return the largest part of the stragglers' time outside the engines, if that is most of their time."""
+    """Diagnose whether sandbox startup, tool calls or rewards delay the stragglers most.
+
+    Returns None if together they take less than half of the stragglers' time.
+    """
     shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
     if not sum(shares.values()) >= _MOST_SHARE:
         return None
@@ -93,7 +104,7 @@ def _has_tables(run: Run) -> bool:
 
 
 def _slowest_tool(run: Run) -> str:
-    """Return the tool in which the stragglers spent most, or "" if the record does not name one."""
+    """Return the tool in which the stragglers spent the most time, or "" if none is recorded."""
     if not _has_tables(run):
         return ""
     lives = _rows(run, "trajectories", "train_step", "finished_s", "trajectory_id")
@@ -109,7 +120,7 @@ def _slowest_tool(run: Run) -> str:
 
 
 def _rows(run: Run, table: str, *names: str) -> Iterator[tuple[Any, ...]]:
-    """Read some columns without pandas, which a short run would otherwise spend much of its time loading."""
+    """Yield rows of the given columns, avoiding pandas because its import would dominate a short run."""
     file: Any = pq.ParquetFile(run.directory / f"{table}.parquet")
     for batch in file.iter_batches(columns=list(names)):
         yield from zip(*(batch.column(name).to_pylist() for name in names), strict=True)
@@ -124,24 +135,30 @@ def _most_in_flight(run: Run) -> int:
 
 
 def _unqueued_rate(metrics: Mapping[str, float], run: Run) -> int:
-    """Return the calls a second if nobody waited. By Little's law, the rate rises as the lives get shorter."""
+    """Estimate the tool calls per second without queueing.
+
+    By Little's law, the rate rises as trajectory durations fall.
+    """
     rate: float = setting(run, f"{SLOTS}.calls_per_s")
     return ceil(rate / max(0.01, 1 - metrics["straggler_slot_wait_share"]))
 
 
 def _needed(run: Run, *, calls: bool, rewards: bool) -> int:
-    """Return the slots in use at the peak, if all trajectories in flight began together and none waited."""
+    """Estimate peak concurrent tool or reward calls if all trajectories start together and none waits."""
     most = _most_in_flight(run)
-    # Only a full record has the times of single calls, and none has those of a group's reward.
+    # Only a full record has per-call times, and no record has the times of group rewards.
     share = _peak_share(run, calls=calls, rewards=rewards) if _has_tables(run) else 0.0
     if not share:
         return most
-    # A batch is a sample, so its own peak may be two standard deviations higher.
+    # A batch is a random sample, so allow its peak to be two standard deviations higher.
     return min(most, ceil(most * share + 2 * sqrt(most * share * (1 - share))))
 
 
 def _peak_share(run: Run, *, calls: bool, rewards: bool) -> float:
-    """Return the largest share of the trajectories that hold a slot at the same age, counted without their waits."""
+    """Return the peak fraction of trajectories in a tool or reward call at the same time.
+
+    Trajectories are aligned at their start, and queueing time is excluded.
+    """
     lives: Any = run.trajectories
     turns: Any = run.turns
     started_s = lives.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]

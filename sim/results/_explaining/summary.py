@@ -1,4 +1,4 @@
-"""The lines that the terminal shows under a result's numbers. Nothing here loads matplotlib."""
+"""The summary lines printed under a result's metrics. This module does not load matplotlib."""
 
 import textwrap
 from collections.abc import Iterable
@@ -32,7 +32,10 @@ _ROLLOUT_METRICS = (
 
 
 def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
-    """How long the run takes and what limits it. hint: also a setting that helps, which takes further simulations."""
+    """Return summary lines on the run's duration, setup and bottleneck.
+
+    `hint` adds a suggested fix, which takes extra simulations.
+    """
     summary, training = run.summary, bool(setting(run, "train_gpus"))
     work = f"{number(summary['num_finished'])} trajectories"
     if training:
@@ -53,18 +56,18 @@ def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
 
 
 def _data_lines(run: Run) -> list[str]:
-    """What the run trained on, against what its workload offered; nothing without a trainer."""
+    """Return a line comparing the trained data with the full workload, or [] without a trainer."""
     return [f"training data: {text}"] if (text := describe_data([run.summary])) else []
 
 
 def main_metric_lines(run: Run) -> list[str]:
-    """The few of `metric_lines` that every reader wants."""
+    """Return formatted lines for only the run's headline metrics."""
     names = _TRAINING_METRICS if setting(run, "train_gpus") else _ROLLOUT_METRICS
     return [line for line in metric_lines(run) if line.split()[0] in names]
 
 
 def metric_lines(run: Run) -> list[str]:
-    """Name, value and unit of every metric that applies to the run."""
+    """Return a line with the name, value and unit of each metric that applies to the run."""
     lines: list[str] = []
     for name, value in run.summary.items():
         if value == value:
@@ -75,7 +78,7 @@ def metric_lines(run: Run) -> list[str]:
 
 
 def closing_lines(run: Run) -> list[str]:
-    """The run's job, the gain of its changes, its training data, the source of its costs, and its bottleneck."""
+    """Return lines on the run's job, GPU reallocation gains, training data, cost model and bottleneck."""
     bottleneck = mean_bottleneck([run])
     lines = (
         *job_statement([run]),
@@ -88,17 +91,17 @@ def closing_lines(run: Run) -> list[str]:
 
 
 def run_warnings(run: Run) -> list[str]:
-    """The work that the run left undone, its settings that never acted, and the model's limits that it ignored."""
+    """Return warnings about skipped work, settings without effect, and model limits that were ignored."""
     return [*work_warnings([Work.of(run)]), *unused_settings([run]), *run.manifest.get("warnings", [])]
 
 
 def ending_of(run: Run) -> str:
-    """Say how a run ended, or that it has not."""
+    """Describe how a run ended, or that it is still running."""
     reason = run.manifest["exit_reason"]
     return "still running, shown up to its last whole step" if reason == "running" else f"ended {reason}"
 
 
 def wrapped(paragraphs: Iterable[str]) -> list[str]:
-    """Lines that fit the terminal; keys and paths stay whole, and empty paragraphs are left out."""
+    """Wrap paragraphs to the terminal width, keeping keys and paths whole and skipping empty ones."""
     wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
     return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph)]

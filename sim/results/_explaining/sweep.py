@@ -1,4 +1,4 @@
-"""Why a sweep's arms differ, and what makes its numbers misleading."""
+"""Explains why a sweep's variants differ, and warns about misleading results."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,10 +27,10 @@ from sim.results.work import work_warnings
 
 
 class ExplainedSweep(JudgedSweep[RunT]):
-    """A sweep with its causes, bottlenecks and warnings."""
+    """A sweep result that adds explanations of differences, bottlenecks and warnings."""
 
     def cause(self, first: Arm, second: Arm) -> str:
-        """Where the second arm saved or lost GPU time against the first, in one sentence."""
+        """Explain in one sentence where variant `second` saved or lost GPU time against `first`."""
         mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
         pairs = [
             (run_metrics(run), run_metrics(theirs[seed])) for seed, run in mine.items() if seed in theirs
@@ -39,7 +39,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
 
     @property
     def warnings(self) -> list[str]:
-        """What makes the numbers misleading: refused or dropped work, prompts that ran out, unlike costs."""
+        """Warnings of misleading results, such as dropped work, exhausted prompts or mixed cost models."""
         arms: dict[str, list[str]] = {}
         for key, runs in self._arms.items():
             seeds = list(runs.values())
@@ -55,7 +55,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
         return [*mixed, *self._copies_warnings(), *self._arm_warnings(), *lines]
 
     def _copies_warnings(self) -> list[str]:
-        """Return one line if the seeds of any comparison are copies. It names the arms unless it holds for all."""
+        """Return a warning if all seeds gave identical runs, naming the variants unless all are affected."""
         pairs = [row.points for row in self.differences()] or [(each, each) for each in self.file.points()]
         copied = [arm for baseline, arm in pairs if self.seeds_are_copies(baseline, arm)]
         if not copied:
@@ -65,7 +65,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
         return [line if len(copied) == len(pairs) else f"{_first_of(names)}: {line}"]
 
     def _arm_warnings(self) -> Iterator[str]:
-        """Yield a line for each arm that trains on other data than its baseline, or does not differ from it."""
+        """Yield warnings for variants that train on different data from their baseline, or match it exactly."""
         for row in self.differences():
             baseline, arm = (", ".join(map("=".join, point.items())) for point in row.points)
             pairs = self._pairs(*row.points)
@@ -75,15 +75,18 @@ class ExplainedSweep(JudgedSweep[RunT]):
                 yield f"{arm} {NEVER_ACTED}: its times and tokens on every seed are those of {baseline}"
 
     def training_data(self, point: Arm | None = None) -> str:
-        """What an arm trained on, in one line; empty without a trainer. The arm is chosen as in `run`."""
+        """Describe a variant's training data in one line, or return "" without a trainer.
+
+        `point` defaults as in `run`.
+        """
         return describe_data([run.summary for run in self._records(self.complete_point(point))])
 
     def bottleneck(self, point: Arm | None = None) -> Bottleneck | None:
-        """What limits an arm, by its means over seeds. Axes that `point` leaves out stand as in `run`."""
+        """Return a variant's bottleneck, from its mean metrics over seeds. `point` defaults as in `run`."""
         return explanation.mean_bottleneck(self._records(self.complete_point(point)))
 
     def gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Frame:
-        """Mean GPU seconds, with a row for each arm (by default all) and a column for each use."""
+        """Return mean GPU seconds, with a row per variant (all by default) and a column per activity."""
         arms: list[Any] = points_in_order(self.file, self.axis) if points is None else [points]
         if isinstance(points, Iterable) and not isinstance(points, str | Mapping):
             arms = list(cast(Iterable[Any], points))
@@ -93,7 +96,10 @@ class ExplainedSweep(JudgedSweep[RunT]):
 
 
 def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:
-    """Return a line for each file that changed between two cells. Only those that a policy opens itself can."""
+    """Return a warning for each input file that changed during the sweep.
+
+    Only files that a policy opens itself can do so.
+    """
     contents = {entry for run in runs for entry in run.host.get("files", {}).items()}
     counts = Counter(path for path, _ in sorted(contents))
     return [

@@ -1,6 +1,6 @@
-"""Simulates a run again with other settings.
+"""Re-simulates a recorded run with different settings.
 
-The experiment is taken from the run's record. A long run and its variants are compared on their beginning.
+The config comes from the run's record. Long runs are compared on their beginning only.
 """
 
 import tempfile
@@ -29,7 +29,7 @@ _FEWEST_TRAJECTORIES: Final = 1000
 
 
 def shortened(run: Run) -> tuple[dict[str, Any], str]:
-    """Return the settings that shorten a long run, and the words for what is left of it."""
+    """Return config overrides that shorten a long run, and a phrase describing the remaining part."""
     if setting(run, "train_gpus"):
         steps = max(_FEWEST_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
         steps = max(steps, 2 * setting(run, f"{EVALUATION}.interval_steps", 0) + 1)
@@ -48,10 +48,10 @@ def shortened(run: Run) -> tuple[dict[str, Any], str]:
 
 
 def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
-    """Return the run's experiment with these settings. Raises UserError."""
+    """Return the run's resolved config with `settings` applied, or raise UserError."""
     folder = Path(run.host.get("workload_folder") or run.directory)
     document = Document(run.config, directory=folder, stored=True).copy()
-    # Nothing is derived for a stored configuration, so the executor's keys give way to what follows from them.
+    # A stored config is not derived again, so replace the executor's keys with the keys derived from them.
     derived = {key: f"{SLOTS}.{name}" for name, key in slot_keys(document).items()}
     derived |= {REAL_SYNC_MODE: SYNC_MODE, EVALUATION_INTERVAL: f"{EVALUATION}.interval_steps"}
     shared = {derived.get(key, key): value for key, value in settings.items()}
@@ -60,15 +60,19 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
 
 
 def baseline_metrics(run: Run, settings: Mapping[str, Any]) -> Mapping[str, float]:
-    """Return the metrics that a variant is compared with: the run's own, if simulating it would only repeat them."""
+    """Return the reference metrics against which a modified rerun of `run` is compared.
+
+    The run is simulated again with `settings`. If there are none and the code is unchanged, its recorded
+    metrics are reused.
+    """
     is_same = not settings and run.manifest.get("code_hash") == provenance().code_hash
     return run.summary if is_same else simulated(run, settings)[0]
 
 
 def simulated(run: Run, settings: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
-    """Return the metrics of the run's experiment with these settings, and a remark if its costs are extrapolated.
+    """Re-simulate the run with `settings`, and return its metrics and a caveat if costs are extrapolated.
 
-    Raises UserError if it does not finish.
+    Raises UserError if the simulation does not finish.
     """
     from sim.runner._fitted_sizes import OUTSIDE
 

@@ -1,8 +1,8 @@
-"""Figures from the record's tables; see the modules. They return matplotlib figures and touch no global state."""
+"""Plots of recorded runs. The functions return matplotlib figures and touch no global state."""
 
 import sys
 
-from libra.record.results._plots import fonts as fonts  # released as modules of this package
+from libra.record.results._plots import fonts as fonts  # Re-exported for compatibility.
 from libra.record.results._plots import gantt as gantt
 from libra.record.results._plots import gpu_time as gpu_time
 from libra.record.results._plots import latency as latency
@@ -23,7 +23,7 @@ from libra.record.results._plots.utilisation import (
 from sim.results.plots.differences import plot_differences
 from sim.results.plots.throughput import plot_bars
 
-# Otherwise an import of the module by its old path would replace the function of the same name.
+# Without this alias, importing the module by its old path would shadow the function of the same name.
 sys.modules["sim.plots.utilisation"] = sys.modules[utilisation.__module__]
 
 __all__ = [

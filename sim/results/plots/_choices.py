@@ -1,5 +1,5 @@
 # pyright: standard
-"""The choices of a search: their throughput, and the GPU-hours of the whole job."""
+"""Plots the throughput and total GPU-hours of the configurations that a search found."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -12,7 +12,10 @@ from libra.record.results._plots.style import ink, label_rows, legend_below, mut
 
 @styled
 def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes] | None) -> Figure:
-    """Draw a row for each choice. A whisker is the range of its gain, or else its interval over seeds."""
+    """Plot bars of throughput and GPU-hours for each configuration that a search found.
+
+    Whiskers show the gain's range under cost uncertainty, or else its interval over seeds.
+    """
     figure, (speed, cost) = panels(ax, [1.0 + 0.26 * len(choices)], 8.0, num_columns=2)
     places = range(len(choices))
     colours = [palette()[0] if "file" in row else muted() for row in choices]

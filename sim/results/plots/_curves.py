@@ -1,5 +1,5 @@
 # pyright: standard
-"""A metric against a numeric setting, with its intervals."""
+"""Plots a metric against a numeric setting, with confidence intervals."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -18,13 +18,18 @@ from sim.results.stats import Interval
 _WIDTH_IN: Final = 6.0
 _MARKERS: Final = "os^Dv"
 _WIDE_RANGE: Final = 8.0
-"""Values that span this factor get a logarithmic axis."""
+"""The ratio of largest to smallest value at which the axis becomes logarithmic."""
 _MOST_TICKS: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Curves:
-    """lines: by name, the points in the order of the setting. levels: the arms that do not have the setting."""
+    """The data for plotting a metric against a numeric setting.
+
+    Attributes:
+        lines: Each curve's points, sorted by the setting.
+        levels: The metric of each variant that lacks the setting.
+    """
 
     lines: Mapping[str, Sequence[tuple[float, Interval]]]
     levels: Mapping[str, Interval]
@@ -32,7 +37,7 @@ class Curves:
 
 @style.styled
 def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = None) -> Figure:
-    """Draw a line for each curve, and a dashed level with a band for each arm without the setting."""
+    """Plot a metric against a setting, with dashed horizontal lines for variants that lack the setting."""
     figure, ax = style.place(ax, _WIDTH_IN, 3.0)
     if not curves.lines:
         style.empty(ax, f"no finished cell has {setting}")

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Throughput against the age of the trained samples."""
+"""Plots throughput against the staleness of the trained samples."""
 
 from collections.abc import Sequence
 from itertools import cycle
@@ -25,7 +25,10 @@ _AGES: Final = {"staleness_mean": "Mean age [train steps]", "staleness_max": "Ol
 
 @styled
 def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
-    """Draw `StalenessResult.frame`. In the first panel, each point is labelled with its staleness bound."""
+    """Plot throughput against mean and maximum staleness, from `StalenessResult.frame`.
+
+    The first panel labels each point with its staleness bound.
+    """
     figure, axes = panels(ax, [3.2], 7.0, num_columns=2)
     for own, (column, label) in zip(axes, _AGES.items(), strict=True):
         for colour, (ahead, rows) in zip(cycle(palette()), frame.groupby("max_batches_ahead"), strict=False):
@@ -42,7 +45,7 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
 
 
 def _name_limits(ax: Axes, rows: Frame) -> None:
-    """Limits that never bind give one point, which the first of them names."""
+    """Label points with their staleness bound. Bounds that never bind share a point, labelled once."""
     place = ["staleness_mean", "trained_tokens_per_s"]
     for age, rate, limit in rows.drop_duplicates(subset=place)[[*place, "max_head_offpolicyness"]].to_numpy():
         text, offset = ("none", (-4, 4)) if limit == inf else (f"{limit:g}", (4, -8))

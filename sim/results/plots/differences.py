@@ -1,4 +1,4 @@
-"""Plots each arm's paired difference from the baseline: its mean, its interval and its seeds."""
+"""Plots each variant's paired difference from the baseline, with its interval and per-seed values."""
 
 from collections.abc import Sequence
 from math import isfinite
@@ -33,10 +33,14 @@ def plot_differences(
     ax: Axes | None = None,
     remarks: Sequence[str] = (),
 ) -> Figure:
-    """One line for each of `rows`, with the differences of its pairs in `seeds` and its colour.
+    """Plot each variant's difference from the baseline: its mean, confidence interval and seeds.
 
-    Differences are in % of the baseline's mean. If a baseline is 0, they are in `unit`, after `scale`.
-    remarks: for each row, a second line under its verdict.
+    Differences are percentages of the baseline's mean. If a baseline is 0, they are multiplied by `scale` and
+    shown in `unit`.
+
+    Args:
+        seeds: Each row's per-seed differences.
+        remarks: Text to show under each row's verdict.
     """
     shown = [
         each

@@ -1,4 +1,4 @@
-"""Measured against simulated, turn by turn."""
+"""Plots measured against simulated turn latency."""
 
 import numpy as np
 import numpy.typing as npt
@@ -17,9 +17,10 @@ def plot_measured_simulated(
     title: str = "",
     ax: Axes | None = None,
 ) -> Figure:
-    """Latency of each turn in both worlds (s, logarithmic). On the line they are equal; the band is 10 % wide.
+    """Plot each turn's simulated against measured latency, in seconds on log axes.
 
-    Single turns scatter: a closed loop amplifies small differences. What a simulation must get right is the cloud.
+    The diagonal marks equality, with a 10 % band. Individual turns scatter because a closed loop amplifies
+    small differences, so only the overall distribution must match.
     """
     figure, ax = place(ax, 5.4, 5.0)
     both = np.isfinite(measured_s) & np.isfinite(simulated_s) & (measured_s > 0) & (simulated_s > 0)

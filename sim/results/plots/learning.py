@@ -1,4 +1,4 @@
-"""The learning curves of a real run by train step."""
+"""Plots a real run's learning curves by train step."""
 
 from collections.abc import Mapping, Sequence
 from math import nan
@@ -23,7 +23,7 @@ from libra.record.results._plots.style import (
 _WIDTH_IN: Final = 9.5
 _PANEL_IN: Final = (3.5, 2.1)
 _MOST_NAMED: Final = 12
-"""Panels for the parts of the reward, and as many for what reward functions log."""
+"""The maximum number of panels for reward components, and separately for values that reward functions log."""
 _MOST_MARKED: Final = 60
 _MARKERS: Final = "os^Dv"
 
@@ -32,7 +32,7 @@ _Rows = Sequence[Mapping[str, Any]]
 
 @styled
 def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapping[str, Any]]) -> Figure:
-    """Plot the rows of `steps.jsonl` and `eval.jsonl`. A metric that no row has gets no panel."""
+    """Plot learning curves from `steps.jsonl` and `eval.jsonl` rows, one panel per recorded metric."""
     metrics = plotted_metrics(steps, evaluations)
     num_columns = num_side_by_side(None, _WIDTH_IN, min(3, len(metrics)))
     num_rows = -(-len(metrics) // num_columns)
@@ -54,7 +54,10 @@ def plotted_metrics(steps: _Rows, evaluations: _Rows) -> list[Metric]:
 @house_style
 @styled
 def plot_panel(metric: Metric, steps: _Rows, evaluations: _Rows) -> Figure:
-    """Plot one metric at the width of a phone. Fixed margins align the panels, and save the cost of a layout."""
+    """Plot one metric's learning curve, sized for a phone screen.
+
+    Fixed margins align the panels and avoid the cost of automatic layout.
+    """
     figure = new_chart(*_PANEL_IN)
     figure.set_layout_engine("none")
     ax = figure.add_axes((0.19, 0.2, 0.78, 0.66))
@@ -75,7 +78,8 @@ def _draw(ax: Axes, metric: Metric, steps: _Rows, evaluations: _Rows) -> None:
         if all(value is None for value in values):
             continue
         x, y = [row["version"] for row in rows], [nan if value is None else value for value in values]
-        is_marked = len(rows) <= _MOST_MARKED or None in values  # A value between two gaps has no line.
+        # An isolated value has no line, so it needs a marker.
+        is_marked = len(rows) <= _MOST_MARKED or None in values
         ax.plot(x, y, style, color=colour, label=label, linewidth=1.2, markersize=4 * is_marked)
         if metric is REWARD and rows is not steps:
             ax.errorbar(x, y, [row.get("reward_stderr", 0) for row in rows], fmt="none", color=colour)

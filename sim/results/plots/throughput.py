@@ -1,4 +1,4 @@
-"""Bars of one metric: a bar per arm, its interval over seeds, and every seed as a dot."""
+"""A bar chart of one metric per sweep variant, with confidence intervals and a dot per seed."""
 
 from collections.abc import Mapping, Sequence
 from math import isfinite
@@ -26,7 +26,7 @@ from sim.results._grouping import grouped
 from sim.results.stats import interval_over_seeds
 
 _BAR = 0.36
-"""Height of one bar in inches."""
+"""The height of one bar, in inches."""
 
 
 @styled
@@ -42,11 +42,14 @@ def plot_bars(
     colours: Mapping[str, str] | None = None,
     ax: Axes | None = None,
 ) -> Figure:
-    """Mean of `metric` (times `scale`, named and with its unit in `label`) of each point of `axis`.
+    """Plot a bar with the mean of `metric` for each value of a sweep axis, grouped by the other axes.
 
-    `frame`: one row per cell (`sim.results.SweepResult.frame`). Bars are grouped by the combination of the
-    other axes; a lighter edge line is the 95 % interval over seeds (`sim.results.stats.interval_over_seeds`). A point
-    that `colours` lacks is grey.
+    Error bars show the 95 % interval over seeds (`sim.results.stats.interval_over_seeds`).
+
+    Args:
+        frame: One row per simulation (`sim.results.SweepResult.frame`).
+        label: The metric's name and unit, after multiplying by `scale`.
+        colours: The colour of each axis value. Missing values are grey.
     """
     values = frame[[*other_axes, axis, metric]].copy()
     values = values[np.isfinite(values[metric])]

@@ -1,4 +1,7 @@
-"""The report of a run or a sweep: `report.html`, `figures/` as PNG and SVG, `tables/` as CSV, `timeline.json`."""
+"""Writes the report of a run or sweep.
+
+A report consists of `report.html`, `figures/` (PNG and SVG), `tables/` (CSV) and `timeline.json`.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

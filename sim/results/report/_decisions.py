@@ -1,4 +1,4 @@
-"""The report's table of what the policies decided, and why."""
+"""The report's table of policy decisions and their reasons."""
 
 from collections.abc import Sequence
 from typing import Final

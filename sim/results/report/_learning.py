@@ -1,4 +1,4 @@
-"""The section that opens a real run's report: rewards, warnings, curves and samples."""
+"""The first section of a real run's report, with rewards, warnings, learning curves and samples."""
 
 from pathlib import Path
 from typing import Final
@@ -17,7 +17,10 @@ _PANEL_PX: Final = 360
 
 
 def learning_section(learning: Learning, directory: Path) -> str:
-    """Return the HTML. Each curve is an image of its own, so that a phone can stack them."""
+    """Return the HTML of the report's learning section.
+
+    Each curve is a separate image, so that a phone can stack them.
+    """
     steps, evaluations = learning.steps, learning.evaluations
     metrics = plotted_metrics(steps, evaluations)
     panels = "".join(

@@ -1,4 +1,4 @@
-"""What the reports of runs, sweeps, searches, comparisons and the benchmark have in common."""
+"""Building blocks shared by the reports of runs, sweeps, searches, comparisons and the benchmark."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +16,7 @@ from sim.results.report.pictures import Picture, steps_picture
 from sim.results.text import markup
 
 MAX_TIMELINE_TURNS: Final = 150_000
-"""More make a file that trace viewers do not open (about 900 bytes a turn)."""
+"""The maximum number of turns in a trace. At about 900 bytes per turn, viewers cannot open larger files."""
 _STRAGGLER_COLUMNS: Final = {
     "trajectory_id": "trajectory",
     "output_tokens": "its tokens",
@@ -29,7 +29,7 @@ _STRAGGLER_COLUMNS: Final = {
 
 
 def render(picture: Picture, files: dict[str, bytes]) -> str:
-    """Add the picture's files and return its HTML. The page shows SVG, except for the dense timelines."""
+    """Add a figure's PNG and SVG to `files` and return its HTML, which uses PNG only for dense timelines."""
     png, svg = (f"figures/{picture.name}.{ending}" for ending in ("png", "svg"))
     fix_layout(picture.figure)
     files[png] = png_bytes(picture.figure)
@@ -41,7 +41,7 @@ def render(picture: Picture, files: dict[str, bytes]) -> str:
 
 
 def stragglers_table(title: str, run: Run) -> str:
-    """Return every step's straggler as a table that is folded away."""
+    """Return a collapsed HTML table of the last trajectory to finish in each train step."""
     if not _is_full(run) or run.train_steps.empty:
         return ""
     found = stragglers(run.trajectories, run.train_steps)[list(_STRAGGLER_COLUMNS)]
@@ -51,7 +51,7 @@ def stragglers_table(title: str, run: Run) -> str:
 
 
 def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
-    """Return the files for Perfetto, by name."""
+    """Return the runs' Perfetto traces, by file name."""
     return {
         name: trace_json(run, run.events, run.actions).encode()
         for name, run in runs.items()
@@ -61,7 +61,10 @@ def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
 
 @house_style
 def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = "") -> list[str]:
-    """Add the picture and the traces of some runs to `files`, and return their HTML. suffix: of the files' names."""
+    """Add the runs' step timeline and Perfetto traces to `files`, and return their HTML.
+
+    `suffix` is added to the file names.
+    """
     if not runs or not all(map(_is_full, runs.values())):
         return [
             page.notes(["The runs were recorded as summaries only, so there is no picture of their steps."])
@@ -80,7 +83,7 @@ def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = 
 
 
 def write_page(target: Path, html: str, files: Mapping[str, bytes]) -> Path:
-    """Replace the report in a folder, and return the path of its page. Raises UserError."""
+    """Write or replace the report in `target` and return its HTML file's path, or raise UserError."""
     try:
         write_files(target, {**files, PAGE: html.encode()})
     except OSError as error:

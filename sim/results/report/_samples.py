@@ -11,7 +11,10 @@ _MOST_TURNS: Final = 6
 
 
 def sample_rollouts(directory: Path) -> str:
-    """Return HTML for the first and last file of `samples/`: of the evaluations, or else of the train steps."""
+    """Return HTML that shows rollouts from the first and last files in `samples/`.
+
+    Evaluation samples are preferred to training samples.
+    """
     folder = directory / "samples"
     files = sorted(folder.glob("eval-*.jsonl")) or sorted(folder.glob("train-*.jsonl"))
     parts: list[str] = []

@@ -1,6 +1,6 @@
-"""Writes a report's files into a folder that may also hold the user's own.
+"""Writes a report's files into a directory that may also contain user files.
 
-A hidden index lists what reports wrote there. Only those files are ever replaced or deleted.
+A hidden index lists the files that reports wrote. Only those are ever replaced or deleted.
 """
 
 import csv
@@ -16,7 +16,7 @@ from libra.record.own_files import FIRST_RELEASE_MARK
 from libra.record.own_files import REPORT_INDEX as INDEX
 from libra.system import atomic
 
-if TYPE_CHECKING:  # pandas is slow to load, and advice writes its files without it
+if TYPE_CHECKING:  # pandas is slow to load, and `sim.advice` writes its files without it.
     from libra.record.frames import Frame
 
 PAGE: Final = "report.html"
@@ -25,12 +25,15 @@ _FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Replace the report in `folder` by `files`, which are named by their relative paths.
+    """Replace the report in `folder` with `files`, which are keyed by relative path.
 
-    Raises UserError, before anything changes, if that would overwrite a file that no report wrote; and OSError.
+    Raises:
+        UserError: Before changing anything, if a file that no report wrote would be overwritten.
+        OSError: If writing fails.
     """
     present = [name for name in files if os.path.lexists(folder / name)]
-    own = _own_files(folder, files)  # read second: a report that is written meanwhile lists its files first
+    # Read the index second, because a concurrent report lists its files before writing them.
+    own = _own_files(folder, files)
     if foreign := [name for name in present if name not in own]:
         raise UserError(
             f"{folder / foreign[0]}: was not written by Libra, and the report has a file of that name; move it, "
@@ -61,13 +64,13 @@ def _write_index(folder: Path, names: Collection[str]) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """The shards of a sweep may write its report at the same time, so each has its own temporary file."""
+    """Write a file atomically via a per-process temporary file, as sweep shards may write concurrently."""
     path.parent.mkdir(parents=True, exist_ok=True)
     atomic.write_file(path, content, partial=path.with_name(f".{path.name}.{os.getpid()}.partial"))
 
 
 def csv_bytes(frame: "Frame") -> bytes:
-    """A frame's columns as CSV that spreadsheets open as it is: UTF-8 with a BOM, and no text read as a formula."""
+    """Encode a DataFrame as CSV for spreadsheets: UTF-8 with a BOM, and formula-like text escaped."""
     out = io.StringIO()
     writer = csv.writer(out)
     for row in (frame.columns, *frame.itertuples(index=False, name=None)):

@@ -1,4 +1,4 @@
-"""One self-contained HTML page: inline style, figures as data URIs, nothing fetched, every text escaped."""
+"""Builds a self-contained HTML page, with inline CSS, embedded images and all text escaped."""
 
 import json
 import re
@@ -43,7 +43,7 @@ summary { cursor: pointer; }
 
 
 def page(title: str, parts: Iterable[str]) -> str:
-    """The whole document."""
+    """Return a complete HTML document with the given title and body parts."""
     return "\n".join(
         [
             "<!doctype html>",
@@ -58,23 +58,23 @@ def page(title: str, parts: Iterable[str]) -> str:
 
 
 def section(title: str, *parts: str) -> str:
-    """A heading and what stands under it; nothing at all where that is empty."""
+    """Return an HTML heading followed by `parts`, or "" if all parts are empty."""
     inside = "\n".join(part for part in parts if part)
     return f"<h2>{escape(title)}</h2>\n{inside}" if inside else ""
 
 
 def lead(text: str) -> str:
-    """The muted line under the title."""
+    """Return the HTML of a muted subtitle line."""
     return f'<p class="lead">{escape(text)}</p>' if text else ""
 
 
 def warnings(lines: Iterable[str]) -> str:
-    """Highlighted warnings."""
+    """Return each line as a highlighted HTML warning."""
     return "\n".join(f'<p class="warning"><b>Warning:</b> {escape(line)}.</p>' for line in lines)
 
 
 def statements(texts: Mapping[str, str]) -> str:
-    """Paragraphs that each begin with a name in bold."""
+    """Return an HTML paragraph per entry, starting with its key in bold."""
     return "\n".join(f"<p><b>{escape(name)}.</b> {_with_code(text)}</p>" for name, text in texts.items())
 
 
@@ -83,17 +83,17 @@ def _with_code(text: str) -> str:
 
 
 def links(paths: Iterable[str]) -> str:
-    """Links to files beside the page."""
+    """Return HTML links to files stored next to the page."""
     return ", ".join(f'<a href="{escape(path)}">{escape(path)}</a>' for path in paths)
 
 
 def notes(lines: Iterable[str]) -> str:
-    """Small remarks, one a line."""
+    """Return each line as an HTML paragraph in small type."""
     return "\n".join(f'<p class="note">{escape(line)}</p>' for line in lines)
 
 
 def items(lines: Iterable[tuple[str, str]], details: Iterable[str] = ()) -> str:
-    """A list of (text, class name), each with its detail in smaller type."""
+    """Return an HTML list of (text, CSS class) items, each with its detail in smaller type."""
     inside = "\n".join(
         f'<li class="{name}">{escape(text)}{detail and f"<small>{escape(detail)}</small>"}</li>'
         for (text, name), detail in zip(lines, chain(details, repeat("")), strict=False)
@@ -102,36 +102,36 @@ def items(lines: Iterable[tuple[str, str]], details: Iterable[str] = ()) -> str:
 
 
 def scroll(table: str) -> str:
-    """A table that scrolls by itself where the window is narrow."""
+    """Wrap an HTML table so that it scrolls horizontally in narrow windows."""
     return f'<div class="scroll">{table}</div>'
 
 
 def figure(png: bytes, caption: str, width: int, files: Iterable[str] = ()) -> str:
-    """A PNG or SVG image of the given width in CSS pixels, inside the page, with links to its `files`."""
+    """Return a captioned HTML figure that embeds a PNG or SVG, `width` CSS pixels wide, and links `files`."""
     saved = "".join(f' <a href="{escape(path)}">{path.rpartition(".")[2].upper()}</a>' for path in files)
     return f"<figure>{image(png, caption, width)}<figcaption>{escape(caption)}{saved}</figcaption></figure>\n"
 
 
 def image(content: bytes, description: str, width: int) -> str:
-    """A PNG or SVG image without a caption."""
+    """Return an `<img>` tag that embeds a PNG or SVG."""
     kind = "png" if content.startswith(b"\x89PNG") else "svg+xml"
     data = b64encode(content).decode("ascii")
     return f'<img width="{width}" alt="{escape(description)}" src="data:image/{kind};base64,{data}">'
 
 
 def details(summary: str, inside: str) -> str:
-    """HTML that is folded away."""
+    """Wrap HTML in a collapsed `<details>` element."""
     return f"<details><summary>{escape(summary)}</summary>{inside}</details>"
 
 
 def folded(summary: str, value: Any) -> str:
-    """Plain data as indented JSON, folded away."""
+    """Return `value` as indented JSON in a collapsed `<details>` element."""
     text = json.dumps(value, indent=2, ensure_ascii=False, default=str)
     return details(summary, f"<pre>{escape(text)}</pre>")
 
 
 def facts(rows: Mapping[str, Sequence[str] | str]) -> str:
-    """Names and values as a table of two columns; empty values are left out."""
+    """Return a two-column HTML table of names and values, omitting empty values."""
     lines: list[str] = []
     for name, value in rows.items():
         text = value if isinstance(value, str) else ", ".join(value)

@@ -33,7 +33,7 @@ _GPU_TIME: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """A figure, its file name without ending, and the section of the page that shows it."""
+    """A report figure, with its file stem, caption and page section."""
 
     name: str
     caption: str
@@ -42,7 +42,10 @@ class Picture:
 
 
 def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
-    """`directory` is the folder that was named, which for a real run holds the learning curves."""
+    """Yield the figures for a run's report.
+
+    `directory` is the path that the user gave, which contains a real run's learning curves.
+    """
     if learning := Learning.read(directory, run.record):
         yield Picture(
             "learning", "Learning curves.", plot_learning(learning.steps, learning.evaluations), "learning"
@@ -55,7 +58,7 @@ def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
 
 
 def sweep_pictures(sweep: AnySweep) -> Iterator[Picture]:
-    """All figures that the sweep's finished cells allow."""
+    """Yield all report figures that can be drawn from the sweep's finished runs."""
     row = featured(sweep)
     if any(each.num_pairs for each in sweep.differences()):
         caption = "Each arm against the baseline on the same seeds. An open circle has no verdict."
@@ -87,7 +90,10 @@ def sweep_pictures(sweep: AnySweep) -> Iterator[Picture]:
 
 
 def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
-    """Suffix of the file names, caption and run: both arms of the featured comparison on one seed, if possible."""
+    """Return (file suffix, caption, run) for the runs that a sweep's report shows in detail.
+
+    If possible, these are the baseline and the highlighted variant on the same seed.
+    """
     if row := featured(sweep):
         base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
         for seed in sweep.file.seeds:
@@ -105,12 +111,12 @@ def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
 
 
 def steps_picture(runs: Mapping[str, Run], suffix: str = "") -> Picture:
-    """Return the picture that explains runs, by their titles."""
+    """Return a timeline figure of training and rollout activity for `runs`, which are keyed by title."""
     return Picture(f"steps{suffix}", _STEPS, plot_steps(runs), "timelines")
 
 
 def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
-    """The steps of all cells, and then their pools, on one time axis."""
+    """Yield the runs' step timeline and then their GPU allocation plots, on a common time axis."""
     cells = [cell for cell in cells if len(cell[2].turns)]
     window_s = (0.0, max(run.record.end_s for _, _, run in cells)) if len(cells) > 1 else None
     if cells:

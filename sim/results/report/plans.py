@@ -1,4 +1,4 @@
-"""What the page says of a run that planned: what each change was to bring, what it brought, and what it took."""
+"""The report sections on plan transitions: their predicted gains, actual gains and costs."""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -47,7 +47,10 @@ class _Resize(NamedTuple):
 
 
 def plan_sections(run: ShownRun) -> Iterator[str]:
-    """Changes of the plan, plans declined, what simulating was good for, and loans; nothing where there was none."""
+    """Yield the HTML sections on a run's GPU reallocations, omitting empty sections.
+
+    They cover plan transitions, declined plans, the gain from simulating candidates, and replica loans.
+    """
     changes, plans = changes_of_plan(run.record), run.plans.set_index("plan_id")
     resizes = _resizes(run)
     notes = [line.strip() for line in change_lines(run.record)]
@@ -92,7 +95,7 @@ def _resizes(run: ShownRun) -> list[_Resize]:
 
 
 def _loan_rows(resizes: list[_Resize]) -> list[list[str]]:
-    """One for each change of what is on loan."""
+    """Return a table row for each change in the set of replicas lent to the trainer."""
     rows: list[list[str]] = []
     lent: tuple[int, ...] = ()
     for each in resizes:
@@ -131,7 +134,10 @@ def _rows(changes: Frame, plans: Frame, resizes: list[_Resize]) -> list[list[str
 
 
 def _gain_of_simulating(plans: Frame) -> str:
-    """plans: rows of the table `plans` for which some were simulated."""
+    """Describe how often, and by how much, simulating candidates improved on the planner's model.
+
+    `plans` has only the rows whose candidates were simulated.
+    """
     others = plans[plans["step_s"] < plans["modelled_plan_s"]]
     text = f"{len(plans)} searches simulated their best plans, and {len(others)} took another than the model's choice"
     if not len(others):

@@ -1,4 +1,4 @@
-"""What the page says, apart from its figures."""
+"""Builds the text and tables of the HTML report."""
 
 from collections.abc import Iterator, Mapping
 from math import nan
@@ -28,7 +28,10 @@ _NO_FIGURES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
-    """From the verdicts and their explanation down to the cells. `figures` has the HTML of each `Picture.place`."""
+    """Yield the HTML sections of a sweep's report, from the conclusions down to individual runs.
+
+    `figures` maps each `Picture.place` to its HTML.
+    """
     yield page.lead(sweep.setup)
     yield from map(page.lead, sweep.job_summary.splitlines())
     yield page.lead(_compared(sweep))
@@ -47,7 +50,7 @@ def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) ->
 
 
 def _verdicts(sweep: AnySweep) -> Iterator[str]:
-    """The featured comparison first, then the decided ones, in the order of the grid."""
+    """Yield HTML for the baseline comparisons: the highlighted one, then significant ones in grid order."""
     first = featured(sweep)
     told = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
     shown = told[:MAX_SENTENCES]
@@ -92,7 +95,7 @@ def _comparison(sweep: AnySweep) -> str:
     marked = [
         (i, column, row[column]) for i, row in enumerate(rows[1:]) if row[column] in ("better", "worse")
     ]
-    left, end = len(sweep.axes), column + 2  # two tables, so that no metric lies behind a scroll bar
+    left, end = len(sweep.axes), column + 2  # Use two tables, so that no metric needs scrolling.
     tables = [markup(head[:end], (row[:end] for row in rows[1:]), left=left, classes=marked)]
     if head[end:]:
         tables.append(
@@ -102,7 +105,7 @@ def _comparison(sweep: AnySweep) -> str:
 
 
 def _policies(sweep: AnySweep, figure: str) -> Iterator[str]:
-    """Who wins against whom, and regret."""
+    """Yield the HTML sections with the policies' win matrix and regret."""
     rows, found = regret_rows(sweep), duels(sweep)
     wins = win_rows(sweep, found)
     if wins:
@@ -138,7 +141,7 @@ def _cells(sweep: AnySweep) -> str:
 
 
 def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
-    """How the run ended, what it learnt if it is real, its figures and its train steps."""
+    """Yield the HTML sections of a run's report: outcome, learning curves if real, metrics and steps."""
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
     yield from map(page.lead, run.job_summary.splitlines())
@@ -204,7 +207,7 @@ def _steps(run: ShownRun) -> str:
 
 
 def provenance(result: ShownRun | AnySweep) -> Iterator[str]:
-    """Code, configuration and seeds that made the figures, and whether all cells agree on them."""
+    """Yield an HTML section on the code, config and seeds behind a result, flagging mixed code versions."""
     runs = [result] if isinstance(result, ShownRun) else result.runs({})
     rows: dict[str, list[str] | str] = {}
     if isinstance(result, ShownSweep):
