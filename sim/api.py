@@ -120,17 +120,33 @@ def run(
     fresh: bool = False,
     training: Policy | None = None,
 ) -> RunResult:
-    """Simulate one experiment and return its tables, figures and plots.
+    """Simulate one job, and return its metrics, tables and plots.
 
-    experiment: path of a YAML file, name of an example, or the experiment itself as a mapping. policy, admission,
-    planner, training: the router and the policies of these roles, in place of the experiment's. config: the router's
-    settings, or those of the only policy given, as a mapping or an instance of its config class. set: key path ->
-    value, as `--set`. out: run directory to make. fresh: replace a run that is there. record: `summary` keeps only
-    metrics.
+    A run that reaches the time limit `sim.max_sim_s` is returned with a warning.
 
-    Raises UserError for what a person can mend, a run that stalls or drops everything included; PolicyError,
-    with what was raised as its cause, for a policy that fails; `out` then has the record up to there. A run that was
-    cut off at `sim.max_sim_s` is returned with a warning.
+    Args:
+        experiment: The job, as the path of a YAML file, the name of an example, or a mapping.
+        policy: A router that replaces the job's own. Give a class, a built-in name, `"file.py:Class"`, or a
+            pair of one of these and its settings.
+        config: The settings of the router, or of the only policy given, as a mapping or a config instance.
+        set: Config overrides by dotted key, like `--set`.
+        seed: The random seed. The default is the job's.
+        out: The folder for the run record. By default, a temporary folder lasts as long as the result.
+        record: `"full"` keeps all events, and `"summary"` only the metrics.
+        admission: An admission policy that replaces the job's own.
+        planner: A planner that replaces the job's own.
+        fresh: Whether to replace a run that is already in `out`.
+        training: A training policy that replaces the job's own.
+
+    Raises:
+        UserError: If the input is invalid, or if the run stalls or drops every trajectory.
+        PolicyError: If a policy fails. The policy's exception is the cause, and `out` has the record so far.
+
+    Examples:
+        >>> import sim
+        >>> result = sim.run("tutorial", set={"total_steps": 2})
+        >>> print(result)
+        2 train steps take ...
     """
     check_level(record)
     job = given_job(experiment, policy, config, set, seed, admission, planner, training)
@@ -183,24 +199,44 @@ def sweep(
     backend: BackendName = "local",
     wait: bool = True,
 ) -> SweepJob:
-    """Simulate a grid and return its comparison.
+    """Simulate several variants of a job over several seeds, and return their comparison.
 
-    policies, admissions, planners, trainings: policies of each role, as lists or mappings by name. They become the
-    axes `policy`, `admission`, `planner` and `training`. None among planners means no planner. The others are
-    compared with the first entry of the first of these axes, unless `baseline` is or names another. The experiment's
-    other axes stay. seeds: a number or a list. In an `out` that holds a sweep, only the cells whose job, policy code
-    or seed is new are simulated, and all others are kept. fresh: delete them first. allow_code_change: also use
-    cells that another version of Libra or of a policy made.
+    Each simulation of one variant and seed is a *cell*. If `out` already holds a sweep, its cells are kept,
+    and only those with a new job, policy code or seed are simulated. Failed cells are listed in
+    `SweepResult.failed`, and cells that reach `sim.max_sim_s` get the status `time_limit`. Both cause a
+    warning.
 
-    If the experiment is the result of `search`, each of these axes begins with `winner`, which keeps its policy.
+    Args:
+        experiment: The job, as in `run`. The axes of its `sweep` block stay. If it is the result of `search`,
+            each axis of policies starts with `winner`, which keeps the winner's policy.
+        policies: The routers to compare, as a list or a mapping by name. They form the axis `policy`.
+        seeds: The number of seeds, or a list of them.
+        baseline: The policy to compare the others with. The default is the first one given.
+        metric: The metric to compare. `libra list metrics` has the names.
+        set: Config overrides by dotted key, like `--set`.
+        out: The sweep's folder. On a cluster it must be shared, and is `runs/NAME` by default.
+        record: `"full"` keeps all events, and `"summary"` only the metrics.
+        jobs: The number of parallel simulations. The default is 1 locally, 100 on Slurm, and one per core on
+            Ray.
+        allow_code_change: Whether to reuse cells that another version of Libra or of a policy simulated.
+        admissions: The admission policies to compare, as the axis `admission`.
+        planners: The planners to compare, as the axis `planner`. None stands for no planner.
+        fresh: Whether to delete the cells in `out` first.
+        trainings: The training policies to compare, as the axis `training`.
+        backend: `"local"`, `"slurm"`, `"ray"`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}`
+            or `{"kind": "ray", "address": "head:6379"}`.
+        wait: With False, return as soon as Slurm has queued the job. An interrupt also leaves a Slurm job
+            running.
 
-    backend: `local`, `slurm`, `ray`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}` or `{"kind": "ray",
-    "address": "head:6379"}`. On a cluster, `out` must be shared, and is `runs/NAME` by default. jobs: cells at a
-    time; by default 1 locally, 100 on Slurm, and one for each core on Ray. wait: with False, return as soon as Slurm
-    has queued the job. An interrupt leaves a Slurm job running.
+    Raises:
+        UserError: If the input is invalid, or if every cell fails.
 
-    Cells that fail are listed in `SweepResult.failed`, with a warning. There is one for cells that were cut off at
-    `sim.max_sim_s`, whose status is `time_limit`. UserError if every cell fails.
+    Examples:
+        >>> import sim
+        >>> routers = ["least_connections", "cmlfq_cost"]
+        >>> result = sim.sweep("reasoning", routers, seeds=2, set={"total_steps": 1})
+        >>> print(result)
+        reasoning: trained output rate [tokens/s], mean over 2 seeds...
     """
     check_level(record)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
@@ -279,14 +315,44 @@ def search(
     allow_other_data: bool = False,
     choices: bool = True,
 ) -> SearchResult:
-    """Find the fastest setup of an experiment and the choices beside it, print them, and write their files.
+    """Find a job's fastest setup, print it with its alternatives, and write each as a job file.
 
-    The experiment, the policies, `config`, `set` and `seed` are those of `run`, and `jobs`, `backend`, `fresh` and
-    `allow_code_change` those of `sweep`. Every setup has the policies that are given here; a planner also keeps
-    `colocate` as it is. out: by default `runs/NAME-search`. choices: also search with work ahead, fewer GPUs
-    and more slots. The others are the options of `python -m sim search`.
+    The search runs its rounds from this process, so an interrupt cancels them. The same call resumes it.
 
-    It drives its rounds from this process, so an interrupt cancels them, and the same call resumes. Raises UserError.
+    Args:
+        experiment: The job, as in `run`.
+        policy: A router that every setup uses, as in `run`.
+        config: The policy's settings, as in `run`.
+        set: Config overrides by dotted key, like `--set`.
+        seed: The first random seed. The default is the job's.
+        out: The search's folder, which gets `best.yaml`. The default is `runs/NAME-search`.
+        admission: An admission policy that every setup uses.
+        planner: A planner that every setup uses. With a planner, `colocate` is not varied.
+        training: A training policy that every setup uses.
+        candidates: The number of setups in the first round. Fewer make the search faster.
+        steps: The number of train steps in the longest simulations.
+        seeds: The number of new seeds on which the winner is confirmed.
+        keep: The aspects that must stay as the job has them, such as `"concurrency"`. `libra search --help`
+            lists them.
+        static: Whether to vary only the placement, TP size, concurrency and sync mode.
+        fp8: Whether to try FP8 rollouts too, which change what is sampled.
+        jobs: The number of parallel simulations, as in `sweep`.
+        backend: Where the simulations run, as in `sweep`.
+        fresh: Whether to replace a search that is already in `out`.
+        allow_code_change: Whether to resume a search that another version of Libra or of a policy began.
+        allow_other_data: Whether a setup may win by training on shorter samples, or by discarding more
+            prompts.
+        choices: Whether to also find the best setups with more staleness, fewer GPUs and more sandboxes.
+
+    Raises:
+        UserError: If the input is invalid.
+
+    Examples:
+        >>> import sim
+        >>> found = sim.search("tutorial", candidates=2, steps=1, seeds=2, choices=False)
+        winner: ...
+        >>> found.job.name
+        'best.yaml'
     """
     chosen = chosen_backend(backend, _BACKENDS)
     jobs = _num_jobs(jobs, chosen)
@@ -334,15 +400,27 @@ def compare(
     *others: GivenRun,
     baseline: str | RecordedRun | None = None,
 ) -> Comparison:
-    """Figures of several runs side by side: a row a metric, a column a run, and its difference in percent.
+    """Return the metrics of several runs side by side, with their differences from a baseline in percent.
 
-    Give `{name: run}`, or the runs in a list or one after another, which are then called a, b, c, ... A run is a
-    result or its folder. The first run is the baseline unless another is named. Differences from a baseline of 0
-    are nan. Runs of one seed each say nothing about how sure a difference is; `sim.sweep` over several seeds does.
-    Real runs count by their last attempt, with a warning if they were resumed.
+    The table has a row for each metric, starting with step time and throughput. Printing it shows only the
+    first rows, the difference and its cause. A difference from a baseline of 0 is nan. Runs that differ in
+    setup, length or data cause a warning. Single runs do not show how certain a difference is, so use `sweep`
+    over several seeds for that.
 
-    The frame begins with step time and throughput, and prints only its leading rows, the difference and its cause.
-    Runs that differ in setup, length or data get a warning.
+    Args:
+        first: A mapping of names to runs, a list of runs, or the first run. A run is a result or its folder.
+            Unnamed runs are called a, b, c and so on. A real run counts by its last attempt, with a warning
+            if it was resumed.
+        others: Further runs.
+        baseline: The run to compare the others with, or its name. The default is the first.
+
+    Examples:
+        >>> import sim
+        >>> on_policy = sim.run("tutorial", set={"total_steps": 2})
+        >>> stale = sim.run("tutorial", set={"total_steps": 2, "max_head_offpolicyness": 1})
+        >>> table = sim.compare({"on-policy": on_policy, "stale": stale})
+        >>> bool(table.loc["step_s", "stale"] < table.loc["step_s", "on-policy"])
+        True
     """
     results = named_runs(first, others)
     base = next(iter(results)) if baseline is None else baseline_run(baseline, results)

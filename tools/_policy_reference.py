@@ -1,10 +1,12 @@
 """Writes the tables of events, actions and views in docs/reference/interface.md, from their docstrings."""
 
 import ast
+import re
 
 from libra.core.events import LAYOUT
 
 MARK = "<!-- The rest is written by `python -m tools.api` from docstrings. Do not edit. -->\n"
+_ENTRY = re.compile(r"^    (\w+(?:, \w+)*):", re.MULTILINE)
 _EVENTS = "`closes` is the number of the action that an event ends, and `view.closed` is that action."
 _ACTIONS = (
     "`reason` is free text for the record. An action that starts work ends with an event, or `ActionFailed`.\n"
@@ -13,7 +15,10 @@ _ACTIONS = (
 
 
 def _meaning(node: ast.ClassDef | ast.FunctionDef) -> str:
-    return " ".join((ast.get_docstring(node) or "").partition("\n\n")[0].split())
+    """Return the docstring on one line, in which each entry of a section such as `Attributes:` is a sentence."""
+    text = re.sub(r"^\w+:\n", "", ast.get_docstring(node) or "", flags=re.MULTILINE)
+    text = _ENTRY.sub(lambda entry: f"`{entry[1].replace(', ', '`, `')}`:", text)
+    return " ".join(text.split()).replace("|", "\\|")
 
 
 def _fields(node: ast.ClassDef) -> str:

@@ -1,140 +1,104 @@
-"""Write the API page and the stub from `libra.api.PUBLIC`, and the end of interface.md: `python -m tools.api`.
+"""Write the API page, the stub of `libra.api` and the end of interface.md: `python -m tools.api`.
 
-Signatures are read from the source, so the page does not depend on the Python version or on a compiled build.
+griffe2md renders each name of `libra.api.PUBLIC` from its docstring. The page is committed as plain Markdown, so
+it reads the same in the repository and on the site.
 """
 
 import ast
 import re
-import textwrap
-from collections.abc import Iterator, Mapping
 from functools import cache
-from pathlib import Path
+from importlib import import_module
+from typing import Any, Final, cast
+
+import griffe
+import griffe2md
 
 from libra.api import PUBLIC
 from tools._api_stub import stub
+from tools._definitions import ROOT, definitions
 from tools._policy_reference import MARK, reference
 
-ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs" / "reference" / "api.md"
 STUB = ROOT / "libra" / "api" / "__init__.pyi"
 POLICIES_PAGE = ROOT / "docs" / "reference" / "interface.md"
-_IN_POLICIES = {"libra.core.events": "events", "libra.core.actions": "actions", "libra.core.views": "views"}
-"""Modules that docs/reference/interface.md describes, with the anchor there."""
-_WORKLOADS = {
-    "PresetWorkload": "preset",
-    "TurnTableWorkload": "turns",
-    "RequestTraceWorkload": "requests",
-    "RunWorkload": "run",
+_IN_INTERFACE: Final = {
+    "libra.core.events": "events",
+    "libra.core.actions": "actions",
+    "libra.core.views": "views",
 }
-"""Classes whose fields docs/reference/configuration.md lists, with their `kind` there."""
-_LAMBDA_OR_COMMA = re.compile(r"(lambda [^:]*:)|, (?=\*|\w+:)")
-"""The parameters of a lambda, which stay on their line, or the comma before a parameter of the signature."""
-_INTRO = """\
+"""The modules whose classes interface.md describes, with the anchor of each."""
+_OPTIONS: Final[dict[str, Any]] = {
+    "heading_level": 3,
+    "line_length": 100,
+    "members_order": "source",
+    "show_bases": False,
+    "show_if_no_docstring": False,
+    "show_object_full_path": False,
+    "show_root_full_path": False,
+    "show_root_members_full_path": False,
+    "show_signature_annotations": True,
+    "summary": False,
+}
+_CROSS_REFERENCE: Final = re.compile(r"\[([^][]+)\]\(#[^)]*\)")
+"""A link from a type or an attribute to its definition. Most of those definitions are not on the page."""
+_INTRO: Final = """\
 # Python API
 
-<!-- Written by `python -m tools.api` from libra/api. Do not edit. -->
+<!-- Written by `python -m tools.api` from libra/api and the docstrings. Do not edit. -->
 
 These names are the interface for scripts and plug-ins, and [stay compatible](upgrading.md#what-stays-compatible).
-`help()` on a name shows its documentation, and the configuration reference has [the keys](configuration.md).
+Most scripts need only [`sim.run`](#simrun), [`sim.sweep`](#simsweep), [`sim.search`](#simsearch) and
+[`executor.run`](#executorrun). A policy builds on [`Placement`](#libraapiplacement),
+[`Admission`](#libraapiadmission) or [`TrainLoop`](#libraapitrainloop).
 
-```python
-import sim                                            # sim.run, sim.sweep, sim.compare
-from libra.api import Placement, SubmitTurn           # every libra name below, with its types
-```
-
-vLLM loads two plug-ins by path: `executor.engines.vllm_plugins.worker_extension.WorkerExtension` and
+Each heading is the path under which to import the name. [The configuration reference](configuration.md) has the
+keys of a job. vLLM loads two plug-ins by path: `executor.engines.vllm_plugins.worker_extension.WorkerExtension` and
 `executor.engines.vllm_plugins.kv_connector`.
 """
 
 
-def members(body: list[ast.stmt]) -> dict[str, ast.stmt]:
-    """Return the public definitions of a module or class by name, in order."""
-    found: dict[str, ast.stmt] = {}
-    for node in body:
-        match node:
-            case (
-                ast.ClassDef(name=name)
-                | ast.FunctionDef(name=name)
-                | ast.AsyncFunctionDef(name=name)
-                | ast.AnnAssign(target=ast.Name(id=name))
-                | ast.Assign(targets=[ast.Name(id=name)])
-            ) if not name.startswith("_") or name in ("__init__", "__call__"):
-                found[name] = node
-    return found
-
-
-def _file_of(module: str) -> str:
-    path = module.replace(".", "/")
-    return f"{path}/__init__.py" if (ROOT / path).is_dir() else f"{path}.py"
-
-
 @cache
-def definitions(module: str) -> dict[str, ast.stmt]:
-    """Return the public definitions of one of the project's modules, and those that it exports from private ones."""
-    body = ast.parse((ROOT / _file_of(module)).read_bytes()).body
-    body += [each for node in body if isinstance(node, ast.If) for each in node.body]  # lazy imports
-    exported = {
-        alias.name: definitions(node.module)[alias.name]
-        for node in body
-        if isinstance(node, ast.ImportFrom) and node.module and "._" in node.module
-        for alias in node.names
-        if alias.asname == alias.name and alias.name in definitions(node.module)
-    }
-    imported = {
-        alias.name: node.module or ""
-        for node in body
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-    }
-    own = {name: _with_private_base(node, imported) for name, node in members(body).items()}
-    return exported | own
+def _modules() -> griffe.ModulesCollection:
+    """Parse the three packages. Nothing is imported, so the page does not depend on what is installed."""
+    loader = griffe.GriffeLoader(
+        search_paths=[ROOT],
+        docstring_parser="google",
+        docstring_options={"warnings": False},
+        allow_inspection=False,
+    )
+    for package in ("libra", "sim", "executor"):
+        loader.load(package)
+    return loader.modules_collection
 
 
-def _with_private_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
-    """Return a result's class with the members of its private base. imported: the module of each name."""
-    if not (isinstance(node, ast.ClassDef) and len(node.bases) == 1):
-        return node
-    name, _, argument = ast.unparse(node.bases[0]).removesuffix("]").partition("[")
-    if not imported.get(name, "").startswith("sim.results._"):
-        return node
-    source = re.sub(r"\b\w*RunT\b", argument, ast.unparse(definitions(imported[name])[name]))
-    whole = ast.parse(source).body[0]
-    assert isinstance(whole, ast.ClassDef)
-    whole.name, whole.body = node.name, [*whole.body, *node.body]
-    whole.bases = [each for each in whole.bases if not ast.unparse(each).startswith(("ABC", "Generic"))]
-    return whole
+def documented(module: str, name: str) -> griffe.Object:
+    """Return the definition of a declared name, following any re-exports."""
+    found = _modules()[f"{module}.{name}"]
+    return found.final_target if found.is_alias else found
 
 
-def _is_shown(decorator: ast.expr) -> bool:
-    """How a call words its errors or styles its plots is no part of its signature."""
-    return ast.unparse(decorator) not in ("worded_for_python()", "explains_keywords", "house_style")
+def _import_path(module: str, name: str) -> str:
+    """Return the shortest path under which users can import a declared name."""
+    if module.startswith("libra."):
+        return f"libra.api.{name}"
+    package = module.partition(".")[0]
+    return f"{package}.{name}" if name in import_module(package).__all__ else f"{module}.{name}"
 
 
-def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
-    if name in _WORKLOADS:
-        yield f"class {name}: ...  # Its fields are the keys of `workload` with `kind: {_WORKLOADS[name]}`."
-    elif isinstance(node, ast.ClassDef):
-        bases = ", ".join(map(ast.unparse, node.bases))
-        own = members(node.body)
-        yield f"class {name}{f'({bases})' if bases else ''}:{'' if own else ' ...'}"
-        for member, child in own.items():
-            yield from _stub(member, child, "    ")
-        yield ""
-    elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        returns = ast.unparse(node.returns) if node.returns else "None"
-        if any(ast.unparse(each).endswith("property") for each in node.decorator_list):
-            yield f"{indent}{name}: {returns}  # property"
-        else:
-            yield from (f"{indent}@{ast.unparse(each)}" for each in node.decorator_list if _is_shown(each))
-            keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
-            arguments = ast.unparse(node.args).replace("=", " = ")
-            if len(indent + name + arguments + returns) > 90:
-                each_on_a_line = _LAMBDA_OR_COMMA.sub(lambda found: found[1] or ",\n", arguments)
-                arguments = f"\n{textwrap.indent(each_on_a_line, indent + '    ')},\n{indent}"
-            yield f"{indent}{keyword} {name}({arguments}) -> {returns}: ..."
-    else:
-        line = indent + ast.unparse(node)
-        yield line if indent or len(line) <= 116 else f"{name} = ..."
+def _rendered(module: str, name: str) -> str:
+    found = documented(module, name)
+    _, _, body = griffe2md.render_object_docs(found, cast(Any, _OPTIONS), format_md=True).partition("\n")
+    head, heading, members = _CROSS_REFERENCE.sub(r"\1", body.strip()).partition("\n#### ")
+    # griffe2md omits members without a docstring, such as an enum's values or a named tuple's fields.
+    unmentioned = [
+        f"`{each}`"
+        for each in found.all_members
+        if not each.startswith("_") and not re.search(rf"\b{each}\b", head) and f"#### `{each}`" not in body
+    ]
+    if found.is_class and unmentioned:
+        head = f"{head.rstrip()}\n\n**Members:** {', '.join(unmentioned)}\n"
+    body = f"{head}{heading}{members}".strip()
+    return f"### `{_import_path(module, name)}`\n\n{body}\n"
 
 
 def page() -> str:
@@ -142,14 +106,14 @@ def page() -> str:
     parts = [_INTRO]
     for topic, modules in PUBLIC.items():
         parts.append(f"## {topic}\n")
-        for module, names in modules.items():
-            stubs = "\n".join(
-                line for name in names.split() for line in _stub(name, definitions(module)[name])
-            )
-            text = f"```python\n{stubs.strip()}\n```"
-            if module in _IN_POLICIES:
-                text = f"See [{_IN_POLICIES[module]}](interface.md#{_IN_POLICIES[module]})."
-            parts.append(f"### [`{module}`](../../{_file_of(module)})\n\n{text}\n")
+        if links := [f"[{each}](interface.md#{each})" for each in map(_IN_INTERFACE.get, modules) if each]:
+            parts.append(f"The policy interface describes the {', '.join(links[:-1])} and {links[-1]}.\n")
+        parts += [
+            _rendered(module, name)
+            for module, names in modules.items()
+            for name in names.split()
+            if not (module in _IN_INTERFACE and documented(module, name).is_class)
+        ]
     return "\n".join(parts)
 
 
@@ -158,7 +122,7 @@ def policies_page() -> str:
     written, mark, _ = POLICIES_PAGE.read_text(encoding="utf-8").partition(MARK)
     classes = [
         [node for node in definitions(module).values() if isinstance(node, ast.ClassDef)]
-        for module in _IN_POLICIES
+        for module in _IN_INTERFACE
     ]
     return written + mark + reference(*classes)
 

@@ -73,16 +73,35 @@ def run(
     backend: BackendName = "local",
     wait: bool = True,
 ) -> TrainedRun:
-    """Run an experiment on real engines, or resume the run in `out`, or return it if it is finished.
+    """Train a job on real engines, or resume the run in `out`. A finished run is simply returned.
 
-    The experiment, the policies, `config`, `set` and `seed` are those of `sim.run`. out: by default
-    `runs/NAME-real`. The job's files are written to `<out>.job`. fresh: first delete the run in `out`.
-    backend: `local`, `slurm`, or `{"kind": "slurm", "partition": ...}` with keys of the experiment's `slurm:` block.
-    wait: with False, return as soon as Slurm has queued the job.
+    An interrupt stops a local run after its current step, with a checkpoint, and a second interrupt stops it
+    immediately. KeyboardInterrupt is then raised. A Slurm job keeps running. A run that was stopped from
+    elsewhere, or at its time limit, is returned with a `ResultWarning`.
 
-    An interrupt stops a local run after its current step, with a checkpoint, and a second one stops it at once;
-    then KeyboardInterrupt is raised. A Slurm job continues. Raises UserError, also if the run fails or is killed.
-    A run that was stopped from elsewhere, or at its time limit, is returned with a ResultWarning.
+    Args:
+        experiment: The job, as the path of a YAML file, the name of an example, or a mapping.
+        policy: A router, as in `sim.run`.
+        config: The policy's settings, as in `sim.run`.
+        set: Config overrides by dotted key, like `--set`.
+        seed: The random seed. The default is the job's.
+        out: The run's folder, by default `runs/NAME-real`. The job's files are written to `<out>.job`.
+        admission: An admission policy that replaces the job's own.
+        planner: A planner that replaces the job's own.
+        training: A training policy that replaces the job's own.
+        fresh: Whether to delete the run in `out` first.
+        backend: `"local"`, `"slurm"`, or a mapping such as `{"kind": "slurm", "partition": "gpu"}` with keys
+            of the job's `slurm` block.
+        wait: With False, return as soon as Slurm has queued the job.
+
+    Raises:
+        UserError: If the input is invalid, or if the run fails or is killed.
+
+    Examples:
+        >>> import executor
+        >>> trained = executor.run("train/lookup_cpu", "round_robin", set={"total_steps": 1})
+        >>> len(trained.steps)
+        1
     """
     _check_types(out, set, fresh, wait)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)

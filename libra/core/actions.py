@@ -371,6 +371,7 @@ Action: TypeAlias = (
     | SkipGroup
     | RequeueGroup
 )
+"""Any action that a policy can return."""
 
 CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     FetchPrompts: (PromptsFetched, ActionFailed),

@@ -511,3 +511,4 @@ Event: TypeAlias = (
     | PlanReady | TrainerResized | TimerFired | ActionFailed | RunStarted | RunEnding | GradientsAccumulated
     | EnvironmentPrepared | TrajectoryScored | TrajectoriesDropped | TurnPlaced
 )  # fmt: skip
+"""Any event that a policy can receive."""

@@ -8,13 +8,21 @@ from enum import StrEnum
 from typing import Final, NewType
 
 TrajectoryId = NewType("TrajectoryId", int)
+"""The ID of a trajectory, which is one sampled episode of a prompt."""
 GroupId = NewType("GroupId", int)
+"""The ID of a group, which holds the trajectories of one prompt that GRPO compares."""
 PromptId = NewType("PromptId", int)
+"""The ID of a prompt, which stays the same across epochs."""
 ReplicaId = NewType("ReplicaId", int)
+"""The ID of a rollout replica, which is one inference engine."""
 NodeId = NewType("NodeId", int)
+"""The index of a node in the cluster."""
 EventSeq = NewType("EventSeq", int)
+"""The sequence number of an event within a run."""
 ActionId = NewType("ActionId", int)
+"""The sequence number of an action within a run. The event that completes the action refers to it."""
 WeightVersion = NewType("WeightVersion", int)
+"""The version of the model's weights, which counts the finished train steps."""
 
 NO_REPLICA: Final = ReplicaId(-1)
 """The `replica_id` of a trajectory that is not assigned to a replica, because it has not been served yet, its

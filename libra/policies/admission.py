@@ -212,7 +212,19 @@ def _frees_slot(event: ev.Event, view: ClusterView) -> bool:
 class Admission:
     """Starts as many trajectories as the concurrency and staleness limits allow.
 
-    A subclass may override `order`.
+    A subclass may override `order` to choose which trajectories start first.
+
+    Args:
+        config: The limits, which Libra fills in from the job.
+        rng: The policy's own random generator.
+
+    Examples:
+        >>> import sim
+        >>> from libra.api import Admission
+        >>> class LongestPromptFirst(Admission):
+        ...     def order(self, view, num_groups):
+        ...         return sorted(view.backlog.values(), key=lambda each: -each.prompt_tokens)
+        >>> result = sim.run("reasoning", admission=LongestPromptFirst, set={"total_steps": 1})
     """
 
     ignores = frozenset({ev.TurnFinished, ev.TrajectoryStarted})

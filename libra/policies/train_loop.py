@@ -128,7 +128,20 @@ class TrainLoopConfig:
 
 
 class TrainLoop:
-    """Starts train steps and weight syncs. A subclass may override any of its public methods."""
+    """Starts train steps and weight syncs. A subclass may override any of its public methods.
+
+    Args:
+        config: The batch size, staleness bound and other settings, which Libra fills in from the job.
+        rng: The policy's own random generator.
+
+    Examples:
+        >>> import sim
+        >>> from libra.api import TrainLoop
+        >>> class SortedBatch(TrainLoop):
+        ...     def choose_batch(self, view):
+        ...         return sorted(super().choose_batch(view), key=lambda group: group.group_id)
+        >>> result = sim.run("reasoning", training=SortedBatch, set={"total_steps": 1})
+    """
 
     ignores: frozenset[type] = frozenset({ev.TurnFinished, ev.TrajectoryArrived, ev.TrajectoryStarted})
 

@@ -75,7 +75,26 @@ def check(
     planner: Policy | None = None,
     training: Policy | None = None,
 ) -> CheckedJob:
-    """Return the job that `run` would simulate with these arguments, and simulate nothing. Raises UserError."""
+    """Validate a job and return it as `run` would simulate it, without simulating anything.
+
+    Args:
+        experiment: The job, as the path of a YAML file, the name of an example, or a mapping.
+        policy: A router, as in `run`.
+        config: The policy's settings, as in `run`.
+        set: Config overrides by dotted key, like `--set`.
+        seed: The random seed. The default is the job's.
+        admission: An admission policy that replaces the job's own.
+        planner: A planner that replaces the job's own.
+        training: A training policy that replaces the job's own.
+
+    Raises:
+        UserError: If the job is invalid.
+
+    Examples:
+        >>> import sim
+        >>> print(sim.check("tutorial", set={"batch_size": 128}).job_summary)
+        job: batch 128, groups of 8, staleness bound 0...
+    """
     return CheckedJob(given_job(experiment, policy, config, set, seed, admission, planner, training))
 
 

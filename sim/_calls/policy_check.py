@@ -81,13 +81,26 @@ def check_policy(
     experiment: Experiment | None = None,
     set: Mapping[str, Any] | None = None,
 ) -> None:
-    """Test a policy in small simulated runs: twice alike, with lost replicas and failed turns, replayed and resumed.
+    """Test a policy in small simulations, for determinism, lost replicas, failed turns, replay and resuming.
 
-    policy: as in `sim.run`, but of any role, which follows from its base class or its actions. admission, planner,
-    training: policies in that role. experiment: in place of the small one that is built in. set: key path -> value.
+    It warns about a class without `state_dict`, and about an admission policy that fails only with
+    `start_ahead`.
 
-    Raises PolicyError for the first fault, with the folder of that run's record. Warns of a class without
-    `state_dict`, and of an admission policy that fails only with `start_ahead`.
+    Args:
+        policy: A policy of any role, in any form that `run` takes. Its role is inferred from its base class
+            or its actions.
+        admission: An admission policy.
+        planner: A planner.
+        training: A training policy.
+        experiment: The job to test on. The default is a small built-in job.
+        set: Config overrides by dotted key, like `--set`.
+
+    Raises:
+        PolicyError: For the first failure. The message names the folder with that run's record.
+
+    Examples:
+        >>> import sim
+        >>> sim.check_policy("round_robin")
     """
     roles: dict[Role, Policy | None] = {"admission": admission, "planning": planner, "training": training}
     if policy is not None:

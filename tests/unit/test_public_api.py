@@ -18,7 +18,8 @@ import executor
 import sim
 from libra import api
 from tests.fixtures.write_signatures import declared_signatures
-from tools.api import PAGE, POLICIES_PAGE, ROOT, STUB, members, page, policies_page, stub
+from tools._definitions import members
+from tools.api import PAGE, POLICIES_PAGE, ROOT, STUB, documented, page, policies_page, stub
 
 DECLARED = [
     (module, name) for topic in api.PUBLIC.values() for module in topic for name in topic[module].split()
@@ -39,6 +40,10 @@ def test_the_reference_page_is_a_snapshot_of_todays_api():
     assert PAGE.read_text() == page(), "the public API changed; if that is intended, run: python -m tools.api"
     assert STUB.read_text() == stub(), "the public API changed; run: python -m tools.api"
     assert POLICIES_PAGE.read_text() == policies_page(), "a docstring changed; run: python -m tools.api"
+
+
+def test_every_declared_name_has_a_description():
+    assert [name for module, name in DECLARED if not documented(module, name).docstring] == []
 
 
 @pytest.mark.parametrize(

@@ -215,6 +215,7 @@ async def _in_time(score: Callable[[], Awaitable[float]], time_limit_s: float) -
 
 
 StepOutcome: TypeAlias = ToolCall | End
+"""The result of one step of an episode: a tool call to make, or the end of the episode."""
 
 
 class EnvironmentEpisode(Protocol):

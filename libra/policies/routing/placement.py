@@ -79,6 +79,25 @@ class Placement:
         rank: Returns a turn's priority, lowest first. The default is first come, first served.
         max_tokens: The token limit of each `SubmitTurn`, or 0 for none. `choose` is called again for the rest
             of a longer turn.
+
+    Examples:
+        >>> from dataclasses import dataclass
+        >>> import sim
+        >>> from libra.api import Placement
+        >>> @dataclass(frozen=True)
+        ... class Config:
+        ...     chunk_tokens: int = 4096
+        >>> class LeastBusy:
+        ...     def __init__(self, config: Config, rng):
+        ...         self.placement = Placement(self.choose, max_tokens=config.chunk_tokens)
+        ...
+        ...     def on_event(self, now, event, view):
+        ...         return self.placement.on_event(event, view)
+        ...
+        ...     def choose(self, trajectory, view):
+        ...         least = view.least_turns()
+        ...         return least and (least[0], "fewest requests")
+        >>> result = sim.run("reasoning", LeastBusy, set={"total_steps": 1})
     """
 
     __slots__ = ("_choose", "_max_tokens", "_rank", "_waiting")

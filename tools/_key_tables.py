@@ -1,0 +1,61 @@
+"""Two tables that are taken from the rows of the key reference: the common keys, and those for old releases."""
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from tools.config_tables import table
+
+_COMMON: Final = """
+    name hardware_config cluster.num_nodes cluster.gpus_per_node model_arch_config executor.model_path
+    workload.path workload.preset workload.environment workload.simulated
+    total_steps batch_size n_samples max_head_offpolicyness max_concurrent_rollouts
+    colocate train_gpus stream_training start_ahead.enabled
+    heterogeneous_rollout.instances[].tp heterogeneous_rollout.instances[].count
+    heterogeneous_rollout.max_model_len heterogeneous_rollout.gpu_memory_utilization
+    executor.sampling.max_new_tokens executor.sampling.temperature executor.weight_sync.mode
+    executor.trainer.optimizer.lr trainer.lora.rank seed slurm.partition slurm.time
+"""
+_FOR_OLD_RELEASES: Final = """
+    streaming_rule tidy details recorded_usage counts_all_work slow_kernels network_latency full_b200_bandwidth
+    weighted_attention fitted_to_ranks
+"""
+"""The last part of each key whose only use is to reproduce an earlier release."""
+_HEADS: Final = ("key", "type", "default", "meaning")
+_HEADING: Final = re.compile(r"## (?:`([^`]+)`|Top level)")
+_ROW: Final = re.compile(r"\| `(\w+)` \| (.*) \|")
+
+
+def _rows(lines: Iterable[str]) -> dict[str, list[str]]:
+    """Return the type, default and meaning of each key, by its dotted path. The first row of a path counts."""
+    rows: dict[str, list[str]] = {}
+    section = ""
+    for line in lines:
+        if heading := _HEADING.match(line):
+            section = heading[1] or ""
+        elif row := _ROW.fullmatch(line):
+            rows.setdefault(f"{section}.{row[1]}".lstrip("."), row[2].replace("\\|", "|").split(" | ", 2))
+    return rows
+
+
+def common_keys(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the section with the keys that most jobs need, given the lines of the whole key reference."""
+    rows = _rows(lines)
+    yield from ("## The keys that most jobs need", "")
+    yield from table(_HEADS, ((f"`{key}`", *rows[key]) for key in _COMMON.split()))
+
+
+def old_release_keys(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the table of the keys that only reproduce an earlier release."""
+    rows = _rows(lines)
+    keys = [
+        min((key for key in rows if key.rpartition(".")[2] == name), key=len)
+        for name in _FOR_OLD_RELEASES.split()
+    ]
+    yield from table(_HEADS, ((f"`{key}`", *rows[key]) for key in keys))
+
+
+def without_old_release_keys(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the lines of the key reference, except the rows of `old_release_keys`."""
+    names = _FOR_OLD_RELEASES.split()
+    return (line for line in lines if not ((row := _ROW.fullmatch(line)) and row[1] in names))
