@@ -1,1 +1,1 @@
-"""What a model is trained on: environments, data sets, rewards, tools and agents."""
+"""Training tasks: environments, datasets, rewards, tools and agents."""

@@ -1,8 +1,7 @@
-"""Episodes under way: the exact tokens of every trajectory, and what a turn may still generate.
+"""Token-level storage of in-flight episodes, shared by the trainer, engines and environment.
 
-Guarantees that a trajectory's context is the concatenation of token ids as they were sent to and came from the
-engines, never text that was tokenised again; and that for every generated token its log-probability and the weight
-version that generated it are kept beside it. Trainer, engines and environment all read and write trajectories here.
+A trajectory's context is the exact token ids sent to and received from the engines, never retokenized text.
+Each generated token is stored with its log-prob and weight version.
 """
 
 from collections import Counter
@@ -14,21 +13,25 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from libra.config._executor.sampling import SamplingConfig as SamplingConfig  # released under this module
+from libra.config._executor.sampling import SamplingConfig as SamplingConfig  # Re-exported for compatibility.
 from libra.core.ids import GroupId, TrajectoryId
 
 PROMPT_VERSION: Final = -1
-"""Stands in `versions` for a token that no policy generated."""
+"""The placeholder weight version of tokens that the model did not generate."""
 
 
 @dataclass(frozen=True, slots=True)
 class TurnPrompt:
-    """What an engine is asked for. seed: of this request's sampling. allowed_token_ids: None for all.
+    """A generation request for one turn: the context tokens and sampling parameters.
 
-    routed_experts_from: the first position whose routed experts are still unknown; None if they are not kept.
-    group_id, prompt_id: say whose outputs it may draft from. num_generated: the last of `token_ids` that are the turn
-    so far. is_quoted: given a whole turn that a stop string has ended, says whether the turn only quotes that string
-    and must continue.
+    Attributes:
+        allowed_token_ids: None allows all tokens.
+        routed_experts_from: The first position whose MoE routing is unknown, or None if routing is not
+            recorded.
+        group_id, prompt_id: Identify the outputs from which speculative decoding may draft.
+        num_generated: How many trailing `token_ids` this turn has already generated.
+        is_quoted: Given a turn that hit a stop string, returns whether the turn only quotes that string and
+            must continue.
     """
 
     token_ids: Sequence[int]
@@ -50,10 +53,13 @@ class TurnPrompt:
 
 @dataclass(frozen=True, slots=True)
 class TurnTokens:
-    """What an engine has generated: of a whole turn, or of the part before it was aborted or lost.
+    """An engine's output for a whole turn, or for the part before an abort or failure.
 
-    versions: weight version of each token, where the engine tells them, else the version that it served.
-    routed_experts: a row for each position from `TurnPrompt.routed_experts_from` on, where they arrived.
+    Attributes:
+        versions: Each token's weight version as reported by the engine, or else the version that it was
+            serving.
+        routed_experts: MoE routing, if returned, with one row per position from
+            `TurnPrompt.routed_experts_from`.
     """
 
     token_ids: Sequence[int]
@@ -64,7 +70,10 @@ class TurnTokens:
 
 @dataclass(slots=True, eq=False)
 class TokenSequence:
-    """One sequence for the trainer. Its lists are those of `Episode`, which shares the current sequence's."""
+    """One training sequence of an episode, with per-token fields as in `Episode`.
+
+    An `Episode` shares the list objects of its current sequence.
+    """
 
     tokens: list[int] = field(default_factory=list)
     generated: list[bool] = field(default_factory=list)
@@ -76,30 +85,40 @@ class TokenSequence:
 
 @dataclass(slots=True)
 class Episode:
-    """One trajectory. `state` is the environment's own; `turn_start` is where the turn under way begins.
+    """The tokens, environment state and outcome of one trajectory.
 
-    parsed_tools: those whose calls it takes from the engine's parser. finish_reasons: of each completed turn,
-    `stop` or `length`. turn_spans: where their outputs start and end in `tokens`. out_of_context: it ended because
-    a tool's result did not fit. error: why it ended without a reward; it is then not `finished`.
-    forced_tokens: the length that its next turn must have; 0 leaves it to the model.
-    routed_experts: consecutive blocks of rows, one row for each token from the first on.
+    An external agent that rewrites its history produces several sequences. The per-token lists then belong to
+    the current sequence.
 
-    An outside agent that rewrites its history has several sequences, and the lists of tokens are then those of the
-    current one. turn_sequences: that of each of its turns. max_turn_tokens, stop: what its current call asks for.
-    num_retries: its calls that repeated an earlier one and got that call's answer.
-    has_late_prompt: its first prompt was not known when it arrived.
-    turn_limits: the `max_turn_tokens` of each of an agent's turns.
-    limit: why it got `executor.limit_reward`, if it did: `context`, `tokens`, `calls`, `turns` or `tool_call`.
-    awaited: what its group's reward needs of it, until that is known. group_reward_s: how long that reward took.
-    waited_s: what its start, and later that reward, has waited for a slot besides.
-    logged, logged_columns: the metrics of its group and its own columns, which reward functions have logged.
-    ending: why it ended, as `libra.core._endings.Ending` names it. cut_off_by: the limit that cut off its last turn,
-    `tokens` or `context`; empty if that turn is whole, or is short on purpose.
-
-    after_action_tokens: the tokens that its turns generated after their actions, which are not trained on.
-    removed_tokens: by turn, those of them that are not in `tokens`. num_overruns: the turns that went on from their
-    action to a token limit. Their finish reason is still `stop`.
-    fault_kind: `_faults.kind_of` its `error`, if that came from `step`, a reward or an agent; otherwise empty.
+    Attributes:
+        state: The environment's own state.
+        turn_start: The index at which the current turn begins.
+        parsed_tools: The tools whose calls the engine's parser extracts.
+        finish_reasons: `stop` or `length` for each completed turn.
+        turn_spans: The start and end of each turn's output in `tokens`.
+        out_of_context: Whether a tool result overflowed the context and ended the episode.
+        error: Why the episode ended without a reward. `finished` is then false.
+        forced_tokens: The required length of the next turn, or 0 for none.
+        routed_experts: Consecutive blocks of MoE routing, with one row per token from the first.
+        turn_sequences: The sequence of each agent turn.
+        max_turn_tokens, stop: The parameters of the agent's current call.
+        num_retries: The number of repeated agent calls that reused an earlier response.
+        has_late_prompt: Whether the first prompt was unknown on arrival.
+        turn_limits: The `max_turn_tokens` of each agent turn.
+        limit: Why the episode got `executor.limit_reward`, if it did, such as `context`, `tokens`, `calls`,
+            `turns` or `tool_call`.
+        awaited: The inputs to a pending group reward.
+        group_reward_s: The time to compute the group reward.
+        logged, logged_columns: The group metrics and per-episode columns that reward functions logged.
+        ending: The end reason, from `libra.core._endings.Ending`.
+        cut_off_by: The limit that truncated the last turn, `tokens` or `context`. Empty if the turn is
+            complete or deliberately short.
+        waited_s: The additional queueing time of startup, and later of the group reward.
+        after_action_tokens: The number of tokens generated after actions, which are not trained on.
+        removed_tokens: How many of those were removed from `tokens`, by turn.
+        num_overruns: The number of turns that ran past their action into a token limit. Their finish reason
+            is still `stop`.
+        fault_kind: The `_faults.kind_of` category of an `error` from `step`, a reward or an agent.
     """
 
     trajectory_id: TrajectoryId
@@ -146,7 +165,7 @@ class Episode:
 
     @property
     def sequences(self) -> "Sequence[TokenSequence | Episode]":
-        """The sequences to train on, in the order in which they began."""
+        """The token sequences to train on, in order of creation."""
         return list(dict.fromkeys(self.turn_sequences)) or [self]
 
     @property
@@ -156,18 +175,18 @@ class Episode:
 
     @property
     def num_output_tokens(self) -> int:
-        """The number of tokens to train on, plus those that followed an action."""
+        """The number of generated tokens: those trained on, plus those discarded after an action."""
         return self.num_generated + self.after_action_tokens
 
     def begin_turn_in(self, sequence: TokenSequence | None) -> None:
-        """Make one of its sequences the current one for the next turn. None starts an empty sequence."""
+        """Make `sequence` the current token sequence for the next turn, or start an empty one if None."""
         current = sequence or TokenSequence()
         self.turn_sequences.append(current)
         self.tokens, self.generated, self.logprobs = current.tokens, current.generated, current.logprobs
         self.versions, self.routed_experts = current.versions, current.routed_experts
 
     def extend_prompt(self, token_ids: Sequence[int]) -> None:
-        """Append tokens that the environment wrote; a turn begins after them."""
+        """Append prompt or observation tokens, and start a new turn after them."""
         count = len(token_ids)
         self.tokens.extend(token_ids)
         self.generated.extend([False] * count)
@@ -185,7 +204,7 @@ class Episode:
             self.routed_experts.append(turn.routed_experts)
 
     def remove_after_action(self, count: int, *, is_cut_off: bool) -> None:
-        """Remove and count what follows the first `count` tokens of the current turn.
+        """Truncate the current turn to its first `count` tokens, and record how many were removed.
 
         Args:
             is_cut_off: Whether a token limit ended the turn.
@@ -196,13 +215,13 @@ class Episode:
         self.shorten_turn(count)
 
     def mask_after_action(self, count: int) -> None:
-        """Leave out of the loss what lies between the current turn's first `count` tokens and its last one."""
+        """Mask the current turn's tokens from the loss, except for the first `count` and the last token."""
         for position in range(self.turn_start + count, len(self.tokens) - 1):
             self.generated[position] = False
             self.after_action_tokens += 1
 
     def shorten_turn(self, count: int) -> None:
-        """Keep only the first `count` tokens of the turn under way, as if the engine had stopped there."""
+        """Truncate the current turn to `count` tokens, as if the engine had stopped there."""
         end = self.turn_start + count
         for values in (self.tokens, self.generated, self.logprobs, self.versions):
             del values[end:]
@@ -215,19 +234,19 @@ class Episode:
 
     @property
     def turn_tokens(self) -> list[int]:
-        """Tokens of the turn under way, all attempts."""
+        """The tokens generated so far in the current turn, across all attempts."""
         return self.tokens[self.turn_start :]
 
 
 def mean_parts(episodes: Sequence[Episode], attribute: str = "reward_parts") -> dict[str, float]:
-    """Return the mean of each part of the reward, or each `logged` metric, over the episodes that have it."""
+    """Return the mean of each reward component or `logged` metric, over the episodes that have it."""
     rows: list[Mapping[str, float]] = [getattr(episode, attribute) for episode in episodes]
     names = dict.fromkeys(name for row in rows for name in row)
     return {name: fmean(row[name] for row in rows if name in row) for name in names}
 
 
 def truncated_fraction(episodes: Sequence[Episode]) -> float:
-    """Return the fraction of turns that reached a token limit, before or after their action."""
+    """Return the fraction of turns that hit a token limit, even if their action was already complete."""
     reasons = [reason for episode in episodes for reason in episode.finish_reasons]
     return (reasons.count("length") + sum(episode.num_overruns for episode in episodes)) / max(
         1, len(reasons)
@@ -235,7 +254,7 @@ def truncated_fraction(episodes: Sequence[Episode]) -> float:
 
 
 class EpisodeStore:
-    """All live episodes, by trajectory id."""
+    """The episodes not yet trained on or dropped, by trajectory id."""
 
     def __init__(
         self,
@@ -264,12 +283,12 @@ class EpisodeStore:
         return self._episodes[trajectory_id]
 
     def add(self, episode: Episode) -> None:
-        """A trajectory has arrived."""
+        """Add a newly arrived episode."""
         self._episodes[episode.trajectory_id] = episode
         self._groups.setdefault(episode.group_id, set()).add(episode.trajectory_id)
 
     def remove(self, trajectory_id: TrajectoryId) -> Episode | None:
-        """It was trained on or given up. Returns it, None if it was gone."""
+        """Remove and return a trained or dropped episode, or return None if it is absent."""
         episode = self._episodes.pop(trajectory_id, None)
         if episode is not None:
             if episode.ending:
@@ -281,22 +300,22 @@ class EpisodeStore:
         return episode
 
     def take_endings(self) -> dict[str, int]:
-        """Count the endings of the episodes that were trained on or given up since the last call."""
+        """Return the counts, by end reason, of the episodes removed since the last call."""
         endings, self._endings = self._endings, Counter()
         return dict(endings)
 
     def group(self, group_id: GroupId) -> list[Episode]:
-        """Live members of a group, in order of their ids."""
+        """Return a group's remaining episodes, sorted by trajectory id."""
         return [self._episodes[member] for member in sorted(self._groups.get(group_id, ()))]
 
     def room_tokens(self, episode: Episode) -> int:
-        """Tokens that the turn under way may still generate: its own cap, and the end of the context."""
+        """Return how many more tokens the current turn may generate, given the turn and context limits."""
         limit = min(self.max_new_tokens, episode.max_turn_tokens or self.max_new_tokens)
         of_turn = (episode.forced_tokens or limit) - len(episode.turn_tokens)
         return min(of_turn, self.max_model_len - len(episode.tokens))
 
     def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
-        """What to ask of an engine for the trajectory's turn; a resumed turn goes on after its own tokens."""
+        """Build the generation request for a trajectory's turn. A resumed turn continues its partial output."""
         episode = self._episodes[trajectory_id]
         episode.num_attempts += 1
         entropy = (self._seed, int(trajectory_id), episode.turn, episode.num_attempts)

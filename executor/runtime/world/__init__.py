@@ -1,1 +1,1 @@
-"""The real world behind the ports: dataset, environments, trainer. The engines are `executor.engines`."""
+"""The real backend's dataset, environment and trainer adapters. Rollout is in `executor.engines`."""

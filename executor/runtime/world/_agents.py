@@ -1,4 +1,4 @@
-"""The environment port for outside agents: it reports each turn of a `Conversation` to the controller."""
+"""The environment adapter for external agents, which reports their turns to the controller."""
 
 from executor.engines._http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
@@ -15,19 +15,20 @@ from libra.core.ids import NextStep, ToolStatus, TrajectoryId
 
 
 class AgentPort(RealEnvironment):
-    """The environment port of a run whose environment is `Agent`."""
+    """The environment adapter for runs in which the user's external agent drives each episode."""
 
     def open(self, episode: Episode) -> None:
-        """Do nothing yet: a trajectory in the backlog has no process and no prompt."""
+        """Do nothing, because a queued trajectory has no agent process or prompt yet."""
 
     async def launch(self, episode: Episode) -> None:
-        """Start the agent, and wait for its first call."""
+        """Start the episode's agent and wait for its first model call."""
         agent, store = self._environment, self._store
         assert isinstance(agent, Agent)
         state = episode.state = Conversation(agent, self._tokens, store.max_model_len, store.temperature)
         state.session = await agent.start(episode.task, state.prepare, state.count)
         self._open_episodes.add(episode, state.session)
-        if episode.trajectory_id in store:  # It may have been dropped while the agent's file was imported.
+        # The trajectory may have been dropped while the agent was being imported.
+        if episode.trajectory_id in store:
             state.begin_turn(episode, call := await state.session.first_call())
             state.first_messages = call.request.body["messages"]
 
@@ -38,7 +39,7 @@ class AgentPort(RealEnvironment):
         return TurnOutcome(NextStep.UNKNOWN, name)
 
     async def respond(self, trajectory_id: TrajectoryId, turn: int) -> None:
-        """Send the answer, and wait for the agent's next call or its reward."""
+        """Send the model's response to the agent, then wait for its next call or its reward."""
         episode, called = self._store[trajectory_id], self._outcomes.pop(trajectory_id)
         state: Conversation = episode.state
         try:
@@ -57,10 +58,10 @@ class AgentPort(RealEnvironment):
         else:
             state.finish(episode, None)
         await self._end(trajectory_id, end)
-        episode.state = None  # Its messages are not kept while it waits for its train step.
+        episode.state = None  # Free the messages while the episode waits for its train step.
 
     def _end_of(self, episode: Episode, state: Conversation) -> End:
-        """Return the end of an agent that has exited. Raises EnvironmentFailed."""
+        """Return the `End` that determines an exited agent's reward, or raise `EnvironmentFailed`."""
         if (rewards := rewards_of(self._environment)) is None:
             return End(state.session.reward())
         own = None
@@ -74,5 +75,5 @@ class AgentPort(RealEnvironment):
 
 
 def port_type(environment: Environment) -> type[RealEnvironment]:
-    """Return the class that plays this environment's episodes."""
+    """Return the adapter class that runs this environment's episodes."""
     return AgentPort if isinstance(environment, Agent) else RealEnvironment

@@ -1,4 +1,7 @@
-"""The released port for `start_ahead`. Libra itself now passes `slots` to `RealEnvironment`."""
+"""The legacy sandbox prewarming (`start_ahead`) adapter, kept for compatibility.
+
+Libra itself passes `slots` to `RealEnvironment` instead.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -14,7 +17,7 @@ from libra.core.ports import Emit
 
 
 class AheadPort:
-    """An `EnvironmentPort` around `port` that has at most `max_live` episodes open."""
+    """An `EnvironmentPort` wrapper that keeps at most `max_live` episodes open at once."""
 
     def __init__(
         self,
@@ -30,11 +33,11 @@ class AheadPort:
         self._starts = EpisodeStarts(self._bring_up, store, emit, spawn)
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
-        """Start the episode of a trajectory that is still in the backlog."""
+        """Prewarm the environment of a trajectory that has not been admitted yet."""
         self._starts.prepare(action_id, action.trajectory_id)
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """Start the episode of an admitted trajectory, or wait for the start that `prepare` began."""
+        """Start an admitted trajectory's environment, or wait for its prewarming to finish."""
         self._starts.start(action_id, action.trajectory_id)
 
     def drop(self, action: DropTrajectory) -> None:

@@ -1,8 +1,4 @@
-"""One broadcast of the weights to all replicas of a round, in a group that the trainer shares with their workers.
-
-The group is kept while the same engines ask together. If one of them fails, the group is aborted and the others get
-the whole model again in a new one, so only that engine is lost.
-"""
+"""Weight sync from the trainer to several rollout replicas in a single collective broadcast."""
 
 import asyncio
 import contextlib
@@ -21,19 +17,26 @@ from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 
 _GRACE_S: Final = 60.0
-"""The longest that a healthy engine may take to come out of an aborted transfer."""
+"""The maximum time that a healthy engine may take to return from an aborted transfer."""
 _ABORT_TIMEOUT_S: Final = 10.0
 
 
 async def abort_group(trainer: Any, port: int) -> None:
-    """Make the trainer abort and free the group on `port`. A trainer that does not answer is reported elsewhere."""
+    """Make the trainer abort and free the weight broadcast's process group on `port`.
+
+    An unresponsive trainer is ignored here, because it is reported elsewhere.
+    """
     with contextlib.suppress(UserError, TimeoutError):
         await asyncio.wait_for(trainer.abort_direct(port), _ABORT_TIMEOUT_S)
 
 
 @dataclass
 class _Group:
-    """error: the first reason to abort it that cannot be laid to one engine."""
+    """A process group that connects the trainer to the workers of several engines.
+
+    Attributes:
+        error: The first failure that cannot be attributed to a single engine.
+    """
 
     port: int
     clients: dict[ReplicaId, EngineClient]
@@ -41,9 +44,17 @@ class _Group:
 
 
 class Broadcasts:
-    """trainer: its client. master: the node of rank 0. deadline_s: for joining, and again for the transfer.
+    """Broadcasts the trainer's weights to several rollout engines through one process group.
 
-    `weights` must hold the name, dtype and shape of every tensor before the first transfer.
+    The group is reused while the same engines sync together. If an engine fails, the group is aborted and the
+    others receive the whole model again in a new group, so only that engine is lost.
+
+    Args:
+        master: The node of trainer rank 0.
+        deadline_s: The timeout for joining the group, and separately for the transfer.
+
+    Attributes:
+        weights: Each tensor's name, dtype and shape. Must be set before the first transfer.
     """
 
     def __init__(self, trainer: Any, master: Node, backend: str, packing: Packing, deadline_s: float) -> None:
@@ -53,11 +64,11 @@ class Broadcasts:
         self.weights: Sequence[tuple[str, str, list[int]]] = ()
 
     def restart(self, master: Node) -> None:
-        """Forget the groups of a trainer that has ended."""
+        """Discard the process groups after a trainer restart, and use the new rank 0 node."""
         self._master, self._groups = master, []
 
     async def leave(self, replica_id: ReplicaId) -> None:
-        """Close the group that a replica is in, if any."""
+        """Close the process group that contains the replica, if any."""
         for group in [each for each in self._groups if replica_id in each.clients]:
             await self._close(group)
 
@@ -66,7 +77,7 @@ class Broadcasts:
         await abort_group(self._trainer, group.port)
 
     async def transfer(self, version: int, receivers: list[Receiver]) -> None:
-        """Finish or fail every receiver."""
+        """Broadcast a weight version, and mark every receiver as finished or failed."""
         error = await self._attempt(version, receivers)
         rest = [each for each in receivers if each.waits]
         if isinstance(error, TrainerLost) or len(receivers) == 1:
@@ -127,7 +138,10 @@ class Broadcasts:
         work: Callable[[Receiver], Awaitable[None]],
         receivers: list[Receiver],
     ) -> bool:
-        """Run the trainer's side and each engine's. Tell whether all worked; if not, the group has been aborted."""
+        """Run the trainer's and the engines' calls concurrently, and return whether all succeeded.
+
+        On failure, the process group is aborted.
+        """
 
         async def send() -> bool:
             try:
@@ -158,7 +172,10 @@ class Broadcasts:
                 task.cancel()
 
     async def _abort(self, group: _Group, tasks: set[asyncio.Task[bool]]) -> None:
-        """Abort until all sides have ended. The first request can overtake the one that opens the group."""
+        """Abort the process group repeatedly until all tasks finish or the grace period expires.
+
+        The first abort request can overtake the request that creates the group.
+        """
         clock = asyncio.get_running_loop().time
         end_s = clock() + min(self._deadline_s, _GRACE_S)
         while True:

@@ -1,6 +1,6 @@
-"""Scores a group as a whole once all its trajectories have ended.
+"""Group-level rewards, computed once all trajectories of a prompt group have ended.
 
-A trajectory that waits for this has finished, so it holds no slot of admission, no environment and no KV cache.
+A trajectory that awaits its group reward occupies no admission slot, environment or KV cache.
 """
 
 import asyncio
@@ -30,7 +30,10 @@ class _Awaited(NamedTuple):
 
 
 async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit_s: float) -> None:
-    """Compute the part of the reward that needs no group, and keep what the rest needs. Raises as that part does."""
+    """Compute an episode's individual reward, and save the inputs for later group scoring.
+
+    Errors from the individual reward propagate.
+    """
     own = None if end.own is None else await end.own.final_reward(limit_s)
     assert own is None or isinstance(own, Reward)
     token_ids = [token for each in episode.sequences for token in compress(each.tokens, each.generated)]
@@ -43,7 +46,10 @@ async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit
 
 
 async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, Any]) -> None:
-    """Give each episode of these groups its reward or an error. If this is cancelled, it has changed none."""
+    """Score the groups, and store a reward or an error in each episode.
+
+    If cancelled, this leaves all episodes unchanged.
+    """
     clock = asyncio.get_running_loop().time
 
     async def score(members: Sequence[Episode]) -> list[tuple[Episode, Reward | Exception, float, float]]:
@@ -53,7 +59,7 @@ async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, 
         try:
             for reward in rewards:
                 await End(reward if isinstance(reward, Reward) else 0.0).final_reward()
-        except ValueError as error:  # One is out of range.
+        except ValueError as error:  # A reward is out of range.
             rewards = [error] * len(members)
         times = clock() - began_s - waits.seconds, waits.seconds
         return [(each, reward, *times) for each, reward in zip(members, rewards, strict=True)]
@@ -71,10 +77,10 @@ async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, 
 
 
 class GroupRewards:
-    """The groups of a run that await their rewards."""
+    """Scores each prompt group once all its trajectories have ended, and emits the rewards."""
 
     overlong = OverlongConfig()
-    """Says which episodes training masks."""
+    """The config that determines which episodes are masked in training."""
 
     def __init__(
         self,
@@ -89,7 +95,7 @@ class GroupRewards:
         self._scoring: set[GroupId] = set()
 
     def look_at(self, group_id: GroupId) -> None:
-        """Start scoring the group if the end or drop of a member has left none in flight."""
+        """Start scoring the group if it awaits rewards and none of its trajectories is still running."""
         members = self._store.group(group_id)
         is_ready = all(each.finished or each.error for each in members)
         if is_ready and group_id not in self._scoring and any(each.awaited for each in members):
@@ -104,4 +110,4 @@ class GroupRewards:
             if each.trajectory_id in self._store:
                 scored = each.trajectory_id, each.reward, each.error, each.waited_s
                 self._emit(ev.TrajectoryScored(*scored, has_masked_placeholder(self.overlong, each)))
-        self.look_at(group_id)  # It may have been requeued, and have ended again meanwhile.
+        self.look_at(group_id)  # The group may have been requeued and finished again meanwhile.

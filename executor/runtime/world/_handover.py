@@ -1,4 +1,4 @@
-"""The driver's side of the colocated handover: one gather streams the weights to all replicas of a round."""
+"""Driver-side coordination of in-memory weight sync from a colocated trainer to the engines."""
 
 import asyncio
 import json
@@ -12,9 +12,12 @@ from libra.core.ids import ReplicaId
 
 
 class Handover:
-    """trainer: its client. ranks: the trainer ranks on each replica's GPUs, in the order of its workers.
+    """Streams weights from a colocated trainer to rollout replicas, with one gather for all.
 
-    fall_back(why): gives the weights on disk, for a replica that cannot map its ranks' buffers.
+    Args:
+        ranks: The trainer ranks on each replica's GPUs, in worker order.
+        fall_back: Takes a reason and returns the weights on disk, for a replica that cannot map the trainer's
+            buffers.
     """
 
     def __init__(
@@ -29,7 +32,11 @@ class Handover:
         self._deadline_s, self._fall_back = deadline_s, fall_back
 
     async def transfer(self, version: int, receivers: list[Receiver]) -> None:
-        """Finish or fail every receiver. Raises UserError if the trainer fails."""
+        """Transfer a weight version, and mark every receiver as finished or failed.
+
+        Raises:
+            UserError: If the trainer fails.
+        """
         offer = await self._trainer.open_handover(version, self._ranks_of(receivers), self._bucket_bytes)
         problems: dict[Receiver, str] = {}
 
@@ -49,7 +56,11 @@ class Handover:
             receiver.finish(await self._fall_back(problem))
 
     async def _stream(self, receivers: list[Receiver], weights: str) -> None:
-        """A stuck engine holds up all ranks, so they give it up at half the deadline, to leave the others time."""
+        """Stream the weights to the connected engines.
+
+        A stuck engine blocks all trainer ranks, so they abandon it at half the deadline to leave time for the
+        others.
+        """
 
         async def load(receiver: Receiver) -> None:
             async with asyncio.timeout(self._deadline_s):
@@ -60,14 +71,14 @@ class Handover:
             errors = await self._trainer.hand_over(self._ranks_of(receivers), self._deadline_s / 2)
             for receiver in receivers:
                 for rank in self._ranks[receiver.replica_id]:
-                    if errors[rank]:  # An engine whose own call has failed keeps that error.
+                    if errors[rank]:  # An engine whose own call already failed keeps that error.
                         receiver.fail(EngineTimeout(errors[rank]))
             await loads
         finally:
             loads.cancel()
         for (
             receiver
-        ) in receivers:  # Only now are the buffers free, so that the KV cache can take their memory.
+        ) in receivers:  # Finish last: only at this point is the buffers' memory free for the KV cache.
             receiver.finish()
 
     def _ranks_of(self, receivers: list[Receiver]) -> list[int]:

@@ -1,8 +1,4 @@
-"""Collects the replicas that wait for the same weights, so that one transfer serves them all.
-
-Rounds run one after another. A replica keeps serving until its round begins; then it pauses, and the transfer starts
-once every replica of the round has paused or left.
-"""
+"""Batching of weight syncs, so that one transfer serves all replicas that need the same version."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,11 +9,16 @@ from executor.engines.weights import DiskUpdate
 from libra.core.ids import ReplicaId
 
 _COLLECT_S: Final = 0.002
-"""The controller asks all replicas to load at once, but each asks here from a task of its own."""
+"""The window for batching load requests, which are issued together but arrive from separate tasks."""
 
 
 class Receiver:
-    """One replica in a round. `result` is a folder if it has to load from the disk instead, and done once it left."""
+    """A rollout replica that takes part in a batched weight transfer.
+
+    Attributes:
+        result: A future that resolves to a `DiskUpdate` if the replica must load from disk instead. It is
+            cancelled if the replica leaves.
+    """
 
     client: EngineClient
 
@@ -28,32 +29,32 @@ class Receiver:
 
     @property
     def waits(self) -> bool:
-        """Whether it still needs the weights."""
+        """Whether the replica is still waiting for the weights."""
         return not self.result.done()
 
     async def load(self, client: EngineClient) -> DiskUpdate | None:
-        """Report that the engine stands still, and wait for the transfer."""
+        """Signal that the engine is paused, and wait for the weight transfer."""
         self.client = client
         self.settled.set()
         return await self.result
 
     def leave(self) -> None:
-        """Let the round go on without this replica."""
+        """Withdraw this replica, so that the transfer proceeds without it."""
         self.result.cancel()
         self.settled.set()
 
     def finish(self, instead: DiskUpdate | None = None) -> None:
-        """End its wait with success."""
+        """Mark the transfer as done, optionally telling the replica to load from disk `instead`."""
         if self.waits:
             self.result.set_result(instead)
 
     def fail(self, error: BaseException) -> None:
-        """End its wait with an error."""
+        """Fail this replica's weight transfer, if it is still pending."""
         if self.waits:
             self.result.set_exception(error)
 
     async def call(self, work: Awaitable[None]) -> bool:
-        """Await a call to its engine, and tell whether that worked. An error is this replica's failure alone."""
+        """Await a call to the engine and return whether it succeeded. An error fails only this replica."""
         task = asyncio.ensure_future(work)
         try:
             await asyncio.wait({task, self.result}, return_when=asyncio.FIRST_COMPLETED)
@@ -65,7 +66,14 @@ class Receiver:
 
 
 class Rounds:
-    """transfer(version, receivers): finishes or fails each of them. If it raises, all that still wait fail."""
+    """Batches the replicas that need the same weight version into sequential transfer rounds.
+
+    A replica keeps serving until its round begins, and then pauses. The transfer starts once all replicas in
+    the round have paused or left.
+
+    Args:
+        transfer: Finishes or fails each receiver of a version. If it raises, all pending receivers fail.
+    """
 
     def __init__(self, transfer: Callable[[int, list[Receiver]], Awaitable[None]]) -> None:
         self._transfer = transfer
@@ -73,7 +81,10 @@ class Rounds:
         self._task: asyncio.Task[None] | None = None
 
     async def enter(self, replica_id: ReplicaId, version: int, tp: int) -> Receiver:
-        """Wait until the replica's round begins. The caller must then call `load` or `leave`."""
+        """Queue a replica for a weight transfer, and wait until its round begins.
+
+        The caller must then call the receiver's `load` or `leave`.
+        """
         receiver = Receiver(replica_id, version, tp)
         self._waiting.append(receiver)
         if self._task is None or self._task.done():

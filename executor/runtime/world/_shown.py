@@ -1,4 +1,4 @@
-"""Identifies the first prompts that episodes were really shown, which their tasks need not determine."""
+"""Hashes of episodes' actual first prompts, which can differ even for the same task."""
 
 import hashlib
 from array import array
@@ -10,7 +10,7 @@ from executor.tasks.episodes import Episode
 
 
 def prompts_by_group(episodes: Iterable[Episode]) -> dict[int, set[str]]:
-    """Return digests of each group's different first prompts."""
+    """Return the hashes of each group's distinct first prompts."""
     found: defaultdict[int, set[str]] = defaultdict(set)
     for episode in episodes:
         if episode.turn_spans:
@@ -20,13 +20,17 @@ def prompts_by_group(episodes: Iterable[Episode]) -> dict[int, set[str]]:
 
 
 def count_trained(shown: Mapping[int, set[str]], steps: Sequence[Mapping[str, Any]], version: int) -> int:
-    """Count the groups with a prompt that one of the steps up to `version` has trained on."""
+    """Count the groups in `shown` with a prompt that was trained on in a step up to `version`."""
     trained = {each for row in steps if row["version"] <= version for each in row.get("prompt_digests", ())}
     return sum(not prompts.isdisjoint(trained) for prompts in shown.values())
 
 
 def mixed_groups_warning(count: int, version: int, is_version_1: bool) -> str:
-    """Return the warning about groups whose samples saw different prompts. is_version_1: of the run's folder."""
+    """Return the warning about groups whose samples got different first prompts.
+
+    Args:
+        is_version_1: Whether the run directory has format version 1.
+    """
     fix = "let the prompt depend only on the task, and on the rng of reset"
     if is_version_1:
         fix = "this run keeps an rng for each sample, as when it began, and a new run shares one in a group"

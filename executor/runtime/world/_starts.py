@@ -11,7 +11,7 @@ from libra.core.ports import Emit
 
 
 class EpisodeStarts:
-    """Calls `bring_up` once for each episode: at its admission, or earlier with `start_ahead`."""
+    """Starts each episode's environment once: on admission, or earlier if prewarmed (`start_ahead`)."""
 
     def __init__(
         self,
@@ -24,17 +24,17 @@ class EpisodeStarts:
         self._prepared: dict[TrajectoryId, asyncio.Task[None]] = {}
 
     def prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
-        """Start the episode of a trajectory that is still in the backlog."""
+        """Prewarm the environment of a trajectory that has not been admitted yet."""
         work = self._prepare(action_id, trajectory_id)
         self._prepared[trajectory_id] = self._spawn(work, f"start of {trajectory_id}")
 
     def start(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
-        """Start the episode of an admitted trajectory, or wait for the start that `prepare` began."""
+        """Start an admitted trajectory's environment, or wait for its prewarming to finish."""
         work = self._start(action_id, trajectory_id, self._prepared.pop(trajectory_id, None))
         self._spawn(work, f"start of {trajectory_id}")
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
-        """Forget a dropped trajectory. A start in flight still ends with its event."""
+        """Stop tracking a dropped trajectory. A startup in flight still emits its event."""
         self._prepared.pop(trajectory_id, None)
 
     async def _prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
@@ -53,7 +53,7 @@ class EpisodeStarts:
         self._report(ev.TrajectoryStarted(action_id, trajectory_id, prompt_tokens, waited_s))
 
     def _report(self, event: ev.EnvironmentPrepared | ev.TrajectoryStarted) -> None:
-        """Emit `event`, or a failure if the trajectory is still live and its start has failed."""
+        """Emit `event`, or `ActionFailed` if startup failed and the trajectory has not been dropped."""
         if (episode := self._live(event.trajectory_id)) and episode.error:
             self._emit(ev.ActionFailed(event.closes, FailureKind.ENGINE_ERROR, episode.error))
         else:

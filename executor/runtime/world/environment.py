@@ -1,11 +1,4 @@
-"""Episodes in their environments: starts, tool calls, rewards; and the tokens of their turns.
-
-The `EnvironmentPort` of a real run, and the `TurnStore` that the engines ask. Guarantees that a trajectory that was
-dropped makes no further event, also not from a tool call under way; that a tool call ends within its time limit; and
-that a turn that has no room left in the context ends the episode instead of being refused later.
-Whatever the environment's code raises or returns ends only that episode, and every episode that was opened is closed
-once. An episode without a reward gets `limit_reward` if the policy drove it into a limit, and an error otherwise.
-"""
+"""The real backend's adapter between the controller, the engines and the RL environment."""
 
 import asyncio
 import inspect
@@ -68,26 +61,40 @@ from libra.core.ports import Emit
 from libra.core.streams import stream
 
 MIN_ROOM_TOKENS: Final = 1
-"""A turn begins only where the context has room for this many generated tokens."""
+"""The minimum number of free context tokens required to start a turn."""
 _PROMPT_END_TOKENS: Final = 16
 
 
 class RealEnvironment:
-    """See the module. tool_timeout_s, score_timeout_s: whatever the environment's own limits are.
+    """Runs episodes in an RL environment: startup, token bookkeeping, tool calls and rewards.
 
-    open_episodes: shared with whoever closes those that are left when the run ends. step_timeout_s: for each call of
-    the environment's synchronous code. on_limit: receives the limit and the fault of each episode that gets
-    `limit_reward`. on_async_reset: called for each `reset` that is asynchronous.
+    Implements `EnvironmentPort` and `TurnStore`, with these guarantees:
 
-    slots: limits the episodes that are starting, open or closing; None for no limit.
+    - A dropped trajectory emits no further events, even from a tool call in flight.
+    - Tool calls end within their timeout.
+    - An episode with no context left ends, instead of having its next turn rejected.
+    - Exceptions and bad return values from the environment end only that episode.
+    - Every opened episode is closed once.
+    - An episode without a reward gets `limit_reward` if the model drove it into a limit, and an error
+      otherwise.
+
+    Args:
+        tool_timeout_s, score_timeout_s: Apply regardless of the environment's own timeouts.
+        open_episodes: Shared with the code that closes leftover episodes at shutdown.
+        step_timeout_s: The timeout for each synchronous call to the environment.
+        slots: Limits the episodes that are starting, open or closing. None means unlimited.
+
+    Attributes:
+        on_limit: Called with the limit and error of each episode that gets `limit_reward`.
+        on_async_reset: Called for each asynchronous `reset`.
     """
 
     defers_resets = True
-    """Always true: an asynchronous `reset` waits for `bring_up`."""
+    """Whether an asynchronous `reset` is deferred until `bring_up`. Always true."""
     overlong = OverlongConfig()
-    """Says which episodes training masks."""
+    """The config that determines which episodes are masked in training."""
     shares_problems = True
-    """False in a run folder of version 1, where each trajectory has a stream of its own."""
+    """Whether a group's episodes share a random seed for `reset`. False for version 1 run directories."""
 
     def __init__(
         self,
@@ -136,10 +143,13 @@ class RealEnvironment:
         self._tasks: dict[TrajectoryId, asyncio.Task[None]] = {}
         self._coming_up: set[TrajectoryId] = set()
         self.groups: GroupRewards | None = GroupRewards(store, progress, emit, spawn, Schedule())
-        """None where the owner scores the groups."""
+        """The group reward scorer, or None if the caller scores groups itself."""
 
     def open(self, episode: Episode) -> None:
-        """Reset a new trajectory's environment and write its first prompt. An async `reset` waits for `bring_up`."""
+        """Reset a new episode's environment and tokenize its first prompt.
+
+        An asynchronous `reset` is deferred until `bring_up`.
+        """
         if self.shares_problems:  # A group keeps its id when it is requeued or resumed.
             rng = stream(self._seed, "environment.group", int(episode.group_id))
         else:
@@ -161,7 +171,7 @@ class RealEnvironment:
             episode.error = fault_of(error)
 
     async def launch(self, episode: Episode) -> None:
-        """Finish the `reset` of an opened episode, and start its sandbox. Only `bring_up` should call this."""
+        """Complete any deferred `reset` and start the sandbox. Only `bring_up` should call this."""
         if isinstance(episode.state, DeferredReset):
             pending, on_late = episode.state.take(), self._open_episodes.discard
             self._begin(episode, await reset_in_time(pending, self._tool_timeout_s, on_late=on_late))
@@ -171,16 +181,17 @@ class RealEnvironment:
                 await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
 
     async def bring_up(self, episode: Episode) -> None:
-        """Do all that comes before an opened episode's first turn. A failure is left in its `error`.
+        """Prepare an opened episode for its first turn, storing any failure in `episode.error`.
 
-        Every episode starts here, in training and in evaluation. A drop does not interrupt this, because a sandbox
-        that is half started cannot be closed reliably.
+        Both training and evaluation start episodes here. Dropping the trajectory does not interrupt this,
+        because a half-started sandbox cannot be closed reliably.
         """
         trajectory_id = episode.trajectory_id
         self._coming_up.add(trajectory_id)
         episode.has_late_prompt = not episode.tokens
         with SlotWaits() as waits:
-            if self._slots is not None:  # The controller frees an episode's room before it has been closed.
+            # The controller frees an episode's slot before the episode is closed.
+            if self._slots is not None:
                 with waiting_for_slot():
                     await self._slots.acquire()
                 self._open_episodes.when_closed(episode, self._slots.release)
@@ -205,7 +216,8 @@ class RealEnvironment:
         self._open_episodes.add(episode, state)
         prompt: Observation = checked(state.first_prompt, (Observation,), "first_prompt")
         if is_oversized(prompt, self._store.max_model_len):
-            episode.extend_prompt([0] * self._store.max_model_len)  # It is skipped like any that is too long.
+            # Fill the context, so that the prompt is skipped as too long.
+            episode.extend_prompt([0] * self._store.max_model_len)
             return
         if not (token_ids := self._tokens.first_prompt(prompt)):
             raise EnvironmentFailed("first_prompt is empty")
@@ -214,21 +226,21 @@ class RealEnvironment:
             episode.parsed_tools = prompt.tools
 
     def close_episode(self, episode: Episode) -> None:
-        """Close an episode that will not be played to its end."""
+        """Close an episode that will not run to completion."""
         self._open_episodes.close(episode)
 
-    # -- port ---------------------------------------------------------------------------------------------
+    # EnvironmentPort methods
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """See `EnvironmentPort`."""
+        """Start an admitted trajectory's environment in the background."""
         self._starts.start(action_id, action.trajectory_id)
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
-        """See `EnvironmentPort`."""
+        """Prewarm a trajectory's environment before its admission."""
         self._starts.prepare(action_id, action.trajectory_id)
 
     def drop(self, action: DropTrajectory) -> None:
-        """See `EnvironmentPort`."""
+        """Cancel a dropped trajectory's pending work and close its episode."""
         trajectory_id = action.trajectory_id
         self._starts.forget(trajectory_id)
         self._outcomes.pop(trajectory_id, None)
@@ -240,16 +252,16 @@ class RealEnvironment:
             self._open_episodes.close(episode, after=task)
         if action.drop_reason is DropReason.REQUEUED:
             return
-        # A group nobody of which is left has been given up: a resumed run does not play it again.
+        # If the whole group was dropped, mark it done so that a resumed run does not repeat it.
         if episode is not None and not self._store.group(episode.group_id):
             self._progress.finish([int(episode.group_id)])
         elif episode is not None and self.groups is not None:
             self.groups.look_at(episode.group_id)
 
-    # -- turns of the engines -----------------------------------------------------------------------------
+    # TurnStore methods, called by the engines
 
     def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
-        """See `TurnStore`."""
+        """Build the generation request for the trajectory's current turn."""
         episode = self._store[trajectory_id]
         if isinstance(episode.state, PlayedEpisode):
             episode.forced_tokens = episode.state.output_tokens
@@ -259,7 +271,7 @@ class RealEnvironment:
         return prompt
 
     def _stopped_in_thought(self, episode: Episode, reader: ActionReader, turn: Sequence[int]) -> bool:
-        """Return whether the turn's last token completes one of the environment's closing tags inside a thought."""
+        """Return whether the turn's last token completes a stop tag inside a `<think>` block."""
         text, before = self._tokens.turn_text(turn), len(self._tokens.turn_text(turn[:-1]))
         if not any(tag in text[max(0, before - len(tag) + 1) :] for tag in self._environment.turn_rules.stop):
             return False
@@ -268,29 +280,32 @@ class RealEnvironment:
         return without_open_thought(text) != text and not reader.action_end(text)
 
     def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
-        """See `TurnStore`."""
+        """Return the trajectory's tokens so far."""
         return tuple(self._store[trajectory_id].tokens)
 
     def engine_text(self, token_ids: Sequence[int]) -> str:
-        """See `TurnStore`."""
+        """Decode tokens into the text that an engine searches for stop strings."""
         return self._tokens.engine_text(token_ids)
 
     def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
-        """See `TurnStore`. Thoughts are left out: a parser would take a call in them for one that is meant."""
+        """Build the request for the engine's tool-call parser, or return None if none is needed.
+
+        `<think>` blocks are omitted, because a parser would mistake calls inside them for real ones.
+        """
         if trajectory_id not in self._store or not (episode := self._store[trajectory_id]).parsed_tools:
             return None
         whole = [*episode.turn_tokens, *result.token_ids]
         count, reason, _ = self._up_to_action(episode, whole, result.finish_reason)
         turn = self._tokens.without_stop(whole[:count])
-        # Some parsers complete half a call.
+        # Skip truncated turns, because some parsers complete a partial call.
         if self._cut_off_by(episode, count, reason) or self._in_prompted_thought(episode, turn):
             return None
         said = self._tokens.after_thoughts(turn)
         return ParseRequest(said, episode.parsed_tools) if said else None
 
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
-        """See `TurnStore`: keep the tokens, and decide what comes of the turn."""
-        if trajectory_id not in self._store:  # It was dropped, and the turn ended before its abort.
+        """Store a finished turn's tokens, and decide whether to call a tool or end the episode."""
+        if trajectory_id not in self._store:  # Dropped, but the turn finished before it could be aborted.
             return TurnOutcome(NextStep.UNKNOWN)
         return self._end_turn(self._store[trajectory_id], result)
 
@@ -314,7 +329,10 @@ class RealEnvironment:
         return TurnOutcome(NextStep.TOOL, outcome.name)
 
     def _cut_off_by(self, episode: Episode, num_tokens: int, finish_reason: str) -> str:
-        """Return the limit that cut off the turn under way, if any. An environment's small one is by design."""
+        """Return the limit that truncated the current turn, or "" if none did.
+
+        An environment's deliberately small token limit does not count.
+        """
         if finish_reason != "length":
             return ""
         needs_tags = isinstance(episode.state, ActionReader) and episode.state.needs_tags
@@ -323,7 +341,7 @@ class RealEnvironment:
         return cutting_limit(episode.turn_start + num_tokens, self._store.max_model_len)
 
     def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
-        """Note what `step` or the reward has raised, and the limit behind it, if any."""
+        """End the episode on an error from `step` or the reward, recording any limit that caused it."""
         episode.error, episode.fault_kind = fault_of(error), fault_kind_of(error)
         start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
         answer = self._tokens.turn_text(self._tokens.without_stop(episode.tokens[start:end]))
@@ -331,7 +349,7 @@ class RealEnvironment:
         return End()
 
     def _keep_turn(self, episode: Episode, result: GenerateResult) -> str:
-        """Append the tokens that complete a turn, up to the end of its action, and return the turn's text."""
+        """Append a turn's final tokens, discard any after its action, and return the turn's text."""
         episode.extend_generated(_tokens_of(result))
         turn, reason = episode.turn_tokens, "stop" if episode.forced_tokens else result.finish_reason
         is_cut_off = reason == "length"
@@ -341,9 +359,8 @@ class RealEnvironment:
             if turn[-1] in tokens.stop_token_ids and is_punctuation(
                 tokens.decode(turn[count:-1], special=True)
             ):
-                episode.mask_after_action(
-                    count
-                )  # The end-of-turn token is trained in the context that it had.
+                # Mask instead of removing, so that the end-of-turn token is trained in its sampled context.
+                episode.mask_after_action(count)
             else:
                 episode.remove_after_action(count, is_cut_off=is_cut_off)
         episode.finish_reasons.append(reason)
@@ -352,9 +369,10 @@ class RealEnvironment:
         return text
 
     def _up_to_action(self, episode: Episode, turn: list[int], finish_reason: str) -> tuple[int, str, str]:
-        """Return the length, finish reason and text that a turn has if it ends where its action ends.
+        """Return a turn's token count, finish reason and text after cutting it at the end of its action.
 
-        Stop strings cannot do this alone: they would end a turn inside a thought, or between two calls.
+        Stop strings are not enough: they would end a turn inside a `<think>` block, or between two tool
+        calls.
         """
         tokens = self._tokens
         said = tokens.without_stop(turn)
@@ -363,7 +381,7 @@ class RealEnvironment:
             return len(turn), finish_reason, f"<think>{text}"
         end = episode.state.action_end(text) if isinstance(episode.state, ActionReader) else 0
         if end and not text[end:].strip():
-            # The rewritten call of a family without closing tags looks closed even if it was cut off.
+            # For model families without closing tags, the rewritten call looks closed even if truncated.
             end = end if finish_reason == "length" and not has_malformed_call(text) else 0
         if not end:
             return len(turn), finish_reason, text
@@ -371,26 +389,26 @@ class RealEnvironment:
         return count, "stop", tokens.turn_text(said[:count])
 
     def _in_prompted_thought(self, episode: Episode, turn: Sequence[int]) -> bool:
-        """Whether the prompt ends by opening a thought, as some chat templates do, and the turn never closes it."""
+        """Return whether the chat template opened a `<think>` block that the turn never closes."""
         start, decode = episode.turn_start, self._tokens.turn_text
         prompt_end = decode(episode.tokens[max(0, start - _PROMPT_END_TOKENS) : start])
         return prompt_end.rstrip().endswith("<think>") and "</think>" not in decode(turn)
 
     def on_turn_failed(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> None:
-        """See `TurnStore`: what there is stays in the context, and the next attempt goes on after it."""
+        """Keep a failed turn's partial output, so that the next attempt continues from there."""
         if trajectory_id in self._store:
             self._store[trajectory_id].extend_generated(_tokens_of(result))
 
     def after_turn(self, trajectory_id: TrajectoryId, turn: int) -> None:
-        """See `TurnStore`: the tool is called, or the episode ends."""
-        if trajectory_id not in self._outcomes:  # it was dropped in answer to the event
+        """Start the tool call, or the end of the episode, that follows a finished turn."""
+        if trajectory_id not in self._outcomes:  # The controller dropped it in response to `TurnFinished`.
             return
         task = self._spawn(self.respond(trajectory_id, turn), f"trajectory {trajectory_id}")
         self._tasks[trajectory_id] = task
         task.add_done_callback(lambda done: self._forget(trajectory_id, done))
 
     async def respond(self, trajectory_id: TrajectoryId, turn: int) -> None:
-        """Carry out what `on_turn_end` decided: call the tool and append its result, or compute the reward."""
+        """Run a finished turn's tool call and append the result, or compute the final reward."""
         outcome = self._outcomes.pop(trajectory_id)
         if isinstance(outcome, End):
             await self._end(trajectory_id, outcome)
@@ -408,11 +426,11 @@ class RealEnvironment:
             with SlotWaits() as waits:
                 answer = await call_tool(call, self._tool_timeout_s)
             result = checked(answer, (ToolResult,), f"the tool {call.name}")
-            # A user's tool may report its wait in a queue of its own.
+            # A user's tool may report time spent in its own queue.
             waited_s = max(waits.seconds, float(result.waited_s) if result.waited_s > 0 else 0.0)
             latency_s = self._clock.now_s() - begin_s
             waited_s = min(waited_s, latency_s)
-            if trajectory_id not in self._store:  # It was dropped, and the tool ignored its cancellation.
+            if trajectory_id not in self._store:  # Dropped, but the tool ignored the cancellation.
                 return
             status = ToolStatus(result.status)
             payload = self._observed(episode, result)
@@ -431,7 +449,7 @@ class RealEnvironment:
         )
 
     def _observed(self, episode: Episode, result: ToolResult) -> list[int] | End:
-        """Return the tokens that the next turn sees of a tool's result, or the end of the episode."""
+        """Convert a tool result into the next turn's observation tokens, or `End` if the episode ends."""
         seen = self._in_time(episode, "observe", episode.state.observe, result)
         checked(seen, (Observation, End), "observe")
         if isinstance(seen, End):
@@ -455,7 +473,11 @@ class RealEnvironment:
         return End()
 
     async def _end(self, trajectory_id: TrajectoryId, outcome: End, waited_s: float = 0.0) -> None:
-        """waited_s: what a tool call since the last turn has waited for its slot."""
+        """Score and close an episode, and emit `TrajectoryFinished`.
+
+        Args:
+            waited_s: How long a tool call after the last turn was queued.
+        """
         if trajectory_id not in self._store:
             return
         episode = self._store[trajectory_id]
@@ -482,7 +504,7 @@ class RealEnvironment:
                 self.groups.look_at(episode.group_id)
 
     async def _score(self, episode: Episode, outcome: End) -> Ending | str | None:
-        """Compute the episode's own reward, and return the ending that this shows, if any."""
+        """Compute the episode's individual reward, and return the end reason that it implies, if any."""
         try:
             if isinstance(outcome, GroupEnd):
                 await await_group(episode, outcome, self._tokens, self._score_timeout_s)
@@ -496,7 +518,10 @@ class RealEnvironment:
 
 
 def _checked_outcome(value: Any) -> StepOutcome:
-    """Raise EnvironmentFailed for what `step` must not return. A tool's name goes into the record."""
+    """Validate the return value of an environment's `step`, or raise `EnvironmentFailed`.
+
+    Tool names are sanitized, because the run record stores them.
+    """
     outcome: StepOutcome = checked(value, (ToolCall, End), "step")
     if isinstance(outcome, ToolCall):
         name: str = checked(outcome.name, (str,), "a ToolCall's name")

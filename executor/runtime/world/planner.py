@@ -1,4 +1,4 @@
-"""The solver as the controller meets it: the `PlannerPort` of a real run."""
+"""The real backend's `PlannerPort`, which runs the GPU allocation solver for the controller."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
@@ -13,13 +13,18 @@ from libra.core.ids import ActionId, FailureKind
 from libra.core.ports import Emit, Solution, Solve
 
 SOLVE_LIMIT_S: Final = 600.0
-"""No plan is worth waiting for longer: what it was made for has passed."""
+"""The solver's timeout. A plan that took longer would be out of date."""
 
 Apart: TypeAlias = Callable[[Solve, SolvePlan], Awaitable[Solution]]
 
 
 class RealPlanner:
-    """solve: None where the experiment plans nothing. apart: runs it where it holds nobody up."""
+    """Runs the GPU allocation solver in the background and emits the result as an event.
+
+    Args:
+        solve: The solver, or None if planning is disabled.
+        apart: Runs the solver without blocking the event loop.
+    """
 
     def __init__(
         self,
@@ -36,7 +41,7 @@ class RealPlanner:
         self._apart = apart
 
     def solve(self, action_id: ActionId, action: SolvePlan) -> None:
-        """See `PlannerPort`."""
+        """Start searching for a GPU allocation plan, or emit `ActionFailed` if there is no solver."""
         if self._solve is None:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, "this run has no solver"))
             return

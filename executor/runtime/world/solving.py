@@ -1,9 +1,9 @@
-"""A search for a plan in a process of its own, so that the loop that routes never waits for it.
+"""Runs the GPU allocation solver in a subprocess, so that it never blocks request routing.
 
-The process is given the pure function and what is asked of it by pickle, answers likewise, and ends. It runs under a
-guard, as all processes do: cancelled, or with its driver gone, it is gone too.
+The subprocess reads a pure function and its argument from stdin, writes the result to stdout, both pickled,
+and exits. A supervisor kills it on cancellation or if the driver dies. It is not for interactive use:
 
-    python -m executor.runtime.world.solving        (stdin and stdout are pickles; nothing for a person)
+    python -m executor.runtime.world.solving
 """
 
 import asyncio
@@ -22,7 +22,12 @@ _ORPHAN_GRACE_S: Final = 1.0
 
 
 async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
-    """`solve(action)`. Raises UserError as it does, and PolicyError for anything else that it raises."""
+    """Run `solve(action)` in a subprocess and return the solution.
+
+    Raises:
+        UserError: If `solve` raises it.
+        PolicyError: If `solve` fails in any other way.
+    """
     process = await asyncio.create_subprocess_exec(
         *guarded(module_command(sys.executable, "executor.runtime.world.solving"), _ORPHAN_GRACE_S),
         stdin=asyncio.subprocess.PIPE,
@@ -33,7 +38,7 @@ async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
     try:
         answer, said = await process.communicate(pickle.dumps((solve, action)))
     finally:
-        if process.returncode is None:  # cancelled: the guard ends the rest
+        if process.returncode is None:  # Cancelled. The supervisor kills the remaining processes.
             process.terminate()
             await process.communicate()  # `wait` would never return with a full pipe.
     if process.returncode:
@@ -46,9 +51,9 @@ async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
 
 
 def main() -> int:
-    """The process itself."""
+    """Read a pickled solver and request from stdin, and write the pickled result to stdout."""
     answers = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what the function prints is no answer
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Keep the solver's prints out of the result.
     solve, action = pickle.load(sys.stdin.buffer)
     answer: tuple[Any, str]
     try:

@@ -1,9 +1,4 @@
-"""Prompts out of a dataset of tasks, group by group: the `PromptSource` port of a real run.
-
-Prompt number n of a run (n = 0, 1, ...) is fixed by the seed: the tasks are gone through in epochs, each in an order
-of its own. It is also the group's id, so a resumed run can say which of them are done; it goes on with the first
-that is not, and none is trained on twice or left out. A prompt that leaves no room for an answer is skipped.
-"""
+"""The real backend's `PromptSource`, which samples prompt groups from a dataset of tasks."""
 
 import asyncio
 import hashlib
@@ -27,7 +22,7 @@ from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
-    """Identify the tasks and their order, so that a resume notices changed data."""
+    """Hash the tasks and their order, so that a resumed run can detect changed data."""
     prompts, answers = hashlib.sha256(), hashlib.sha256()
     for task in tasks:
         prompts.update(ascii((task.text, [(each.role, each.content) for each in task.messages])).encode())
@@ -36,7 +31,13 @@ def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
 
 
 def task_columns(tasks: Sequence[Task], names: Sequence[str]) -> Callable[[int], str]:
-    """Return the named columns of each task, from its row of the data or else its `meta`. Raises UserError."""
+    """Return a function that maps a task's index to the requested columns, as JSON.
+
+    Values come from the task's dataset row, or else its `meta`.
+
+    Raises:
+        UserError: If no task has a value for a column.
+    """
     columns: dict[str, list[Any]] = {name: [] for name in names}
     for row in map(_row_of, tasks):
         for name, cells in columns.items():
@@ -55,9 +56,11 @@ def _row_of(task: Task) -> Row:
 
 
 class TaskOrder:
-    """Which task is prompt n. max_prompts: where the run's supply ends; None for never.
+    """The mapping from a run's nth prompt to a dataset task, reshuffled each epoch.
 
-    seed: None keeps the tasks' own order.
+    Args:
+        seed: The shuffle seed, or None to keep the dataset order.
+        max_prompts: The total number of prompts, or None for no limit.
     """
 
     def __init__(self, num_tasks: int, seed: int | None, max_prompts: int | None = None) -> None:
@@ -68,7 +71,7 @@ class TaskOrder:
         self._order: Any = ()
 
     def task_of(self, number: int) -> int | None:
-        """Index of the task of prompt `number`; None past the end."""
+        """Return the task index for the run's `number`th prompt, or None past `max_prompts`."""
         if self._max_prompts is not None and number >= self._max_prompts:
             return None
         epoch, position = divmod(number, self._num_tasks)
@@ -88,10 +91,18 @@ class _Group(NamedTuple):
 
 
 class TaskSource:
-    """See the module. on_too_long: receives the size of each skipped group. on_skipped: each of its episodes.
+    """Supplies the controller with groups of new trajectories, one group per dataset prompt.
 
-    first_prompt: opens an episode. If it returns a task, which Libra's own do not, `spawn` runs the wait for it.
-    columns_of: a prompt's columns by its id, where policies ask for any.
+    The seed determines the run's nth prompt (from 0), and n is also its group id. A resumed run therefore
+    continues from the first unfinished prompt, without repeating or missing any. Prompts that leave no
+    context for a response are skipped.
+
+    Args:
+        first_prompt: Opens an episode. If it returns an asyncio task (built-in ones do not), `spawn` runs the
+            wait for that task.
+        on_too_long: Called with the size of each skipped group.
+        on_skipped: Called with each skipped episode.
+        columns_of: Maps a prompt id to the columns that policies need, if any.
     """
 
     supply = Supply.PULL
@@ -129,11 +140,11 @@ class TaskSource:
         self._next = 0
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """See `PromptSource`: whole groups, at least as many trajectories as asked for."""
+        """Emit whole groups until the requested number of trajectories is reached or the prompts run out."""
         self._fetch(action_id, action.num_trajectories, 0)
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """See `PromptSource`. The prompt is not done, so a resumed run fetches it again too."""
+        """Emit a dropped group again. Its prompt stays unfinished, so a resumed run also refetches it."""
         number = action.group_id
         self._num_requeues[number] += 1
         index = self._order.task_of(number)
@@ -147,7 +158,7 @@ class TaskSource:
                 self._spawn(self._fetch_later(action_id, wanted, count, group), "prompts of new episodes")
                 return
             count, group = count + self._arrive(group), None
-        # A requeue wants nothing new, and may end while the last fetch still opens its groups.
+        # A requeue must not report exhaustion: it may finish while the last fetch is still opening groups.
         exhausted = wanted > 0 and self._order.task_of(self._next) is None
         self._emit(ev.PromptsFetched(action_id, count, exhausted))
 
@@ -156,7 +167,7 @@ class TaskSource:
         self._fetch(action_id, wanted, count, group)
 
     def _open_next(self) -> _Group | None:
-        """Open the next group that is not done yet, or return None at the end of the supply."""
+        """Open the next unfinished prompt group, or return None if the prompts have run out."""
         while (index := self._order.task_of(number := self._next)) is not None:
             self._next += 1
             if not self._progress.is_done(number):

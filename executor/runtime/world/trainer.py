@@ -1,9 +1,4 @@
-"""The trainer as the controller meets it: the `TrainerPort` over trainer processes.
-
-A step takes the finished trajectories of its groups out of the episode store, trains on them and, when one is due,
-takes a checkpoint before anybody hears that the step is done: what a checkpoint holds is then the state between two
-steps, and the prompts that led to it are known exactly (`executor.runtime.store.checkpoints`).
-"""
+"""The real backend's `TrainerPort`, which connects the controller to the trainer processes."""
 
 import asyncio
 import dataclasses
@@ -35,25 +30,25 @@ from libra.record.derived._endings import describe_endings, limits_warning
 
 
 class StepFigures(Protocol):
-    """What a train step tells; see `executor.trainer.client.StepResult`."""
+    """The metrics returned by a train step, as in `executor.trainer.client.StepResult`."""
 
     @property
     def num_zero_variance_groups(self) -> int: ...
 
 
 class Trainer(Protocol):
-    """What this port needs of the trainer's client."""
+    """The trainer client methods that `RealTrainer` needs."""
 
     async def step(self, batch: TrainBatch, version: int) -> StepFigures: ...
     async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...]) -> None: ...
 
 
 BetweenSteps: TypeAlias = Callable[[], AbstractAsyncContextManager[float]]
-"""See `RealTrainer.between_steps`."""
+"""The type of `RealTrainer.between_steps`, a context manager that keeps the trainer idle."""
 
 
 class ResizeFailed(UserError):
-    """The trainer works on under its old layout."""
+    """A failed trainer resize, after which training continues with the old parallel layout."""
 
     def __init__(self, message: str, kind: FailureKind = FailureKind.ENGINE_ERROR) -> None:
         super().__init__(message)
@@ -61,28 +56,36 @@ class ResizeFailed(UserError):
 
 
 class Resizer(Protocol):
-    """Carries out `ResizeTrainer`, one at a time."""
+    """The interface for changing the trainer's parallel layout, one `ResizeTrainer` action at a time."""
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
-        """Return when the trainer stopped training for the change, as `between_steps` gave it.
+        """Resize the trainer, and return the time at which training paused, as `between_steps` yields it.
 
-        Raises ResizeFailed where the old layout stands. Any other exception ends the attempt.
+        Raises:
+            ResizeFailed: If the old layout remains in use. Any other exception ends the run attempt.
         """
         ...
 
 
 @dataclass
 class StepLog:
-    """A row for the run's `steps.jsonl` and the status line. prompts: numbers of those trained on, `TaskOrder`'s.
+    """The statistics of one train step, for `steps.jsonl` and the status line.
 
-    reward_mean: of the step's trajectories. truncated_fraction: share of their turns cut off at a token limit.
-    masked_fraction, length_penalty_mean: what `executor.overlong` did; reward_mean is without the penalty.
-    agent_calls: for outside agents, the calls that began a trajectory (`first`), extended a sequence (`merged`),
-    began another (`forked`) or were answered again (`retried`). reward_parts: the mean of each reward function.
-    logged: the mean of each metric that they logged. group_reward_s: the mean duration of a group's reward.
-    prompt_digests: of its different first prompts. num_mixed_groups: groups whose samples did not share one.
-    endings: why its episodes ended, with those that ended and were dropped since the step before.
-    after_action_tokens_mean: the part of `output_tokens_mean` that followed an action, and was not trained on.
+    Attributes:
+        prompts: The trained prompts, as numbered by `TaskOrder`.
+        reward_mean: The mean trajectory reward, before the length penalty.
+        truncated_fraction: The fraction of turns that hit a token limit.
+        masked_fraction, length_penalty_mean: The effects of `executor.overlong`.
+        agent_calls: Counts of external agents' calls that began a trajectory (`first`), extended a sequence
+            (`merged`), began another (`forked`) or were answered again (`retried`).
+        reward_parts: The mean of each reward function.
+        logged: The mean of each metric that reward functions logged.
+        group_reward_s: The mean time to score a group.
+        prompt_digests: Hashes of the distinct first prompts.
+        num_mixed_groups: The number of groups whose samples got different first prompts.
+        endings: Episode counts by end reason, including ended episodes dropped since the previous step.
+        after_action_tokens_mean: The part of `output_tokens_mean` that followed an action and was not trained
+            on.
     """
 
     version: int
@@ -111,10 +114,13 @@ class StepLog:
 
 @dataclass(frozen=True)
 class TrainerHooks:
-    """What happens around steps. checkpoint(version, progress): write one if due. logged(row): a step is done.
+    """The callbacks invoked before and after each train step.
 
-    trained(version, episodes): receives the batch of that step. may_begin(version): holds that step back, while a
-    change of the trainer can still go first.
+    Attributes:
+        checkpoint: Writes a checkpoint if one is due.
+        logged: Receives each finished step's statistics.
+        trained: Receives each step's version and episodes.
+        may_begin: Delays the step for a version, while still allowing a trainer resize to go first.
     """
 
     checkpoint: Callable[[int, Progress], Awaitable[None]]
@@ -124,12 +130,21 @@ class TrainerHooks:
 
 
 class RealTrainer:
-    """See the module. publish(version): makes the current weights loadable, or raises UserError.
+    """Executes the controller's train steps, weight publications and resizes on the real trainer.
 
-    max_empty_batches: steps without any signal (all rewards of each group equal) in a row that are borne.
-    before_step: waits until the GPUs of a colocated trainer are free. turn: held during each step.
-    resizer: None where the trainer keeps its layout. settle: returns when what the controller has decided has begun.
-    sorts_groups: a batch is one sum, so its groups go in the order of their ids, which rounds alike in every run.
+    A step trains on its groups' finished episodes and removes them from the store. Any checkpoint is written
+    before the step is reported done, so it captures the state between two steps and exactly which prompts
+    were trained on (`executor.runtime.store.checkpoints`).
+
+    Args:
+        publish: Makes the current weights loadable as a version, or raises `UserError`.
+        max_empty_batches: Fail after this many consecutive steps with no learning signal, such as equal
+            rewards within every group.
+        before_step: Waits until a colocated trainer's GPUs are free.
+        turn: A lock held during each step.
+        resizer: None if the trainer's layout is fixed.
+        settle: Waits until the controller's pending actions have started.
+        sorts_groups: Order each batch by group id, so that its sum rounds identically in every run.
     """
 
     def __init__(
@@ -175,16 +190,20 @@ class RealTrainer:
         self._version = self._asked_version = progress.version
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """See `TrainerPort`."""
+        """Start a train step in the background."""
         group_ids = tuple(sorted(action.group_ids)) if self._sorts_groups else action.group_ids
         self._spawn(self._step(action_id, group_ids), f"train step {self._version + 1}")
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """See `TrainerPort`."""
+        """Start accumulating gradients for part of the next batch in the background."""
         self._spawn(self._accumulate(action_id, action), f"gradients of step {self._version + 1}")
 
     async def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """The episodes stay in the store, so the step gets its whole batch whatever the trainer loses."""
+        """Accumulate gradients for some groups of the next batch.
+
+        The episodes stay in the store, so the step gets its whole batch even if the trainer loses these
+        gradients.
+        """
         async with self._stepping:
             if self._before_step is not None:
                 await self._before_step()
@@ -197,13 +216,14 @@ class RealTrainer:
     def _batch(
         self, group_ids: tuple[GroupId, ...]
     ) -> tuple[TrainBatch, list[Episode], list[float], list[float]]:
-        """These groups as the trainer takes them; also each episode, its length penalty and its masked share."""
+        """Return the groups' training batch, and their episodes, length penalties and masked fractions."""
         episodes = [e for group_id in group_ids for e in self._store.group(group_id) if e.finished]
         softmax = Softmax.of_engines(self._temperature, episodes[0].allowed_token_ids if episodes else None)
         limits = self._store.max_new_tokens, self._store.max_model_len
         penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
         masked = [self._overlong.masked_sequences(episode) for episode in episodes]
-        # A placeholder reward would move its group's baseline. A group of nothing else has none, and stays.
+        # Omit placeholder rewards, which would shift the group's baseline. A group with only placeholders has
+        # no baseline, and is kept.
         is_real = [not has_masked_placeholder(self._overlong, episode) for episode in episodes]
         graded = {episode.group_id for episode in compress(episodes, is_real)}
         is_sent = [real or e.group_id not in graded for e, real in zip(episodes, is_real, strict=True)]
@@ -211,11 +231,15 @@ class RealTrainer:
         return TrainBatch(tuple(samples), softmax), episodes, penalties, [fmean(each) for each in masked]
 
     async def hold(self) -> None:
-        """Wait for the end of the step under way; no other will begin."""
+        """Wait for the current train step to finish, and block all later steps."""
         await self._stepping.acquire()
 
     async def finish_update(self) -> bool:
-        """As `hold`, but only for a step that the ranks have begun. Return whether `progress` fits their weights."""
+        """Wait for a step that the trainer ranks have already begun, and block all later steps.
+
+        Returns:
+            Whether `progress` matches the trainer's weights.
+        """
         await self._updating.acquire()
         return self._asked_version == self._version
 
@@ -232,7 +256,8 @@ class RealTrainer:
         batch, episodes, penalties, masked = self._batch(group_ids)
         version, batching_s = self._version + 1, self._clock.now_s() - asked_s
         async with self._turn(), self._updating:
-            started_s = self._clock.now_s() - batching_s  # The wait for a weight sync is no part of the step.
+            # The step's time excludes the wait for a weight sync.
+            started_s = self._clock.now_s() - batching_s
             self._asked_version = version
             result = await self._trainer.step(batch, version)
         self._count_empty(result, len(group_ids), episodes, min(masked, default=1) == 1)
@@ -309,11 +334,11 @@ class RealTrainer:
         )
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
-        """See `TrainerPort`."""
+        """Start publishing the trainer's weights for the rollout engines in the background."""
         self._spawn(self._publish(action_id, action.version), f"publication of version {action.version}")
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
-        """See `TrainerPort`."""
+        """Start changing the trainer's parallel layout, or emit `ActionFailed` if the layout is fixed."""
         if self._resizer is None:
             message = "the trainer's processes keep the layout that they were started with"
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, message))
@@ -331,10 +356,10 @@ class RealTrainer:
 
     @asynccontextmanager
     async def between_steps(self) -> AsyncIterator[float]:
-        """Keep the trainer idle, and give the time from which it is.
+        """Keep the trainer idle for the duration of the block, and yield the time at which it became idle.
 
-        The step in flight ends first, then its publication, then the direct transfers that have asked for their turn.
-        Later steps, publications and transfers wait for the end of the block.
+        This first waits for the current step, then its weight publication, then any queued direct weight
+        transfers. Later steps, publications and transfers wait until the block exits.
         """
         async with self._stepping:
             await self._settle()
@@ -355,13 +380,13 @@ class RealTrainer:
 
 
 def sample_of(episode: Episode, penalty: float = 0.0, masked: bool = False) -> Sample:
-    """A finished trajectory as the trainer takes it. A masked one only counts for its group's mean."""
+    """Convert a finished episode to a training sample. If masked, it only affects its group's mean."""
     (sample,) = _samples_of(episode, penalty, [masked])
     return sample
 
 
 def _samples_of(episode: Episode, penalty: float, masked: list[bool]) -> list[Sample]:
-    """Return a sample for each sequence. Only an outside agent's trajectory can have several."""
+    """Return one training sample per token sequence. Only external agents produce several."""
     return [
         Sample(
             trajectory_id=int(episode.trajectory_id),

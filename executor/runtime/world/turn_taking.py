@@ -1,4 +1,4 @@
-"""Train steps and direct weight transfers take turns, because both need all of the trainer's ranks."""
+"""Mutual exclusion between train steps and direct weight transfers, which both need all trainer ranks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -6,7 +6,10 @@ from contextlib import asynccontextmanager
 
 
 class TrainerTurns:
-    """Transfers go first, also those that asked during the last step. An engine keeps serving while it waits."""
+    """A lock between train steps and weight transfers that gives transfers priority.
+
+    Transfers requested during a step run before the next step. An engine keeps serving while it waits.
+    """
 
     def __init__(self) -> None:
         self._transfers: set[object] = set()
@@ -14,7 +17,7 @@ class TrainerTurns:
         self._no_step.set()
 
     async def begin_transfer(self) -> Callable[[], None]:
-        """Wait for the end of the step in flight. No other begins until the result is called."""
+        """Wait for the current train step, and block new steps until the returned function is called."""
         token = object()
 
         def end() -> None:
@@ -33,7 +36,11 @@ class TrainerTurns:
 
     @asynccontextmanager
     async def step(self, settle: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
-        """settle: returns when the loads that the controller has decided on so far have asked for their turn."""
+        """Wait for pending weight transfers, then block new ones for the duration of a train step.
+
+        Args:
+            settle: Waits until all weight loads that the controller has issued have requested the lock.
+        """
         await settle()
         while self._transfers:
             await self._no_transfer.wait()

@@ -1,10 +1,4 @@
-"""Published weights: which version engines may load, from where, and whether what they serve is it.
-
-Guarantees that an engine is never told to load what was not published whole, and that what it was told to load
-stays until it has: a folder is kept while it is one of the `keep_versions` newest or an engine's latest, and no train
-step begins during a broadcast. Engines are launched from the first weights, which nobody removes, and
-then brought up to date in place: a launch takes longer than a published folder may live.
-"""
+"""Publication of the trainer's weights, their delivery to rollout engines, and their verification."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -44,12 +38,15 @@ from libra.core.ids import ReplicaId, WeightVersion
 
 _PROBES_KEPT: Final = 8
 _ADAPTER_ROUNDING: Final = 0.25
-"""A random adapter makes a pretrained model sensitive to rounding, so bfloat16 may miss this share of its effect. On
-SmolLM2-135M it moved log-probs by 3.1, and an engine in bfloat16 differed from a float32 trainer by 0.14."""
+"""The bfloat16 log-prob error allowed with a random LoRA adapter, as a fraction of the adapter's effect.
+
+Such an adapter makes a pretrained model sensitive to rounding. On SmolLM2-135M it moved log-probs by 3.1, and
+a bfloat16 engine differed from a float32 trainer by 0.14.
+"""
 
 
 class PublishingTrainer(Protocol):
-    """What this needs of the trainer's client."""
+    """The trainer client methods that `PublishedWeights` needs."""
 
     async def publish(self, version: int, mode: Any, folder: str | Path | None = None) -> None: ...
     async def init_direct(
@@ -70,9 +67,10 @@ class PublishingTrainer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Token ids whose log-probs are compared after a load, and what the trainer found for them at `version`.
+    """Test sequences and the trainer's log-probs for them, used to verify an engine's weights.
 
-    adapter: the folder of a random adapter, and the probe for that.
+    Attributes:
+        adapter: The directory of a random LoRA adapter, and the probe scored with that adapter.
     """
 
     version: int
@@ -82,15 +80,27 @@ class Probe:
 
 
 class PublishedWeights:
-    """The `WeightSource` of the engines, and where the trainer publishes.
+    """Publishes the trainer's weight versions and supplies them to engines, as their `WeightSource`.
 
-    mode: `none` is `disk` here; all that is published under it is what a resumed run begins with. start_path: model
-    folder that holds `start_version`. backend: of direct transfers, gloo or nccl. master: the node of rank 0.
-    num_probes: 0 for no verification. deadline_s: of one load; a broadcast takes no longer.
-    colocated_ranks: the trainer ranks on each replica's GPUs, which hand the weights over in buckets; a folder is
-    written only if an engine cannot take them, and `say` warns of it. snapshots: share the whole model instead.
-    dedicated: replicas beside a colocated trainer, which get a broadcast. joint: the engines have Libra's worker
-    extension, so one broadcast can serve them all; otherwise they get one after another.
+    Engines only load completely published versions, which stay available during the load: a directory is kept
+    while it is among the `keep_versions` newest or an engine's latest, and no train step starts during a
+    broadcast. A launch can outlast a published directory, so engines launch from the initial weights, which
+    are never deleted, and then update in place.
+
+    Args:
+        mode: The weight sync mode. `none` acts as `disk`, and only publishes a resumed run's starting
+            weights.
+        start_path: The model directory that contains `start_version`.
+        num_probes: The number of verification sequences, or 0 to skip verification.
+        master: The node of trainer rank 0.
+        deadline_s: The timeout for one load or broadcast.
+        backend: `gloo` or `nccl`, for direct transfers.
+        snapshots: Shares the whole model in memory, instead of in buckets.
+        dedicated: The non-colocated replicas under partial colocation, which get a broadcast.
+        joint: Whether the engines have Libra's worker extension, so that one broadcast can serve all.
+            Otherwise they sync in sequence.
+        colocated_ranks: The trainer ranks on each replica's GPUs, which transfer the weights in buckets. If
+            an engine cannot receive them, they go through disk and `say` logs a warning.
     """
 
     def __init__(
@@ -125,7 +135,7 @@ class PublishedWeights:
         self._one_by_one = asyncio.Lock()
         handover = Handover(trainer, colocated_ranks or {}, BUCKET_BYTES, deadline_s, self._fall_back)
         self._handover_rounds = Rounds(handover.transfer) if colocated_ranks else None
-        self._unwritten = False  # the published version has no folder yet
+        self._unwritten = False  # Whether the published version is not on disk yet.
         self._writing = asyncio.Lock()
         self._folder = folder
         self._start_path = start_path
@@ -136,11 +146,11 @@ class PublishedWeights:
         self._backend = backend
         self._tolerance = tolerance
         self._deadline_s = deadline_s
-        self._told: dict[ReplicaId, int] = {}  # version of a replica's latest load
+        self._told: dict[ReplicaId, int] = {}  # The version of each replica's latest load.
         self._packing = packing
         self._num_restarts = 0
         self._rescued: int | None = (
-            None  # the version that direct sync has on disk, from a trainer that is gone
+            None  # The version saved to disk for direct sync before a trainer restart.
         )
         self.turns = TrainerTurns()
         self._info: list[tuple[str, str, list[int]]] = []
@@ -148,10 +158,10 @@ class PublishedWeights:
         self._probe_samples = tuple(random_sample(rng, vocab_size, 24) for _ in range(num_probes))
         self._probes: dict[int, Probe] = {}
 
-    # -- trainer's side -----------------------------------------------------------------------------------
+    # Trainer side
 
     async def publish(self, version: int) -> None:
-        """Make the trainer's weights, which are `version`, loadable. Raises UserError."""
+        """Make the trainer's current weights loadable by engines as `version`, or raise `UserError`."""
         shared = self._snapshots is not None and await self._snapshots.publish(version)
         self._unwritten = shared or self._handover_rounds is not None
         if not self._unwritten:
@@ -173,20 +183,30 @@ class PublishedWeights:
             self._rescued = None
 
     async def before_restart(self, version: int, write: Callable[[int, Path], Awaitable[None]]) -> None:
-        """The next trainer will only have `version`, so an older one that direct sync still serves goes to disk."""
+        """Save the published weights to disk if direct sync would lose them in a trainer restart.
+
+        The restarted trainer will only have `version`.
+        """
         if self._mode == "direct" and self._published not in (self._start_version, version, self._rescued):
             await write(self._published, self._folder)
             self._rescued = self._published
 
     async def after_restart(self, version: int, master: Node) -> None:
-        """Other ranks hold `version` now, and engines have to join them anew. Raises UserError."""
+        """Switch weight sync to a restarted trainer that has `version`, or raise `UserError`.
+
+        Engines must join new process groups.
+        """
         self._master, self._num_restarts = master, self._num_restarts + 1
         self._broadcasts.restart(master)
         if self._mode == "direct" and self._published == version != self._start_version:
             await self._trainer.publish(version, "direct")
 
     def _prune(self) -> None:
-        """Newer folders are of an attempt that was interrupted after its last checkpoint."""
+        """Delete the weight directories that are no longer needed.
+
+        Versions newer than the published one are left over from a run attempt interrupted after its last
+        checkpoint.
+        """
         folders = {path.name: path for path in self._folder.glob("v*") if path.is_dir()}
         newest = weights_folder(self._folder, self._published).name
         kept = set(sorted(name for name in folders if name <= newest)[-self._keep :])
@@ -194,25 +214,25 @@ class PublishedWeights:
         for name in folders.keys() - kept:
             remove_in_background(folders[name])
 
-    # -- engines' side ------------------------------------------------------------------------------------
+    # Engine side
 
     def launch_from(self) -> tuple[str, WeightVersion]:
-        """See `WeightSource`."""
+        """Return the model directory from which engines launch, and its weight version."""
         return str(self._start_path), WeightVersion(self._start_version)
 
     def published_version(self) -> WeightVersion:
-        """See `WeightSource`."""
+        """Return the newest weight version that engines may load."""
         return WeightVersion(self._published)
 
     async def update(self, replica_id: ReplicaId, version: WeightVersion, tp: int) -> WeightUpdate:
-        """See `WeightSource`."""
+        """Return how a replica should load `version`: from disk, by broadcast or from shared memory."""
         self._told[replica_id] = int(version)
         if self._snapshots and (snapshot := self._snapshots.held_for(replica_id)):
             return SnapshotUpdate(snapshot, partial(self.release, replica_id), self._fall_back)
         handover = None if replica_id in self._dedicated else self._handover_rounds
         if self._mode == "disk" and replica_id not in self._dedicated and not handover:
             return await self._from_disk(int(version))
-        done = await self.turns.begin_transfer()  # the trainer may be restarted meanwhile
+        done = await self.turns.begin_transfer()  # The trainer may restart during this wait.
         try:
             if version != self._rescued and (rounds := handover or self._broadcast_rounds):
                 return await self._joint(rounds, replica_id, version, tp, done)
@@ -225,7 +245,7 @@ class PublishedWeights:
         return await self._from_disk(int(version))
 
     def forget(self, replica_id: ReplicaId) -> None:
-        """The replica has stopped, and needs its last folder no more."""
+        """Allow the weight directory that a stopped replica last loaded to be deleted."""
         self._told.pop(replica_id, None)
 
     async def _joint(
@@ -248,7 +268,10 @@ class PublishedWeights:
     async def _broadcast(
         self, replica_id: ReplicaId, version: WeightVersion, tp: int, end_turn: Callable[[], None]
     ) -> BroadcastUpdate:
-        """Returns when it is this replica's turn, so that it serves until then and its deadline has not begun."""
+        """Wait until earlier broadcasts have finished, then return the broadcast for one replica.
+
+        During the wait, the replica keeps serving and its timeout has not started.
+        """
         world_size = 1 + tp
         host, port = self._master.address, await self._master.any_port()
         names, dtypes, shapes = zip(*self._info, strict=True)
@@ -274,10 +297,10 @@ class PublishedWeights:
         )
 
     async def _from_disk(self, version: int) -> DiskUpdate:
-        if version == self._start_version:  # a replica that slept before any step was made
+        if version == self._start_version:  # The replica went to sleep before the first train step.
             return DiskUpdate(str(self._start_path))
         async with self._writing:
-            if self._unwritten:  # no step begins while a colocated replica starts or wakes
+            if self._unwritten:  # No train step starts while a colocated replica is starting or waking.
                 await self._trainer.publish(version, "disk", self._folder)
                 self._unwritten = False
         path = weights_folder(self._folder, version)
@@ -294,12 +317,12 @@ class PublishedWeights:
         return await self._from_disk(self._published)
 
     async def release(self, replica_id: ReplicaId) -> None:
-        """Free the snapshot on a replica's GPUs, if there is one."""
+        """Free the weight snapshot on a replica's GPUs, if there is one."""
         if self._snapshots is not None:
             await self._snapshots.release(replica_id)
 
     async def verify(self, replica_id: ReplicaId, version: WeightVersion, client: EngineClient) -> None:
-        """Compare the engine's log-probs with the trainer's, if that was asked for. Raises UserError."""
+        """Raise `UserError` if the engine's log-probs differ from the trainer's, if verification is on."""
         probe = self._probes.get(int(version))
         if probe is None:
             return
@@ -307,9 +330,13 @@ class PublishedWeights:
             raise UserError(f"replica {replica_id}: serves other weights than version {version}: {gap}")
 
     async def probe_model(self, vocab_size: int, length: int, tries_adapter: bool = False) -> Probe:
-        """Score a short and a long sequence of random tokens together on the trainer, for `check_model`.
+        """Compute the trainer's log-probs for a short and a long random sequence, for `check_model`.
 
-        tries_adapter: score short ones with a random adapter too, because zeros would hide an engine's faults.
+        Both sequences are scored together.
+
+        Args:
+            tries_adapter: Also score short sequences with a random LoRA adapter, because a zero adapter would
+                hide engine bugs.
         """
         rng, adapter = np.random.default_rng(0), None
         samples = tuple(random_sample(rng, vocab_size, each) for each in (short_tokens(length), length))
@@ -321,7 +348,7 @@ class PublishedWeights:
         return Probe(self._published, samples, tuple(await self._trainer.logprobs(samples)), adapter)
 
     async def check_model(self, probe: Probe, client: EngineClient) -> None:
-        """Raise UserError if engine and trainer compute different models from the same weights."""
+        """Raise `UserError` if the engine and the trainer compute different log-probs from the same weights."""
         try:
             await self._check_model(probe, client)
         except EngineError as error:
@@ -360,13 +387,19 @@ class PublishedWeights:
         await client.reset_prefix_cache()
 
     async def _disagreement(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
-        """Compare each sample's last tokens, which lie beyond any window. in_bfloat16: a wider tolerance for it."""
+        """Describe how the engine's log-probs differ from the trainer's, or return "" if they match.
+
+        Only each sample's last tokens are compared, which lie beyond any attention window.
+
+        Args:
+            in_bfloat16: A wider tolerance that applies in bfloat16.
+        """
         num_ranks = (await client.model_info()).num_ranks
         if num_ranks == 1:
             return self._gap(
                 probe, [await client.score(each.tokens.tolist()) for each in probe.samples], in_bfloat16
             )
-        for rank in range(num_ranks):  # Each has its own copy of all weights but the experts.
+        for rank in range(num_ranks):  # Each rank has its own copy of the non-expert weights.
             found = [await client.score(each.tokens.tolist(), dp_rank=rank) for each in probe.samples]
             if gap := self._gap(probe, found, in_bfloat16):
                 return f"on attention rank {rank}, {gap}"

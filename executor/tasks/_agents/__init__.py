@@ -1,12 +1,12 @@
-"""Outside agents: their processes, the APIs that they call, and the training sequences that their calls become.
+"""External agents: their processes, the APIs that they call, and the resulting training sequences.
 
-    environment    the `agent` environment: tasks and settings
-    runner         starts and stops the agents' processes, with `worker` and `nodes`
-    endpoint       the HTTP server and its keys
-    apis           Chat Completions, with `responses` and `messages` translated to it; `protocol` reads it
-    session        one agent's queue of calls, with retries and refusals
-    conversation   its calls as turns of an episode, with `history` and `replies`
-    recorder       `libra record`, with `proxy` and `trace`
+    environment    Defines the `agent` environment's tasks and settings.
+    runner         Starts and stops agent processes, using `worker` and `nodes`.
+    endpoint       Serves HTTP and issues API keys.
+    apis           Translates `responses` and `messages` to Chat Completions, which `protocol` parses.
+    session        Queues one agent's calls, and handles retries and rejections.
+    conversation   Converts calls to episode turns, using `history` and `replies`.
+    recorder       Implements `libra record`, using `proxy` and `trace`.
 
-The controller's port, `executor.runtime.world._agents`, only turns a conversation into events.
+`executor.runtime.world._agents` only converts a conversation to controller events.
 """

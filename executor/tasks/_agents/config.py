@@ -1,4 +1,4 @@
-"""The settings of an outside agent."""
+"""The configuration of an external agent."""
 
 import math
 from dataclasses import dataclass, field
@@ -11,38 +11,52 @@ MAX_BODY_BYTES: Final = 8 * 2**20
 
 @dataclass(frozen=True, slots=True)
 class AgentConfig:
-    """Your own agent, which calls Libra with the APIs of OpenAI or Anthropic."""
+    """Settings for your own agent, which calls Libra through the OpenAI or Anthropic API."""
 
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them. Each row is one task."""
     skip_bad_rows: bool = False
-    """Skip unreadable rows instead of refusing the data set."""
+    """Whether to skip unreadable rows instead of rejecting the dataset."""
     function: str = field(default="", metadata={"function": True})
-    """The agent, as `file.py:function` or `package.module:function`. It gets `(row, base_url, api_key)`."""
+    """The agent function, as `file.py:function` or `package.module:function`. It is called with `(row,
+    base_url, api_key)`.
+    """
     function_kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
-    """Extra keyword arguments for the function."""
+    """Extra keyword arguments for the agent function."""
     interpreter_path: str = ""
-    """The Python, 3.11 or later, that runs the function, if its packages are not installed beside Libra."""
+    """The Python interpreter (3.11 or later) that runs the agent function, if its packages are not in Libra's
+    environment.
+    """
     command: str = ""
-    """A shell command instead of a function. It gets the row on stdin, `OPENAI_BASE_URL` and `OPENAI_API_KEY`."""
+    """A shell command to run as the agent, instead of a function. It receives the row on stdin, and the
+    variables `OPENAI_BASE_URL` and `OPENAI_API_KEY`.
+    """
     cwd_path: str = "."
     """The agent's working directory, relative to the experiment file."""
     timeout_s: float = 1800.0
-    """Time limit of one trajectory's agent. Waits for the model do not count. An agent that reaches it keeps the
-    reward that it has posted, and otherwise gets `executor.limit_reward`."""
+    """The agent's time limit per trajectory, excluding waits for the model. An agent that times out keeps any
+    reward that it has posted, and otherwise gets `executor.limit_reward`.
+    """
     max_calls: int = 256
-    """Model calls of one trajectory, after which further calls are refused. A call counts `n` times."""
+    """The maximum number of model calls per trajectory. Further calls are rejected. A call for `n` choices
+    counts `n` times.
+    """
     max_body_bytes: int = MAX_BODY_BYTES
-    """Size limit of a request."""
+    """The maximum size of a request body."""
     anthropic_variables: bool = False
-    """Also set `ANTHROPIC_BASE_URL` and `ANTHROPIC_API_KEY`. Leave it off if the agent needs them for a judge."""
+    """Whether to also point `ANTHROPIC_BASE_URL` and `ANTHROPIC_API_KEY` at Libra. Leave this off if the
+    agent needs them for a judge.
+    """
     all_nodes: bool = False
-    """Spread the agents over all nodes of the job. The endpoint then listens on the job's network too."""
+    """Whether to spread the agents over all nodes of the job. Libra's API server then also listens on the
+    job's network.
+    """
     rewards: tuple[Part, ...] = field(default=(), metadata={"parts": True})
-    """Functions in TRL's form that score each group's conversations, as `{function, weight, kwargs}`. They add to the
-    agent's own reward, which it may then omit."""
+    """TRL-style reward functions that score each group's conversations, each as `{function, weight, kwargs}`.
+    They add to the agent's own reward, which becomes optional.
+    """
     reward_timeout_s: float = 60.0
-    """Time limit of one call of them, for each conversation that it scores."""
+    """The time limit of a call to one of the `rewards` functions, per conversation scored."""
 
     def __post_init__(self) -> None:
         if bool(self.function) == bool(self.command):
@@ -60,5 +74,5 @@ class AgentConfig:
 
     @property
     def name(self) -> str:
-        """The agent's name in messages."""
+        """The agent's name in error messages."""
         return self.function or repr(self.command[:60])

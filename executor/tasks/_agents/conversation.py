@@ -1,9 +1,4 @@
-"""Makes an agent's calls the turns of an episode. A call with `n` choices is that many turns.
-
-A call that repeats an earlier call's messages and answer continues from that call's sampled tokens, and only its new
-messages are tokenised. Any other call begins another sequence. Every sampled token is trained on once, in the
-sequence that it was sampled in, unless the agent never received it.
-"""
+"""Conversion of an external agent's model calls into episode turns and training sequences."""
 
 import json
 from dataclasses import dataclass, field
@@ -35,7 +30,7 @@ _MAX_NAME_CHARACTERS: Final = 64
 
 
 class _Answered(NamedTuple):
-    """An earlier call with its answer is the first `end` tokens of `sequence`."""
+    """The location of an earlier call's prompt and response: the first `end` tokens of `sequence`."""
 
     sequence: TokenSequence
     end: int
@@ -43,9 +38,12 @@ class _Answered(NamedTuple):
 
 @dataclass(slots=True)
 class _Prompt:
-    """A call's tokens: those of `earlier`, then `added`. node: the messages that its answer follows in the history.
+    """The tokenized prompt of an agent's call: the tokens of `earlier`, followed by `added`.
 
-    turns: the number of the turn of each choice so far, with its text and its reply. response: with those choices.
+    Attributes:
+        node: The history node under which the response is added.
+        turns: The turn number, text and parsed message of each choice so far.
+        response: The chat completion with those choices.
     """
 
     node: Node[_Answered]
@@ -56,7 +54,11 @@ class _Prompt:
 
 
 class NextTurn(NamedTuple):
-    """What came between two turns. shared_tokens: of its prompt, which the turn before it had too."""
+    """The tool call and delay between two turns of an agent.
+
+    Attributes:
+        shared_tokens: The length of the prompt prefix shared with the previous turn.
+    """
 
     tool_name: str
     is_ok: bool
@@ -65,7 +67,12 @@ class NextTurn(NamedTuple):
 
 
 class Conversation(ActionReader):
-    """The state of an agent's episode."""
+    """The state of an external agent's episode, which maps its model calls to turns.
+
+    A call with `n` choices is `n` turns. A call that repeats an earlier call's messages and response reuses
+    its sampled tokens, and only the new messages are tokenized. Any other call starts a new sequence. Each
+    sampled token is trained on once, in its original sequence, unless the agent never received it.
+    """
 
     session: Session
     first_messages: list[dict[str, Any]]
@@ -78,7 +85,7 @@ class Conversation(ActionReader):
         self._overflowed: _Answered | None = None
 
     def prepare(self, request: ChatRequest) -> _Prompt:
-        """Tokenise what is new in a request. Raises ApiError."""
+        """Tokenize the messages of a request that earlier calls do not cover, or raise `ApiError`."""
         for name in protocol.overridden(request.body, self._temperature):
             self._agent.note_overridden(name, request.body[name])
         variables, request = self._template_variables(request), with_system_joined(request, self._tokens)
@@ -95,7 +102,7 @@ class Conversation(ActionReader):
         return _Prompt(path[-1 - request.continues], earlier, added)
 
     def count(self, request: ChatRequest) -> int:
-        """Return the length of the prompt that `prepare` would make, and keep nothing. Raises ApiError."""
+        """Return a request's prompt length in tokens without recording the request, or raise `ApiError`."""
         variables, request = self._template_variables(request), with_system_joined(request, self._tokens)
         path = self._history.known_path((request.tools, variables), request.messages[:-1])
         known, earlier = _last_answered(path)
@@ -105,7 +112,7 @@ class Conversation(ActionReader):
     def _new_tokens(
         self, request: ChatRequest, variables: dict[str, Any], known: int, earlier: _Answered | None
     ) -> list[int]:
-        """Tokenise the messages after the first `known`, which `earlier` holds. Raises ApiError."""
+        """Tokenize the messages after the first `known`, which `earlier` covers, or raise `ApiError`."""
         try:
             tokens = self._tokens.for_call(json.dumps(variables), request.continues)
             messages = request.for_template(known)
@@ -116,11 +123,15 @@ class Conversation(ActionReader):
                 Observation(messages), [earlier.sequence.tokens[earlier.end - 1]], called
             )
         except UserError as error:
-            said = UserError(error.statement) if error.fix == (NO_CHAT,) else error  # Agents always chat.
+            # Omit the advice to disable chat, since agents always use it.
+            said = UserError(error.statement) if error.fix == (NO_CHAT,) else error
             raise ApiError(str(said), param="messages") from None
 
     def _template_variables(self, request: ChatRequest) -> dict[str, Any]:
-        """Return those that the template reads, and that differ from the run's. Raises ApiError."""
+        """Return the chat template variables that a request overrides, or raise `ApiError`.
+
+        Variables that the template ignores are omitted.
+        """
         variables: dict[str, Any] = {}
         if (effort := request.body.get("reasoning_effort")) is not None:
             meant = {"reasoning_effort": effort, "enable_thinking": effort != "none"}
@@ -144,7 +155,10 @@ class Conversation(ActionReader):
             raise protocol.context_length_exceeded(self._max_model_len, num_tokens)
 
     def _refuse_if_far_too_long(self, request: ChatRequest, known: int, num_tokens: int) -> None:
-        """Tokenising megabytes would stall the driver for seconds, so a huge text is counted piece by piece."""
+        """Reject a request that is far too long for the context, without tokenizing all of it.
+
+        Tokenizing megabytes would stall the driver for seconds, so huge texts are counted in chunks.
+        """
         messages = request.messages[known:]
         self._refuse_if_too_long(num_tokens + len(messages))
         texts = [text for each in messages for text in (each.content, *chain(*each.calls))]
@@ -155,7 +169,7 @@ class Conversation(ActionReader):
                 self._refuse_if_too_long(num_tokens)
 
     def begin_turn(self, episode: Episode, call: Call) -> int:
-        """Make a call the episode's next turn. Return how many of its tokens the turn before it had too."""
+        """Start a turn for a call, and return the length of the prefix shared with the previous turn."""
         prompt: _Prompt = call.prepared
         earlier, before = prompt.earlier, episode.tokens
         if earlier is not None and earlier.end == len(earlier.sequence.tokens):
@@ -173,7 +187,10 @@ class Conversation(ActionReader):
         return min(_common_prefix(before, episode.tokens), len(episode.tokens) - 1)
 
     def action_end(self, turn_text: str) -> int:
-        """See `ActionReader`. Only an agent that offers tools leaves it to Libra to read its calls."""
+        """Return the position after the turn's complete tool calls, or 0 if there are none.
+
+        Libra only parses tool calls if the agent's request offers tools.
+        """
         request = self.call.request
         if not request.callable_tools:
             return 0
@@ -181,7 +198,7 @@ class Conversation(ActionReader):
         return end if end and reply_of(turn_text[:end], request, None).calls else 0
 
     def end_turn(self, episode: Episode, text: str, parsed: ParsedCall | None, cached_tokens: int) -> str:
-        """Add the turn to the call's response, and return the name of the tool that it calls, if any."""
+        """Add a finished turn to the call's response, and return the name of the tool called, or ""."""
         request, (start, end) = self.call.request, episode.turn_spans[-1]
         prompt: _Prompt = self.call.prepared
         reply = whole = reply_of(text, request, parsed, is_cut_off=bool(episode.cut_off_by))
@@ -204,7 +221,10 @@ class Conversation(ActionReader):
         return _storable(name) if any(tool["function"]["name"] == name for tool in request.tools) else INVALID
 
     async def next_turn(self, episode: Episode) -> NextTurn | None:
-        """Send the answer if it is whole, and begin the next turn. Return None if the agent has ended."""
+        """Send the response once all choices are done, and start the next turn.
+
+        Returns None if the agent has ended.
+        """
         call, session = self.call, self.session
         if len(call.prepared.turns) < call.request.n and not call.answer.done():
             return NextTurn("", True, 0.0, self.begin_turn(episode, call))
@@ -222,17 +242,21 @@ class Conversation(ActionReader):
         return NextTurn(_storable(name), is_ok, wait_s, self.begin_turn(episode, following))
 
     def finish(self, episode: Episode, error: BaseException | None) -> None:
-        """Note in the episode how it ended. error: why the agent gave no reward."""
+        """Record in the episode how the agent ended, and mask the responses that it never received.
+
+        Args:
+            error: Why the agent produced no reward, if it failed.
+        """
         session = self.session
         for (
             call
-        ) in session.undelivered:  # An answer that the agent never received had no effect on its reward.
+        ) in session.undelivered:  # A response that the agent never received cannot have affected its reward.
             for turn, _, _ in call.prepared.turns:
                 start, end = episode.turn_spans[turn]
                 episode.turn_sequences[turn].generated[start:end] = [False] * (end - start)
         episode.num_retries = session.num_retries
         kind = episode.fault_kind = getattr(error, "fault_kind", INFRASTRUCTURE)
-        # With parallel calls, another one may have been accepted after the refusal that the agent died of.
+        # A parallel call may have been accepted after the rejection that crashed the agent.
         refused_for = session.last_limit if kind == REFUSED else session.open_limit
         episode.cut_off_by = self._cut_off_by(episode)
         if error is not None:
@@ -245,7 +269,10 @@ class Conversation(ActionReader):
             ).out_of_context = True
 
     def _cut_off_by(self, episode: Episode) -> str:
-        """Return the limit that cut off the last answer that the agent received, unless it asked for a short one."""
+        """Return the limit that truncated the last response that the agent received, or "".
+
+        A deliberately small `max_tokens` does not count.
+        """
         last = self.session.last_delivered
         if last is None or is_side_call(last.request.max_tokens, episode.turn_limits):
             return ""
@@ -265,7 +292,7 @@ class Conversation(ActionReader):
 
 
 def _last_answered(path: list[Node[_Answered]]) -> tuple[int, _Answered | None]:
-    """Return how many messages the longest answered call on a path has, and that call."""
+    """Return the message count and token location of the longest answered call on a history path."""
     known = next((i for i in range(len(path), 0, -1) if path[i - 1].value is not None), 0)
     return known, path[known - 1].value if known else None
 
@@ -275,7 +302,7 @@ def _storable(name: str) -> str:
 
 
 def _common_prefix(first: list[int], second: list[int]) -> int:
-    """Compare by halves, which keeps the work in C."""
+    """Return the length of the common prefix, by binary search so that comparisons run in C."""
     low, high = 0, min(len(first), len(second))
     while low < high:
         middle = (low + high + 1) // 2

@@ -1,4 +1,4 @@
-"""The HTTP server that agents call. By default it listens on loopback, and each key opens one trajectory."""
+"""The HTTP server that agents call, with one API key per trajectory. It defaults to loopback."""
 
 import asyncio
 import json
@@ -20,21 +20,26 @@ from executor.tasks._agents.worker import reward_in
 CHAT_PATH: Final = "/v1/chat/completions"
 APIS: Final[dict[str, type[Api]]] = {CHAT_PATH: Api, "/v1/responses": Responses, "/v1/messages": Messages}
 COUNTS: Final = {"/v1/responses/input_tokens": "/v1/responses", "/v1/messages/count_tokens": "/v1/messages"}
-"""The routes that count a prompt's tokens, and the API of each."""
+"""The token counting routes, each mapped to the route of its API."""
 _BACKLOG: Final = 4096
 _SHUTDOWN_S: Final = 0.1
 
 Handler = Callable[[web.BaseRequest, bytes], Awaitable[web.StreamResponse]]
-"""Answers a request, given its body. May raise ApiError, and is cancelled if the client hangs up.
+"""An HTTP handler that takes a request and its body. It may raise `ApiError`, and is cancelled if the client
+disconnects.
 
-If it has an `on_too_large`, that receives the error for a body that was not read. If it has an `on_reward`, that
-receives each reward that the agent posts.
+Its optional `on_too_large` attribute is called with the error for an oversized body, and its optional
+`on_reward` with each reward that the agent posts.
 """
 
 
 @dataclass(slots=True)
 class Grant:
-    """One trajectory's access. reward: the last one that its agent posted."""
+    """The API key and request handler of one trajectory.
+
+    Attributes:
+        reward: The last reward that the agent posted.
+    """
 
     key: str
     handler: Handler
@@ -43,7 +48,10 @@ class Grant:
 
 
 def path_of(request: web.BaseRequest) -> str:
-    """Anthropic's client adds `/v1` to its base URL, and OpenAI's does not. Both get the same one."""
+    """Return the request path without a duplicated `/v1` prefix.
+
+    All clients get the same base URL, but Anthropic's appends `/v1` and OpenAI's does not.
+    """
     return request.path[3:] if request.path.startswith("/v1/v1/") else request.path
 
 
@@ -62,18 +70,24 @@ def refuse_unknown_path(request: web.BaseRequest) -> ApiError:
 
 
 def local_models(request: web.BaseRequest) -> web.Response:
-    """Answer `/v1/models`. Every model name stands for the policy that is trained."""
+    """Serve `/v1/models`. Every model name refers to the policy being trained."""
     name = path_of(request).removeprefix("/v1/models").strip("/")
     if request.method != "GET" or not path_of(request).startswith("/v1/models"):
         raise refuse_unknown_path(request)
     model = {"id": name or MODEL, "object": "model", "created": 0, "owned_by": "libra"}
     model |= {"type": "model", "display_name": model["id"], "created_at": "1970-01-01T00:00:00Z"}
-    model |= {"lifecycle": "active"}  # These four are Anthropic's.
+    model |= {"lifecycle": "active"}  # The last four fields are for Anthropic's API.
     return json_response(model if name else {"object": "list", "data": [model], "has_more": False})
 
 
 class Endpoint:
-    """Binds its port at once, or raises OSError. without_key: answers the requests that have none of its keys."""
+    """An HTTP server that routes agents' requests to their trajectories by API key.
+
+    The constructor binds the port, or raises `OSError`.
+
+    Args:
+        without_key: The handler for requests that have no valid key.
+    """
 
     def __init__(self, max_body_bytes: int, port: int = 0, without_key: Handler | None = None) -> None:
         self._max_body_bytes = max_body_bytes
@@ -87,12 +101,12 @@ class Endpoint:
         self._other_urls: dict[str, str] = {}
 
     async def start(self) -> None:
-        """Begin to answer."""
+        """Start serving requests."""
         await self._runner.setup()
         await web.SockSite(self._runner, self._socket, backlog=_BACKLOG).start()
 
     async def base_url_at(self, address: str) -> str:
-        """Listen at another address of this machine too, and return its URL. Raises OSError."""
+        """Also listen on another local address and return its base URL, or raise `OSError`."""
         if address not in self._other_urls:
             family, host = (socket.AF_INET6, f"[{address}]") if ":" in address else (socket.AF_INET, address)
             listener = socket.create_server((address, 0), family=family, backlog=_BACKLOG)
@@ -111,7 +125,7 @@ class Endpoint:
 
     @contextmanager
     def grant(self, handler: Handler) -> Iterator[Grant]:
-        """Issue a key, which expires at the end of the block."""
+        """Issue an API key that routes requests to `handler` until the block exits."""
         grant = Grant(
             f"sk-libra-{secrets.token_urlsafe(24)}", handler, None, getattr(handler, "on_too_large", None)
         )
@@ -149,7 +163,7 @@ class Endpoint:
             return json_response(api.error_body(error), error.status)
 
     async def _read(self, request: web.BaseRequest) -> bytes:
-        """Refuse a large body by its header, or else as soon as it passes the limit."""
+        """Read the request body, raising `ApiError` as soon as its header or size exceeds the limit."""
         parts: list[bytes] = []
         size, limit = 0, self._max_body_bytes
         if (request.content_length or 0) <= limit:

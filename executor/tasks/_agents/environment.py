@@ -1,7 +1,4 @@
-"""The user's own agent, as an environment. Every row is a task.
-
-The agent drives the conversation, so its episodes have no `step`.
-"""
+"""The `agent` environment, which runs the user's own agent."""
 
 import json
 import logging
@@ -28,15 +25,18 @@ from libra.system._usercode.loading import is_file
 
 _MAX_NOTES: Final = 32
 _NUM_JUDGES: Final = 8
-"""Concurrent calls of each reward function."""
+"""The maximum number of concurrent calls to each reward function."""
 
 
 class Agent:
-    """The `agent` environment."""
+    """An environment that runs the user's own agent on each dataset row.
+
+    The agent drives the conversation, so its episodes have no `step`.
+    """
 
     turn_rules = TurnRules()
     trial_tokens: ChatTokens | None = None
-    """The model's tokenizer, with which `reset` joins system messages and counts tokens as a run does."""
+    """The tokenizer that preflight `reset` calls use to merge system messages and count tokens as in training."""
 
     def __init__(self, config: AgentConfig) -> None:
         if not config.data_path:
@@ -70,19 +70,19 @@ class Agent:
         self.tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(data.items))
 
     def hide_variables(self, names: tuple[str, ...]) -> None:
-        """See `HostsPrograms`."""
+        """Hide these environment variables from agent processes."""
         self.runner.hidden_variables = names
 
     def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
-        """See `HostsPrograms`."""
+        """Set the tokenizer to use during preflight checks."""
         self.trial_tokens = tokens
 
     def use_launcher(self, launcher: Launcher) -> None:
-        """See `HostsPrograms`."""
+        """Set the launcher that starts agents on the job's nodes."""
         self.runner.launcher = launcher
 
     def use_logs(self, folder: Path) -> None:
-        """See `HostsPrograms`."""
+        """Write the agents' output to `agents.log` in `folder`."""
         self.runner.log_path = folder / "agents.log"
 
     async def start(
@@ -91,12 +91,12 @@ class Agent:
         prepare: Callable[[ChatRequest], Any] = lambda request: None,
         count: Callable[[ChatRequest], int] | None = None,
     ) -> Session:
-        """Start the agent on a task. The import of its file does not count against its time."""
+        """Start the agent on a task. Importing its code does not count toward its timeout."""
         await self.runner.start()
         return Session(self.runner, self.config, task.meta["row"], prepare, count)
 
     async def reset(self, task: Task, rng: np.random.Generator) -> StartedAgent:
-        """Run the agent up to its first call, for a look at its prompt."""
+        """Run the agent until its first model call, so that its prompt can be inspected."""
         session = await self.start(task, count=self._count if self.trial_tokens else None)
         try:
             request = (await session.first_call()).request
@@ -118,14 +118,14 @@ class Agent:
 
     @property
     def tasks_in_key_order(self) -> list[Task]:
-        """The tasks as 35b1faf made them, whose fingerprint its run folders hold."""
+        """The tasks with their row keys unsorted, to match dataset fingerprints from release 35b1faf."""
         return [
             replace(task, text=json.dumps(task.meta["row"], ensure_ascii=False, default=str))
             for task in self.tasks
         ]
 
     def note_overridden(self, name: str, value: Any) -> None:
-        """Say once for each parameter that it has no effect."""
+        """Warn, once per name, that a request parameter has no effect."""
         if name in SAMPLING:
             why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
         else:
@@ -133,7 +133,7 @@ class Agent:
         self._note(name, value, why)
 
     def note_unread(self, name: str, value: Any) -> None:
-        """Say once for each variable that this model's template lacks it."""
+        """Warn, once per name, that the model's chat template does not use a variable."""
         self._note(name, value, "has no effect: the model's chat template has no such variable")
 
     def _note(self, name: str, value: Any, why: str) -> None:
@@ -142,18 +142,21 @@ class Agent:
             logging.getLogger(__name__).warning("note: the agent's %.40s=%.60r %s", name, value, why)
 
     async def preflight(self) -> list[str]:
-        """Count the data. The checks of the prompts run the agent."""
+        """Return report lines with a dataset summary and a trial run of any reward functions.
+
+        The agent itself is exercised by the separate prompt checks.
+        """
         trial = [await self._reward.try_group(self.tasks[0], as_chat=True)] if self._reward else []
         return [self._summary, *trial]
 
     async def close(self) -> None:
-        """End the agents and the endpoint."""
+        """Stop the agents, the HTTP server and the reward functions."""
         await self.runner.close()
         if self._reward:
             await self._reward.close()
 
 
 def _task_of(row: Row) -> Task:
-    """A task's text stands for the whole row, so that changed or overlapping data is noticed."""
+    """Build a task whose text is the whole row, so that changed or overlapping data is detected."""
     text = json.dumps(row.values, ensure_ascii=False, default=str, sort_keys=True)
     return Task(0, text, meta={"row": row.values}, place=row.place)

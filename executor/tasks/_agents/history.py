@@ -1,4 +1,4 @@
-"""Finds the earlier call that a new call continues, by comparing messages. Nothing is tokenised for that."""
+"""Matching of an agent's new call to the earlier call that it continues, without tokenizing."""
 
 import json
 from collections.abc import Sequence
@@ -11,7 +11,11 @@ T = TypeVar("T")
 
 
 class Node(Generic[T]):
-    """A list of messages in a prefix tree. value: what the owner keeps about the call that ended here."""
+    """A node in a prefix tree of chat messages.
+
+    Attributes:
+        value: The caller's data about the model call that ended here.
+    """
 
     __slots__ = ("_children", "value")
 
@@ -20,18 +24,21 @@ class Node(Generic[T]):
         self.value: T | None = None
 
     def find(self, message: ChatMessage) -> "Node[T] | None":
-        """Return the node one message further, if there is one."""
+        """Return the child node for `message`, or None."""
         return self._children.get(message) or self._children.get(_canonical(message))
 
     def child(self, message: ChatMessage) -> "Node[T]":
-        """Return the node one message further, adding it if it is new."""
+        """Return the child node for `message`, creating it if needed."""
         if (node := self._children.get(message)) is None:
             node = self._children[message] = self._children.setdefault(_canonical(message), Node())
         return node
 
 
 def _canonical(message: ChatMessage) -> ChatMessage:
-    """Agents often strip an answer, split its thought off or encode its arguments again. None of that counts."""
+    """Normalize an assistant message, so that harmless edits by the agent do not prevent a match.
+
+    Agents often strip whitespace, split off the reasoning or re-encode tool arguments.
+    """
     if message.role != "assistant":
         return message
     calls = tuple((name, json.dumps(decoded(text), sort_keys=True)) for name, text in message.calls)
@@ -40,19 +47,22 @@ def _canonical(message: ChatMessage) -> ChatMessage:
 
 
 class History(Generic[T]):
-    """The calls made so far. Calls with different tools share nothing, since the tools open the prompt."""
+    """Prefix trees of the messages in an agent's model calls.
+
+    Each tool list has its own tree, because tools come first in the prompt.
+    """
 
     def __init__(self) -> None:
         self._roots: list[tuple[Any, Node[T]]] = []
 
     def path(self, tools: Any, messages: Sequence[ChatMessage]) -> list[Node[T]]:
-        """Return the node of each prefix of the messages; item i stands for the first i + 1."""
+        """Insert the messages and return their nodes. Node i represents the first i + 1 messages."""
         if (node := next((root for known, root in self._roots if known == tools), None)) is None:
             self._roots.append((tools, node := Node()))
         return [node := node.child(message) for message in messages]
 
     def known_path(self, tools: Any, messages: Sequence[ChatMessage]) -> list[Node[T]]:
-        """Return the beginning of `path` that exists already, and add nothing."""
+        """Return the nodes of the longest known prefix of the messages, without inserting any."""
         node, found = next((root for known, root in self._roots if known == tools), None), list[Node[T]]()
         for message in messages:
             if node is None or (node := node.find(message)) is None:
@@ -62,7 +72,7 @@ class History(Generic[T]):
 
 
 def tool_outcome(answer: dict[str, Any], next_messages: Sequence[Any]) -> tuple[str, bool]:
-    """Infer which tool ran after an answer, and whether it succeeded, from the end of the next call's messages."""
+    """Infer which tool ran after a model response, and whether it succeeded, from the next request."""
     start = len(next_messages)
     while start and next_messages[start - 1]["role"] != "assistant":
         start -= 1

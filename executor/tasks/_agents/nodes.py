@@ -1,4 +1,4 @@
-"""Starts a fork server on another node of the job. It has no pipe to the driver there, so it connects back."""
+"""Launching of an agent fork server on a remote node, which connects back to the driver over TCP."""
 
 import asyncio
 from collections.abc import Sequence
@@ -16,7 +16,10 @@ __all__ = ["RemoteProcess", "address_seen_from", "start_on"]
 
 @dataclass
 class RemoteProcess:
-    """Offers what a fork server needs of `ManagedProcess`. Its lines end when its node is lost."""
+    """A handle to a fork server on another node, with a subset of the `ManagedProcess` interface.
+
+    Reads return EOF if the node is lost.
+    """
 
     process: Process
     reader: asyncio.StreamReader
@@ -24,22 +27,22 @@ class RemoteProcess:
     watcher: "asyncio.Task[None]"
 
     def write_line(self, line: str) -> None:
-        """Send a request."""
+        """Send a request line to the remote process."""
         if not self.writer.is_closing():
             self.writer.write(line.encode() + b"\n")
 
     async def read_line(self) -> bytes:
-        """Return the next report, or nothing at the end."""
+        """Read a line from the remote process, or return b"" at EOF."""
         with suppress(OSError, asyncio.IncompleteReadError):
             return await self.reader.readuntil()
         return b""
 
     def kill(self) -> None:
-        """See `Process`."""
+        """Kill the remote process."""
         self.process.kill()
 
     async def stop(self, grace_s: float) -> None:
-        """See `Process`."""
+        """Close the connection and stop the process, giving it `grace_s` seconds to exit."""
         self.watcher.cancel()
         self.writer.transport.abort()
         await self.process.stop(grace_s)
@@ -48,7 +51,11 @@ class RemoteProcess:
 async def start_on(
     launcher: Launcher, node: Node, address: str, argv: Sequence[str], log: Path
 ) -> RemoteProcess:
-    """Start the worker, and listen at `address` until it has connected with its token. Raises UserError."""
+    """Start a worker on `node`, and wait for it to connect back to `address` with its token.
+
+    Raises:
+        UserError: If the worker fails to start or connect.
+    """
     async with call_from(address) as call:
         variables = {worker.DRIVER_VARIABLE: call.target}
         process = await node.start(Program(f"agents {node.name}", argv, log, variables))

@@ -1,4 +1,4 @@
-"""Passes an agent's requests to the user's own server unchanged, and notes each answered chat call."""
+"""A recording proxy between an agent and the user's inference server."""
 
 import asyncio
 import json
@@ -27,9 +27,12 @@ _OWN_HEADERS: Final = frozenset(
 
 
 class Proxy:
-    """upstream: the server's base URL. api_key: replaces the agent's key, unless it is None.
+    """Forwards an agent's requests to an inference server, and records each completed chat call.
 
-    on_skipped: receives the reason why a call is not recorded.
+    Args:
+        upstream: The server's base URL.
+        api_key: The key that replaces the agent's key, or None to keep it.
+        on_skipped: Called with the reason if a call is not recorded.
     """
 
     def __init__(
@@ -45,7 +48,10 @@ class Proxy:
     async def forward(
         self, http: web.BaseRequest, data: bytes, on_answer: Callable[[Exchange], None]
     ) -> web.StreamResponse:
-        """Answer a request from the server. A stream is also asked for its usage, which has the token counts."""
+        """Forward a request to the upstream server and relay its response.
+
+        Streaming requests are modified to ask for usage, which has the token counts.
+        """
         if not http.path.startswith("/v1/") or ".." in http.path:
             raise refuse_unknown_path(http)
         asked_s, body = asyncio.get_running_loop().time(), None
@@ -107,7 +113,7 @@ async def _relay(
     hides_usage: bool,
     note: Callable[[list[bytes]], None],
 ) -> web.StreamResponse:
-    """Pass a stream on as it comes. It is noted before its last line, at which clients hang up."""
+    """Relay a streaming response, recording it before the final line, at which clients disconnect."""
     parts: list[bytes] = []
     try:
         await response.prepare(http)
@@ -135,7 +141,7 @@ async def _relay(
 
 
 def _joined(responses: Iterable[dict[str, Any]]) -> tuple[dict[str, Any], tuple[int, int] | None]:
-    """Return the first choice's message and the token counts, from a response or from a stream's chunks."""
+    """Return the first choice's message and the token counts from a response or its stream chunks."""
     content, calls, usage, has_choice = "", dict[int, dict[str, str]](), None, False
     for response in responses:
         if counts := response.get("usage"):

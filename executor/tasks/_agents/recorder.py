@@ -1,4 +1,7 @@
-"""Carries out `libra record`. The trace is rewritten every few seconds, so a kill loses only the last calls."""
+"""The `libra record` command, which records a workload trace from an agent's model calls.
+
+The trace is saved every few seconds, so a kill loses only the latest calls.
+"""
 
 import argparse
 import asyncio
@@ -30,9 +33,13 @@ _SESSION_HEADER: Final = "X-Session-ID"
 
 
 def record(args: argparse.Namespace, say: Callable[[str], None]) -> int:
-    """Record until the agents are done or a signal comes, and return the exit status. Raises UserError."""
+    """Record agents' model calls until they finish or a signal arrives, and return the exit status.
+
+    Raises:
+        UserError: If the arguments are invalid, or nothing was recorded.
+    """
     args.out.parent.mkdir(parents=True, exist_ok=True)
-    atomic.partial_path(args.out).touch()  # An unwritable folder is found before any work is done.
+    atomic.partial_path(args.out).touch()  # Detect an unwritable directory before doing any work.
     atomic.partial_path(args.out).unlink()
     recorder = _Recorder(args, say)
     try:

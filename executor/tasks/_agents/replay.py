@@ -1,4 +1,4 @@
-"""Runs an agent again without an engine, to find out whether the model's answers made it fail."""
+"""Reruns of a failed agent without an engine, to test whether the model caused the failure."""
 
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -12,7 +12,9 @@ from libra.core.errors import UserError
 
 
 async def answers_broke_files(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> bool:
-    """Return whether an agent works if the model says nothing, and fails on its files again with these answers.
+    """Return whether the model's responses caused an agent's file error, by rerunning the agent.
+
+    The agent must succeed with empty responses, and hit a file error again with `answers`.
 
     Args:
         start: Starts the agent on the episode's task.
@@ -28,7 +30,10 @@ async def answers_broke_files(start: Callable[[], Awaitable[Session]], answers: 
 
 
 async def _outcome(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> str | None:
-    """Give the agent these answers and then empty ones. Return its `fault_kind`, or None if it cannot run."""
+    """Rerun the agent with `answers` and then empty responses, and return its failure category.
+
+    Returns "" on success, or None if the agent cannot run.
+    """
     remaining = iter(answers)
     try:
         session = await start()

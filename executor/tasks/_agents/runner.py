@@ -1,4 +1,4 @@
-"""Runs the user's agent once for each trajectory, with a key to the endpoint, and returns its reward."""
+"""Management of the processes that run the user's agent, once per trajectory."""
 
 import asyncio
 import base64
@@ -33,14 +33,22 @@ _STOP_S: Final = worker.GRACE_S + 3
 
 
 class AgentFailed(EnvironmentFailed):
-    """An agent gave no reward. fault_kind: see `_faults.kind_in_agent`. unparsed: the text that it took for JSON."""
+    """An error raised if an agent fails to produce a reward.
+
+    Attributes:
+        fault_kind: The failure category, as from `_faults.kind_in_agent`.
+        unparsed: The text that the agent failed to parse as JSON.
+    """
 
     fault_kind = INFRASTRUCTURE
     unparsed = ""
 
 
 class _ForkServer:
-    """The driver's side of one `worker` process. Its guard ends all agents if the driver is killed."""
+    """The driver's handle to one `worker` process, which forks agents.
+
+    Its supervisor process kills all agents if the driver is killed.
+    """
 
     def __init__(self, process: ManagedProcess | nodes.RemoteProcess, log_path: Path) -> None:
         self.process, self.log_path = process, log_path
@@ -57,7 +65,7 @@ class _ForkServer:
         return len(self._waiting)
 
     async def ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Return the report on a request. Cancelling this stops the agent."""
+        """Send a request to the fork server and return its result. Cancellation stops the agent."""
         if not self.is_alive:
             return {"error": _ENDED}
         number = next(self._numbers)
@@ -79,7 +87,7 @@ class _ForkServer:
             self._waiting.popitem()[1].set_result({"error": _ENDED})
 
     async def close(self) -> None:
-        """Give the agents that are being stopped their time to clean up, then end everything."""
+        """Wait briefly for stopping agents to clean up, then stop the fork server."""
         try:
             if self._waiting:
                 await asyncio.wait(self._waiting.values(), timeout=_STOP_S)
@@ -89,10 +97,14 @@ class _ForkServer:
 
 
 class AgentRunner:
-    """Starts the endpoint and the fork servers when first needed, and again after `close`.
+    """Runs the user's agent in forked processes, each with its own key to Libra's API server.
 
-    log_path: receives the agents' output. Without one, an error quotes its last line.
-    hidden_variables: those that agents do not inherit. launcher: the job's nodes, once there is a job.
+    The API server and fork servers start on first use, and again after `close`.
+
+    Attributes:
+        log_path: The file for the agents' output. If None, errors quote the last output line.
+        hidden_variables: The environment variables that agents do not inherit.
+        launcher: Provides the job's nodes, once the job exists.
     """
 
     def __init__(self, config: AgentConfig) -> None:
@@ -107,7 +119,11 @@ class AgentRunner:
         self._num_late_failures = 0
 
     async def start(self) -> tuple[Endpoint, _ForkServer]:
-        """Import the agent where that is not done, and return the server with the fewest agents. Raises UserError."""
+        """Start any missing servers, and return the API server and the least loaded fork server.
+
+        Raises:
+            UserError: If a fork server cannot start or import the agent.
+        """
         with queued():
             async with self._starting:
                 if self._endpoint is None:
@@ -127,7 +143,11 @@ class AgentRunner:
                 return self._endpoint, min(servers, key=lambda server: server.num_agents)
 
     async def run(self, row: dict[str, Any], handler: Handler) -> float | None:
-        """Return the reward that the agent returned or posted, if any. Raises EnvironmentFailed."""
+        """Run the agent on a dataset row, and return the reward that it returned or posted, or None.
+
+        Raises:
+            EnvironmentFailed: If the agent fails.
+        """
         endpoint, server = await self.start()
         with endpoint.grant(handler) as grant:
             report = await server.ask({"row": base64.b64encode(pickle.dumps(row)).decode(), "key": grant.key})
@@ -138,7 +158,7 @@ class AgentRunner:
         return report.get("reward", grant.reward)
 
     def failure(self, why: str, kind: str = INFRASTRUCTURE, log_path: Path | None = None) -> AgentFailed:
-        """Return an error that names the agent and its log."""
+        """Build an `AgentFailed` error that names the agent and points to its log."""
         log = f"; see {log_path or self._log_of('*' * self._config.all_nodes)}" if self.log_path else ""
         process = self._servers[None].process if None in self._servers else None
         if not log and isinstance(process, ManagedProcess) and (line := process.log_tail(1)[:200].strip()):
@@ -148,7 +168,7 @@ class AgentRunner:
         return error
 
     def note_late_failure(self, error: BaseException) -> None:
-        """Warn of the first, second, fourth and so on of the agents that fail after posting their reward."""
+        """Warn that an agent failed after posting its reward, on the 1st, 2nd, 4th, ... occurrence."""
         self._num_late_failures += 1
         if self._num_late_failures.bit_count() == 1:
             logging.getLogger(__name__).warning(
@@ -158,7 +178,7 @@ class AgentRunner:
             )
 
     async def close(self) -> None:
-        """End all agents and the endpoint."""
+        """Stop all agents and the API server."""
         endpoint, self._endpoint, self._starting = self._endpoint, None, asyncio.Lock()
         servers, self._servers = self._servers, {}
         try:
@@ -224,7 +244,10 @@ class AgentRunner:
 
 
 def _variables(base_url: str, with_anthropic: bool) -> dict[str, str]:
-    """Point clients at the endpoint, past any HTTP proxy. A client that is made at import gets no valid key."""
+    """Return environment variables that point API clients at `base_url`, bypassing any HTTP proxy.
+
+    The API key is a placeholder, so a client created at import time cannot authenticate.
+    """
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     direct = ",".join(filter(None, (exempt, urlsplit(base_url).hostname)))
     anthropic = {"ANTHROPIC_BASE_URL": base_url.removesuffix("/v1"), "ANTHROPIC_API_KEY": _NO_KEY}

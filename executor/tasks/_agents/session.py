@@ -1,9 +1,4 @@
-"""One running agent, seen as a queue of model calls.
-
-The controller serves one turn of a trajectory at a time, so parallel calls wait in the order of their arrival.
-A retry takes over one earlier attempt with the same body whose client is gone, so it gets that attempt's answer, and
-no answer reaches two callers.
-"""
+"""The queue of model calls from one running agent."""
 
 import asyncio
 from collections import Counter, deque
@@ -25,7 +20,7 @@ from libra.core._endings import Ending
 
 _KEEP_ALIVE_S: Final = 10.0
 _RETRY_HEADER: Final = "X-Stainless-Retry-Count"
-"""Set by the clients of OpenAI and Anthropic."""
+"""The header in which the OpenAI and Anthropic clients send their retry count."""
 _MAX_UNCONFIRMED: Final = 64
 _LIMITS: Final = {
     "context_length_exceeded": "context",
@@ -36,9 +31,13 @@ _LIMITS: Final = {
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """prepared: what the session's `prepare` returned for it. answer: a chat completion, or an error.
+    """An agent's request to the model, and its eventual response.
 
-    body, response: in the form of its `api`. attempt: the retry count of its latest client.
+    Attributes:
+        prepared: The result of the session's `prepare` callback.
+        answer: A future for the chat completion or error.
+        body, response: The request and response in the format of `api`.
+        attempt: The latest client's retry count.
     """
 
     data: bytes
@@ -56,7 +55,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class _Handler:
-    """See `Handler`."""
+    """An HTTP handler with callbacks for oversized requests and posted rewards."""
 
     handle: Handler
     on_too_large: Callable[[ApiError], None]
@@ -67,13 +66,23 @@ class _Handler:
 
 
 class Session:
-    """Starts the agent. prepare: is called when a request arrives, and may refuse it with ApiError.
+    """Starts an agent on one task and exposes its model calls as a queue.
 
-    count: returns the length of a request's prompt, for the routes that count tokens without a turn.
-    undelivered: the calls whose answer no client has received. last_refusal: unless a call was accepted after it.
-    last_limit: the limit behind the last call that was refused for one. open_limit: the same, of `last_refusal`.
-    ending: `time` if the agent ran out of time, or `no_verdict` if it exited without a reward.
-    answers: the chat completions that the agent has received, in order.
+    Parallel calls wait in arrival order, because the controller serves one turn per trajectory at a time. A
+    retry takes over one identical call whose client has disconnected and gets its response, so no response
+    reaches two callers.
+
+    Args:
+        prepare: Called on each new request. It may reject the request with `ApiError`.
+        count: Returns a request's prompt length, for the token counting routes.
+
+    Attributes:
+        undelivered: The calls whose response no client has received.
+        last_refusal: The last rejection, cleared when a call is accepted.
+        last_limit: The limit that caused the last rejection, if any.
+        open_limit: Like `last_limit`, but cleared when a call is accepted.
+        ending: `time` if the agent timed out, or `no_verdict` if it exited without a reward.
+        answers: The chat completions that the agent has received, in order.
     """
 
     def __init__(
@@ -107,7 +116,7 @@ class Session:
         self._agent.add_done_callback(self._on_exit)
 
     async def first_call(self) -> Call:
-        """Wait for the first call. Raises EnvironmentFailed."""
+        """Wait for the agent's first model call, or raise `EnvironmentFailed` if it makes none."""
         if (call := await self.next_call()) is None:
             self._agent.result()
             why = "use its base_url, or set anthropic_variables: true if it reads ANTHROPIC_BASE_URL"
@@ -116,10 +125,12 @@ class Session:
         return call
 
     async def next_call(self) -> Call | None:
-        """Wait for the next call. Return None if the agent has ended, or ran out of time after posting a reward.
+        """Wait for the agent's next model call.
+
+        Returns None if the agent has exited, or timed out after posting a reward.
 
         Raises:
-            EnvironmentFailed: If it runs out of time without a reward.
+            EnvironmentFailed: If the agent times out without a reward.
         """
         began_s = self._loop.time()
         try:
@@ -132,7 +143,7 @@ class Session:
             if self.answers and self._posted is not None:
                 return None
             why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
-            # The model cannot have caused a hang before the agent has received any of its answers.
+            # A hang before the agent has received any response cannot be the model's fault.
             raise self._runner.failure(why, Ending.TIME.value if self.answers else INFRASTRUCTURE) from None
         self._left_s -= self._loop.time() - began_s
         if self._agent.cancelled():
@@ -141,19 +152,19 @@ class Session:
 
     @property
     def fault_kind(self) -> str:
-        """The kind of the failure with which the agent has exited, or "" if it has not or its reward stands."""
+        """The category of the error that ended the agent, or "" if there is none or it posted a reward."""
         if not self._agent.done() or self._agent.cancelled() or self._posted is not None:
             return ""
         error = self._agent.exception()
         return getattr(error, "fault_kind", INFRASTRUCTURE) if error else ""
 
     def blame_model(self) -> None:
-        """Mark the agent's failure as damage that the model did."""
+        """Mark the agent's failure as caused by the model."""
         if isinstance(error := self._agent.exception(), AgentFailed):
             error.fault_kind = Ending.BROKE_GRADER.value
 
     def returned(self) -> float | None:
-        """Return the reward that an ended agent returned or posted, if any.
+        """Return the reward that a finished agent returned or posted, or None.
 
         Raises:
             EnvironmentFailed: If the agent failed before it posted a reward.
@@ -166,20 +177,20 @@ class Session:
         return self._agent.result()
 
     def reward(self) -> float:
-        """Return the reward of an agent that has ended. Raises EnvironmentFailed."""
+        """Return a finished agent's reward, or raise `EnvironmentFailed` if there is none."""
         if (reward := self.returned()) is None:
             self.ending = Ending.NO_VERDICT
             raise self._runner.failure("it neither returned nor posted a reward", UNKNOWN)
         return reward
 
     async def close(self) -> None:
-        """Stop the agent, and let its key expire."""
+        """Stop the agent and revoke its API key."""
         self._agent.cancel()
         await asyncio.wait([self._agent])
 
     def _on_exit(self, agent: "asyncio.Task[float | None]") -> None:
         if not agent.cancelled():
-            agent.exception()  # It is of no interest if the trajectory was dropped.
+            agent.exception()  # Mark the exception as retrieved, since a dropped trajectory never reads it.
         self._queue.clear()
         self._unconfirmed.clear()
         for call in self.undelivered:
@@ -188,7 +199,7 @@ class Session:
         self._changed.set()
 
     async def _handle(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
-        if http.transport is not None:  # A client that uses a connection again has read its last answer.
+        if http.transport is not None:  # A client that reuses a connection has read the previous response.
             self._unconfirmed.pop(http.transport, None)
         if http.method == "POST" and self._count and (path := COUNTS.get(path_of(http))):
             request = _to_count(self._apis[path].to_chat(protocol.read_body(data)))
@@ -210,15 +221,15 @@ class Session:
                 self._withdrawn[hash(data)] += 1
 
     def _earlier_attempt(self, api: Api, data: bytes, attempt: int) -> Call | None:
-        """Return the call that a request takes over, or None if it needs a turn of its own."""
+        """Return the abandoned call that a request retries, or None if the request needs a new turn."""
 
         def is_same(call: Call) -> bool:
             return not call.num_clients and call.api is api and call.data == data
 
         found = next(filter(is_same, self.undelivered), None)
         if found is None and self._withdrawn and self._withdrawn[hash(data)]:
-            self._withdrawn[hash(data)] -= 1  # That attempt hung up before its turn, so it has no answer.
-        elif found is None and attempt:  # The client may have timed out while its answer was being written.
+            self._withdrawn[hash(data)] -= 1  # That attempt disconnected while queued, so it has no response.
+        elif found is None and attempt:  # The client may have timed out while its response was being written.
             for transport, call in reversed(self._unconfirmed.items()):
                 if transport.is_closing() and call.attempt < attempt and is_same(call):
                     found = self._unconfirmed.pop(transport)
@@ -260,7 +271,11 @@ class Session:
         self.last_limit = self.open_limit
 
     async def _answer(self, http: web.BaseRequest, call: Call) -> web.StreamResponse:
-        """A stream's answer comes in one piece too, since a turn may be paused or moved before it is complete."""
+        """Wait for a call's result and send it as the HTTP response.
+
+        Even a streamed response is sent all at once, since a turn may be paused or migrated before it
+        completes.
+        """
         if not call.body.get("stream"):
             await asyncio.shield(call.answer)
             if isinstance(answer := call.answer.result(), ApiError):
@@ -295,7 +310,10 @@ class Session:
 
 
 def _to_count(chat: Json) -> ChatRequest:
-    """Agents also count histories that no answer could continue, such as one that ends in a tool call."""
+    """Parse a chat request for token counting.
+
+    This also accepts histories that the model could not continue, such as one that ends in a tool call.
+    """
     messages = chat["messages"]
     if len(messages) < 2 or messages[-1].get("tool_calls"):
         chat["continue_final_message"] = False
@@ -303,7 +321,7 @@ def _to_count(chat: Json) -> ChatRequest:
 
 
 def _response_to(call: Call, completion: Json) -> Json:
-    """Translate the answer once, so that a retry gets the same ids."""
+    """Translate a completion to the call's API format, caching it so that a retry gets the same ids."""
     call.response = call.response or call.api.from_chat(call.body, call.request.body, completion)
     return call.response
 
@@ -314,7 +332,7 @@ def _ended() -> ApiError:
 
 @dataclass(frozen=True, slots=True)
 class StartedAgent:
-    """An agent that waits for the answer to its first call, which is as far as `check` runs it."""
+    """An agent waiting on its first model call, which is as far as `check` runs it."""
 
     first_prompt: Observation
     close: Callable[[], Any]

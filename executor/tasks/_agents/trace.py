@@ -1,4 +1,4 @@
-"""Turns the calls that `libra record` sees into a turn table. It keeps counts and times, and stores no text."""
+"""The per-turn workload table that `libra record` writes, with token counts and times but no text."""
 
 import csv
 import io
@@ -20,7 +20,12 @@ _COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """One answered call. answer: the message as the server sent it. usage: prompt and output tokens, if it told."""
+    """A model request and its response, as seen by the recording proxy.
+
+    Attributes:
+        answer: The message as the server sent it.
+        usage: The prompt and output token counts, if the server reported them.
+    """
 
     request: ChatRequest
     answer: dict[str, Any]
@@ -32,7 +37,12 @@ class Exchange:
 
 @dataclass(slots=True, eq=False)
 class Trajectory:
-    """rows: one for each call. ends: the row that ends each sequence, by the node of its last answer."""
+    """The recorded model calls of one agent run.
+
+    Attributes:
+        rows: One table row per call.
+        ends: Each token sequence's last row, keyed by the history node of its last response.
+    """
 
     task: str
     rows: list[dict[str, Any]] = field(default_factory=list)
@@ -48,7 +58,13 @@ def _characters(messages: Sequence[ChatMessage]) -> int:
 
 
 class Trace:
-    """counts: of calls, by kind. A node's value lists the trajectories whose last prompt or answer ends there."""
+    """Groups recorded model calls into trajectories and exports them as a per-turn table.
+
+    Each history node's value lists the trajectories whose last prompt or response ends there.
+
+    Attributes:
+        counts: The number of calls of each kind.
+    """
 
     def __init__(self) -> None:
         self.trajectories: list[Trajectory] = []
@@ -58,7 +74,10 @@ class Trace:
         self._sessions: dict[str, Trajectory] = {}
 
     def add(self, exchange: Exchange, trajectory: Trajectory | None = None, session: str = "") -> None:
-        """Add a call. Without a trajectory or a session, it joins the one whose last call it continues."""
+        """Record a model call in the given trajectory or session.
+
+        If neither is given, the call joins the trajectory that it continues, or starts a new one.
+        """
         request = exchange.request
         path = self._history.path(request.tools, request.messages)
         if trajectory is None:
@@ -72,7 +91,10 @@ class Trace:
         self._append(trajectory, exchange, path)
 
     def _continued(self, path: Sequence[Node[list[Trajectory]]]) -> Trajectory | None:
-        """A call also continues one whose answer it has changed, for example by dropping its thinking."""
+        """Return the trajectory that a request's messages continue, or None.
+
+        This matches even if the agent edited the last response, for example by removing its reasoning.
+        """
         return next((node.value[0] for node in reversed(path[:-1]) if node.value), None)
 
     def _append(self, trajectory: Trajectory, exchange: Exchange, path: list[Node[list[Trajectory]]]) -> None:
@@ -108,7 +130,7 @@ class Trace:
         trajectory.last_path = [*path, path[-1].child(exchange.reply)]
         for node in trajectory.last_path[-2:]:
             node.value = [*(node.value or ()), trajectory]
-        # Two equal answers to one prompt are two sequences, of which only the later can be continued.
+        # Identical responses to one prompt are separate sequences, and only the later one can be continued.
         if (twin := trajectory.ends.pop(trajectory.last_path[-1], None)) is not None:
             trajectory.ends[Node()] = twin
         trajectory.ends[trajectory.last_path[-1]] = row
@@ -116,18 +138,18 @@ class Trace:
         rows.append(row)
 
     def finish(self, trajectory: Trajectory, reward: float | None, now_s: float) -> None:
-        """Keep the trajectory of an agent that has ended."""
+        """Add a finished agent's trajectory and reward to the trace."""
         trajectory.rows[-1]["tool_latency_s"] = round(now_s - trajectory.answered_s, 4)
         trajectory.reward = reward
         self.trajectories.append(trajectory)
 
     @property
     def kept(self) -> list[Trajectory]:
-        """The trajectories to write."""
+        """The trajectories to include in the output table."""
         return [*self.trajectories, *self._sessions.values()]
 
     def as_csv(self) -> str:
-        """Return the table."""
+        """Return the trace as CSV text, with one row per model call."""
         out = io.StringIO()
         writer = csv.DictWriter(out, _COLUMNS, lineterminator="\n")
         writer.writeheader()

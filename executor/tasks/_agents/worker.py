@@ -1,10 +1,11 @@
-"""The fork server that runs agents. It imports the user's file once, and forks for each trajectory.
+"""A fork server that imports the user's agent once and forks for each trajectory.
 
     server -> keeper -> agent
 
-The agent runs on the main thread of its own process, so its threads end with it. Its keeper adopts whatever it
-starts, ends all of that, and only then reports. Requests and reports are lines of JSON on stdin and stdout; each
-report is one short write, so those of different keepers never mix. Linux and standard library only, and run by path.
+The agent runs on the main thread of its own process, so its threads exit with it. The keeper is a subreaper
+that kills everything the agent started before reporting the result. Requests and results are JSON lines on
+stdin and stdout. Each result is one short write, so different keepers' results never interleave. This file
+requires Linux, uses only the standard library and is run by path.
 """
 
 import atexit
@@ -33,17 +34,19 @@ from typing import IO, Any, NoReturn, SupportsFloat
 GRACE_S = 2.0
 """The time between SIGTERM and SIGKILL, in which an agent can clean up."""
 DRIVER_VARIABLE = "LIBRA_AGENTS_DRIVER"
-"""The address, port and token of a connection that replaces stdin and stdout on another node."""
+"""The environment variable with the driver's address, port and token. On a remote node, that connection
+replaces stdin and stdout.
+"""
 _WATCHED = {signal.SIGTERM, signal.SIGCHLD}
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _MAX_ERROR_CHARACTERS = 300
 _MAX_UNPARSED_CHARACTERS = 200
-"""Like an error, it is short enough for a report to be one atomic write."""
+"""The length limit on unparsable JSON text in a result, which must fit in one atomic write."""
 _TAIL_BYTES = 65_536
 
 
 def reward_in(value: Any) -> float | str:
-    """Return the reward in what an agent returned, or why there is none."""
+    """Extract the reward from an agent's return value, or return an error message."""
     found = value.get("reward") if isinstance(value, Mapping) else value
     with contextlib.suppress(TypeError, ValueError, OverflowError):
         if isinstance(found, SupportsFloat) and math.isfinite(reward := float(found)):
@@ -61,7 +64,7 @@ def _described(error: BaseException) -> str:
 
 
 def _load(source: str, attribute: str) -> Callable[..., Any] | str:
-    """Return the function, or why it cannot be used."""
+    """Import and return the agent function, or return an error message."""
     runpy.run_path(str(Path(__file__).parents[3] / "libra/system/_usercode/submitted.py"))[
         "redirect_imports"
     ]()
@@ -105,7 +108,7 @@ class _Server:
         self._settings: dict[str, Any] = {}
 
     def serve(self) -> None:
-        """Follow the driver's requests until it closes the pipe."""
+        """Handle the driver's requests until it closes the pipe."""
         while True:
             if select.select([self._requests], [], [], 0.5)[0]:
                 if not (data := os.read(self._requests, 1 << 20)):
@@ -150,7 +153,7 @@ class _Server:
         except TypeError as error:
             return f"it must take (row, base_url, api_key) and the keys of function_kwargs: {error}"
         self._function = function
-        gc.freeze()  # The collector would otherwise copy every page into every child.
+        gc.freeze()  # Otherwise garbage collection would copy every page into every child.
         return ""
 
     def _report(self, number: int, outcome: Mapping[str, Any]) -> None:
@@ -160,7 +163,10 @@ class _Server:
             os.write(self._reports, line.encode(errors="replace") + b"\n")
 
     def _fork(self, work: Callable[..., None], *arguments: Any) -> int:
-        """The child starts with the watched signals blocked, so that it misses none."""
+        """Run `work` in a forked child and return its pid.
+
+        The child starts with SIGTERM and SIGCHLD blocked, so that it misses neither.
+        """
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
         try:
             if pid := os.fork():
@@ -175,7 +181,7 @@ class _Server:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
     def _keep(self, request: dict[str, Any], server: int) -> None:
-        """Run one agent, end everything that it started, and report."""
+        """Run one agent, kill every process that it started, and report the result."""
         os.close(self._requests)
         self._prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
@@ -197,7 +203,7 @@ class _Server:
                 if status is None
                 else f"ended with status {status if status > 0 else 128 - status}"
             )
-            # A shell reports a signal as 128 and more, and a program that cannot be run as 126 or 127.
+            # A shell exits with 128 or more for a signal, and with 126 or 127 if it cannot run the program.
             is_own = status is not None and 0 < status < 126
             return {"error": f"its process {how}"} | ({"kind": self._faults["UNKNOWN"]} if is_own else {})
         try:
@@ -216,7 +222,7 @@ class _Server:
         return {"reward": reward}
 
     def _wait_for(self, agent: int) -> int | None:
-        """Return the agent's exit status, or None if it is to be stopped."""
+        """Wait for the agent and return its exit status, or None if SIGTERM arrives first."""
         while signal.sigwait(_WATCHED) == signal.SIGCHLD:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == agent:
@@ -224,7 +230,10 @@ class _Server:
         return None
 
     def _end_descendants(self) -> None:
-        """Reading /proc is slow with thousands of agents, so it is done only while there is a child."""
+        """Stop and reap all descendant processes, with SIGTERM and then SIGKILL.
+
+        Scanning /proc is slow with thousands of agents, so it only happens while a child remains.
+        """
         number, due_s = signal.SIGTERM, 0.0
         with contextlib.suppress(ChildProcessError):
             while True:
@@ -239,7 +248,7 @@ class _Server:
                 signal.sigtimedwait({signal.SIGCHLD}, 0.1)
 
     def _run(self, request: dict[str, Any], output: IO[bytes]) -> None:
-        """Be the agent. A function's outcome is written to `output`, and so is a command's stdout."""
+        """Run the agent in this process, writing a function's result or a command's stdout to `output`."""
         os.close(self._reports)
         os.setpgid(0, 0)
         self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
@@ -255,9 +264,9 @@ class _Server:
             os.dup2(output.fileno(), 1)
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             os.execv("/bin/sh", ["sh", "-c", self._settings["command"]])
-        atexit._clear()  # Those from the import belong to the server.
+        atexit._clear()  # Exit handlers registered during the import belong to the server.
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
-            numpy_random.seed()  # Unlike Python's own generator, it is not seeded again in a fork.
+            numpy_random.seed()  # Unlike Python's `random`, NumPy is not reseeded after a fork.
         os.write(output.fileno(), json.dumps(self._call(row, request["key"])).encode())
         atexit._run_exitfuncs()
 

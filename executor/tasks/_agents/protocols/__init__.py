@@ -1,1 +1,1 @@
-"""The APIs of OpenAI and Anthropic, as the endpoint speaks them."""
+"""The OpenAI and Anthropic API formats that Libra serves to agents."""

@@ -1,4 +1,4 @@
-"""The APIs that agents may speak. Each is translated to Chat Completions and back, so all give the same tokens."""
+"""Shared code for translating agents' APIs to and from Chat Completions, so all yield the same tokens."""
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -11,38 +11,44 @@ Json = dict[str, Any]
 
 
 class Api:
-    """Chat Completions, and the base of the other APIs. An instance serves one trajectory."""
+    """The adapter for Chat Completions, and the base class for other APIs. Each trajectory has its own."""
 
     def to_chat(self, body: Json) -> Json:
-        """Return the request as one of Chat Completions. Raises ApiError."""
+        """Translate a request body to Chat Completions format, or raise `ApiError`."""
         return body
 
     def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
-        """Return the response to `body`. chat: its translation, which `completion` answers."""
+        """Translate a chat completion to this API's response format.
+
+        Args:
+            body: The original request.
+            chat: The request in Chat Completions format.
+        """
         return completion
 
     def from_count(self, num_tokens: int) -> Json:
-        """Return the response of the route that counts a prompt's tokens."""
+        """Return the response body for a token counting request."""
         return {"input_tokens": num_tokens}
 
     def stream(self, body: Json, response: Json) -> bytes:
-        """Return a whole response as server-sent events."""
+        """Encode a complete response as server-sent events."""
         return protocol.as_stream(response, protocol.wants_usage(body))
 
     @staticmethod
     def error_body(error: ApiError) -> Json:
-        """Return an error in this API's form."""
+        """Return an error's response body in this API's format."""
         return error.body()
 
     def error_event(self, error: ApiError) -> bytes:
-        """Return an error as an event of a stream that has begun."""
+        """Encode an error as a server-sent event, for a stream that has already started."""
         return protocol.event(error.body())
 
 
 class Translation:
-    """Translates a list of items to messages. It skips the items that the previous request began with too.
+    """Translates an API's input items to chat messages, reusing the previous request's result as a prefix.
 
-    add: appends the messages of an item, given with its place in the request.
+    Args:
+        add: Appends an item's messages to a list, given the item and its path in the request.
     """
 
     def __init__(self, name: str, add: Callable[[list[Json], Any, str], None]) -> None:
@@ -51,19 +57,20 @@ class Translation:
         self._messages: list[Json] = []
 
     def messages(self, items: Any) -> list[Json]:
-        """Raises ApiError."""
+        """Translate a request's items to Chat Completions messages, or raise `ApiError`."""
         protocol.check_messages(self._name, items)
         known = len(self._items) if items[: len(self._items)] == self._items else 0
         messages = self._messages.copy() if known else []
         for index in range(known, len(items)):
             self._add(messages, items[index], f"{self._name}[{index}]")
-        if messages and messages[-1]["role"] != "assistant":  # Later items may still extend an assistant's.
+        # Do not cache a trailing assistant message, which later items may extend.
+        if messages and messages[-1]["role"] != "assistant":
             self._items, self._messages = items, messages
         return messages
 
 
 def field(holder: Mapping[str, Any], key: str, kind: type, place: str = "", default: Any = None) -> Any:
-    """Return a value of this type, or the default if there is one. Raises ApiError."""
+    """Return `holder[key]`, or `default` if it is missing or null. Raise `ApiError` unless it is a `kind`."""
     value = default if holder.get(key) is None else holder[key]
     if type(value) is not kind:
         wanted = {
@@ -78,14 +85,14 @@ def field(holder: Mapping[str, Any], key: str, kind: type, place: str = "", defa
 
 
 def as_object(value: Any, place: str) -> Json:
-    """Raises ApiError for any other value."""
+    """Return `value` if it is a JSON object, and raise `ApiError` otherwise."""
     if type(value) is not dict:
         raise invalid(place, value, "an object")
     return value
 
 
 def text_of(content: Any, place: str) -> str:
-    """Join a list of text parts. Raises ApiError for an image, a file or any other part."""
+    """Return message content as one string, or raise `ApiError` for non-text parts such as images."""
     if type(content) is str:
         return content
     if type(content) is not list:
@@ -100,7 +107,7 @@ def text_of(content: Any, place: str) -> str:
 
 
 def function_tools(body: Json, kinds: tuple[str | None, ...], schema_key: str) -> list[Json]:
-    """Return the tools as Chat Completions describes them. Raises ApiError for a hosted tool."""
+    """Convert a request's tools to Chat Completions format, or raise `ApiError` for a hosted tool."""
     tools: list[Json] = []
     for index, tool in enumerate(field(body, "tools", list, default=[])):
         place = f"tools[{index}]"
@@ -124,5 +131,5 @@ def tool_call(call_id: str, name: str, arguments: str) -> Json:
 
 
 def named_events(events: Iterable[Json]) -> bytes:
-    """Return server-sent events that are named by their type."""
+    """Encode events as server-sent events, each named after its `type` field."""
     return "".join(f"event: {each['type']}\ndata: {json.dumps(each)}\n\n" for each in events).encode()

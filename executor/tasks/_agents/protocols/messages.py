@@ -1,4 +1,4 @@
-"""Anthropic's Messages API. A thought is a block of its own only if the request turns thinking on."""
+"""Support for agents that use Anthropic's Messages API."""
 
 import json
 import secrets
@@ -53,13 +53,16 @@ _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use", "stop"
 
 
 class Messages(Api):
-    """See the module."""
+    """Translates between Anthropic's Messages API and Chat Completions.
+
+    Reasoning is returned as a separate block only if the request enables thinking.
+    """
 
     def __init__(self) -> None:
         self._translation = Translation("messages", _add)
 
     def to_chat(self, body: Json) -> Json:
-        """See `Api`. A last message of the assistant is continued."""
+        """Translate a Messages request to Chat Completions. A final assistant message acts as a prefill."""
         for name, why in _REFUSED.items():
             if body.get(name):
                 raise unsupported(name, body[name], why)
@@ -90,7 +93,7 @@ class Messages(Api):
         }
 
     def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
-        """See `Api`."""
+        """Translate a chat completion to a Messages API response."""
         (choice,), usage = completion["choices"], completion["usage"]
         text = choice["message"]["content"] or ""
         thought, text = split_thought(text) if _thinks(body) else (None, text)
@@ -102,7 +105,7 @@ class Messages(Api):
             blocks.append({"type": "text", "text": text})
         for call in calls:
             name, arguments = call["function"]["name"], decoded(call["function"]["arguments"])
-            # The API has no form for arguments that are not an object.
+            # The API cannot represent arguments that are not a JSON object.
             arguments = (
                 arguments if isinstance(arguments, dict) else {"INVALID_JSON": call["function"]["arguments"]}
             )
@@ -126,7 +129,7 @@ class Messages(Api):
         }
 
     def stream(self, body: Json, response: Json) -> bytes:
-        """See `Api`."""
+        """Encode a complete response as Messages API server-sent events."""
         ending = {key: response[key] for key in ("stop_reason", "stop_sequence")}
         begun = (
             response
@@ -144,9 +147,10 @@ class Messages(Api):
 
     @staticmethod
     def error_body(error: ApiError) -> Json:
-        """See `Api`. Agents recognise a full context by Anthropic's words.
+        """Return an error's response body in Anthropic's format.
 
-        The code of a refused thread makes the SDK's runner send whole histories instead.
+        Context overflows use Anthropic's wording, which agents match on. The error code for a rejected
+        `thread` makes the SDK's runner send full histories instead.
         """
         text = str(error)
         if isinstance(error, ContextFull):
@@ -156,7 +160,7 @@ class Messages(Api):
         return {"type": "error", "error": {"type": kind, "message": text, **details}}
 
     def error_event(self, error: ApiError) -> bytes:
-        """See `Api`."""
+        """Encode an error as a Messages API server-sent event."""
         return named_events([self.error_body(error)])
 
 
@@ -165,7 +169,10 @@ def _thinks(body: Json) -> bool:
 
 
 def _add(messages: list[Json], item: Any, place: str) -> None:
-    """Each result of a tool is a message of its own, before the user's words."""
+    """Translate one Anthropic message and append the result to `messages`.
+
+    Each tool result becomes a separate message, before the user's text.
+    """
     if (role := as_object(item, place).get("role")) not in _ROLES:
         raise invalid(f"{place}.role", role, f"one of {', '.join(_ROLES)}")
     if role == "system":
