@@ -1,1 +1,1 @@
-"""Chat templates and tool calls: from messages to tokens, and back."""
+"""Conversion between chat messages and tokens, including chat templates and tool call parsing."""

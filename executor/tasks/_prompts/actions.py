@@ -1,6 +1,7 @@
-"""Finds where a turn's action ends, so that what a model invents after it is neither read nor trained on.
+"""Detection of where a turn's action ends, so that later text is neither parsed nor trained on.
 
-An action is the first answer in `<answer>` tags, or the first call with the calls that directly follow it.
+An action is the first `<answer>` block, or the first tool call together with the calls that directly follow
+it.
 """
 
 import re
@@ -17,31 +18,35 @@ _BLANKS: Final = re.compile(r"\s*")
 
 
 class ActionReader:
-    """The base of the episodes whose actions Libra reads.
+    """The base class for episodes whose tool calls and answers Libra parses from the model output.
 
-    is_cut_off: set before each step, if a limit cut the turn off. needs_tags: bare text is no action, so even a small
-    limit on tokens does not end a turn by design.
+    Attributes:
+        is_cut_off: Whether a length limit truncated the turn. Set before each step.
+        needs_tags: Whether actions require tags. If so, even a small token limit counts as truncation, not as
+            the intended end of a turn.
     """
 
     is_cut_off = False
     needs_tags = False
 
     def action_end(self, turn_text: str) -> int:
-        """Return the position after the turn's action, or 0 if it has no whole one."""
+        """Return the index just past the turn's tool calls or answer, or 0 if they are missing or incomplete."""
         raise NotImplementedError
 
 
 def action_end(
     text: str, tool_names: Collection[str], *, has_answer: bool = False, has_one_call: bool = False
 ) -> int:
-    """Return the position after the action, or 0 if there is none or its last call is not closed.
+    """Return the index just past the first answer or run of tool calls, or 0 if missing or unclosed.
 
-    tool_names: those that `<name>value</name>` calls. has_one_call: no call follows the first.
+    Args:
+        tool_names: The tools that can be called as `<name>value</name>`.
+        has_one_call: Stop after the first call.
     """
     if "</" not in text:
         return 0
     hidden = THOUGHT.sub(lambda thought: "_" * len(thought[0]), masked(text, tool_names))
-    start = hidden.find("</think>") + 1  # The template may have opened the first thought.
+    start = hidden.find("</think>") + 1  # The chat template may have opened the first `<think>` block.
     patterns = [*call_patterns(tool_names), *([ANSWER] if has_answer else [])]
     firsts = [found for pattern in patterns if (found := pattern.search(hidden, start))]
     match = min(firsts, key=lambda found: found.start(), default=None)
@@ -55,12 +60,12 @@ def action_end(
 
 
 def is_punctuation(text: str) -> bool:
-    """Return whether the text after an action merely closes it, as a full stop or the end of a code fence does."""
+    """Return whether the text is only trailing punctuation, such as a period or a closing code fence."""
     return bool(_PUNCTUATION.fullmatch(text.strip()))
 
 
 def tokens_up_to(action: str, turn: Sequence[int], text_of: Callable[[Sequence[int]], str]) -> int:
-    """Return how many of a turn's tokens it takes to say `action`, with which the turn's text begins."""
+    """Return how many leading tokens of `turn` cover `action`, a prefix of its decoded text."""
     count = bisect_left(range(len(turn)), True, key=lambda n: text_of(turn[:n]).startswith(action))
-    # Some families close their calls with one more token, which has no text in Libra's format.
+    # Some model families close a call with an extra token, which has no text in Libra's format.
     return count + (count < len(turn) and text_of(turn[: count + 1]) == text_of(turn[:count]))

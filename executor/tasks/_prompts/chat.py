@@ -1,11 +1,11 @@
-"""Texts and token ids: what an environment says, in the model's own tokens, and what the model said, as text.
+"""Tokenization of environment observations, and decoding of model output.
 
-Guarantees that a context only grows: `first_prompt` and `next_prompt` give tokens to append, and what a model has
-generated is never tokenised again. The other tokens are those of `apply_chat_template`, except that special tokens
-in a message are spelt out, so that a tool's result cannot speak as the template does.
-A token without a text (a vocabulary may be larger than its tokenizer) shows as U+FFFD.
+The context is append-only: `first_prompt` and `next_prompt` return tokens to append, and generated text is
+never retokenized. All other tokens match `apply_chat_template`, except that special tokens inside a message
+are encoded as plain text, so that a tool result cannot imitate the template's markup.
 
-transformers is loaded when a tokenizer is, not when this module is.
+Ids that the tokenizer lacks (the model's vocabulary may be larger) decode to U+FFFD. `transformers` is
+imported only when a tokenizer is loaded.
 """
 
 import contextlib
@@ -37,7 +37,7 @@ _NO_TEXT: Final = "\ufffd"
 _PROBE: Final = "a 1"
 _OWN_OPTIONS: Final = ("messages", "tools", "tokenize", "add_generation_prompt")
 _PLACEHOLDER: Final = "\ue000{}\ue001"
-"""Stands for a message's content while the template is rendered: characters of the private use area."""
+"""A placeholder for message content during template rendering, made of Unicode private-use characters."""
 _SAID: Final = _PLACEHOLDER.format("said")
 _CUT: Final = _PLACEHOLDER.format("cut")
 _OWN_TAGS: Final = ("<think>", "</think>", "<tool_call>", "</tool_call>")
@@ -46,13 +46,13 @@ _SO_FAR: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "conte
 
 
 def import_tokenizers_only() -> None:
-    """Import transformers as if torch were not installed; this process can then load no model with it.
+    """Import `transformers` without torch, after which this process cannot load models with it.
 
-    Otherwise it imports torch for a tokenizer too, which is half of what a driver's start takes.
+    Otherwise even loading a tokenizer imports torch, which takes half of the driver's startup time.
     """
     if "torch" in sys.modules or "transformers" in sys.modules:
         return
-    logging.disable(logging.WARNING)  # it would advise to install torch
+    logging.disable(logging.WARNING)  # Silence the advice to install torch.
     try:
         with without_torch(), lasting_imports(), contextlib.suppress(ModuleNotFoundError):
             importlib.import_module("transformers.models.auto.tokenization_auto")
@@ -61,13 +61,15 @@ def import_tokenizers_only() -> None:
 
 
 class ChatTokens:
-    """The tokenizer of one model. Make it with `load`.
+    """A wrapper around a model's tokenizer and chat template, created with `load`.
 
-    stop_token_ids: what ends a turn. template_options: passed to the chat template, such as `enable_thinking`.
+    Attributes:
+        stop_token_ids: The tokens that end a turn.
+        template_options: Variables for the chat template, such as `enable_thinking`.
     """
 
     _continues = False
-    """Whether a prompt ends inside its last message, instead of opening the assistant's."""
+    """Whether a prompt ends inside its last message, instead of opening a new assistant message."""
 
     def __init__(
         self, tokenizer: Any, stop_token_ids: Sequence[int], template_options: Mapping[str, Any] | None = None
@@ -79,7 +81,10 @@ class ChatTokens:
 
     @classmethod
     def load(cls, model_path: str | Path, template_options: Mapping[str, Any] | None = None) -> "ChatTokens":
-        """The tokenizer in a Hugging Face model folder; nothing is downloaded. Raises UserError."""
+        """Load the tokenizer from a local Hugging Face model folder, or raise `UserError`.
+
+        Nothing is downloaded.
+        """
         path = Path(model_path)
         if not path.is_dir():
             raise UserError(f"model {path}: no such folder; name a folder with a model and its tokenizer")
@@ -87,7 +92,7 @@ class ChatTokens:
 
         try:
             tokenizer = AutoTokenizer.from_pretrained(path, local_files_only=True)
-        except Exception as error:  # whatever a broken file brings about in there
+        except Exception as error:  # A corrupt file can raise any exception.
             line = str(error).strip().split("\n")[0]
             raise UserError(
                 f"model {path}: its tokenizer cannot be read ({type(error).__name__}: {line})"
@@ -97,7 +102,7 @@ class ChatTokens:
         return cls(tokenizer, tuple(dict.fromkeys(found)), template_options).checked(path)
 
     def _message_end(self) -> list[int]:
-        """The added token with which the chat template ends an assistant's message, if there is one."""
+        """Return the added token that ends an assistant message in the chat template, or an empty list."""
         try:
             ending = self._render(_SO_FAR, None, prompt=False).partition(_SAID)[2]
         except UserError:
@@ -105,7 +110,7 @@ class ChatTokens:
         return self.encode(self._leading_token(ending))[-1:]
 
     def _leading_token(self, text: str) -> str:
-        """Return the added token with which a text begins, or an empty string."""
+        """Return the added-vocabulary token that `text` starts with, or an empty string."""
         added = (token.content for token in getattr(self._tokenizer, "added_tokens_decoder", {}).values())
         fitting = [each for each in added if each.strip() and text.lstrip().startswith(each)]
         return max(fitting, key=len, default="")
@@ -115,18 +120,18 @@ class ChatTokens:
         return dialect_of(str(self._tokenizer.chat_template))
 
     def _call_stop(self) -> list[int]:
-        """Return the token that ends a turn of tool calls, if the family has one for that."""
+        """Return the model family's stop token for turns with tool calls, or an empty list."""
         return self.encode(self._leading_token(self._dialect.call_stop))[-1:] if self._dialect else []
 
     def turn_text(self, turn: Sequence[int]) -> str:
-        """Return a turn's text, with its thoughts and tool calls in the formats that Libra reads."""
+        """Decode a turn, normalizing its reasoning and tool calls to `<think>` and `<tool_call>` tags."""
         if self._dialect is None:
             return self.decode(turn)
         text = self._dialect.rewrite(self.decode(turn, special=True))
         return self._special_texts.sub(lambda token: token[0] * (token[0] in _OWN_TAGS), text)
 
     def as_in_trl(self, turn: list[int], chat_prompt: list[int] | None) -> str | dict[str, Any]:
-        """Return a turn as TRL gives it to rewards: without special tokens, or parsed by the tokenizer."""
+        """Decode a turn as TRL does for reward functions: to plain text, or to a tokenizer-parsed message."""
         tokenizer, known = self._tokenizer, [token for token in turn if token < self._known]
         has_template = getattr(tokenizer, "response_template", None) is not None
         if chat_prompt is not None and (has_template or getattr(tokenizer, "response_schema", None)):
@@ -140,24 +145,24 @@ class ChatTokens:
         return tokenizer.decode(known, skip_special_tokens=True)
 
     def called_tools(self, turn: Sequence[int]) -> list[str]:
-        """Return the names of a turn's calls, if the template needs them to render their results."""
+        """Return the names of the tools called in a turn, if the template needs them to render the results."""
         if not (self._dialect and self._dialect.after_calls):
             return []
         return _CALLED_NAME.findall(without_thoughts(self.turn_text(turn)))
 
     @cached_property
     def _start_token_ids(self) -> list[int]:
-        """What the tokenizer puts before every text, such as Llama's beginning-of-text token."""
-        if not hasattr(self._tokenizer, "num_special_tokens_to_add"):  # It is none of transformers'.
+        """The tokens that the tokenizer prepends to every text, such as Llama's BOS token."""
+        if not hasattr(self._tokenizer, "num_special_tokens_to_add"):  # Not a `transformers` tokenizer.
             return []
         ids = self._tokenizer(_PROBE).input_ids
         whole, bare = [int(token) for token in ids], self.encode(_PROBE)
         return whole[: next((i for i in range(len(whole)) if whole[i : i + len(bare)] == bare), 0)]
 
     def checked(self, path: Path) -> "ChatTokens":
-        """These, if they have a vocabulary: transformers makes an empty tokenizer of a folder without one.
+        """Return `self`, or raise `UserError` if the tokenizer has no vocabulary.
 
-        Raises UserError.
+        `transformers` creates an empty tokenizer from a folder without tokenizer files.
         """
         if not self._known or not self.encode(_PROBE):
             raise UserError(
@@ -167,7 +172,11 @@ class ChatTokens:
         return self
 
     def with_options(self, options: Mapping[str, Any]) -> "ChatTokens":
-        """Return these with variables for the chat template. Raises UserError for one that would have no effect."""
+        """Return a tokenizer wrapper with additional chat template variables.
+
+        Raises:
+            UserError: If a variable would have no effect.
+        """
         for name, value in options.items():
             key = f"executor.chat_template_kwargs.{name}"
             if name in _OWN_OPTIONS:
@@ -185,11 +194,11 @@ class ChatTokens:
         )
 
     def reads(self, name: str) -> bool:
-        """Whether the chat template has this variable."""
+        """Return whether the chat template mentions the variable `name`."""
         return bool(re.search(rf"\b{re.escape(name)}\b", str(self._tokenizer.chat_template)))
 
     def names_role(self, role: str) -> bool:
-        """Whether the chat template has a case for this role."""
+        """Return whether the chat template handles `role` explicitly."""
         return bool(re.search(rf"""["']{role}["']""", str(self._tokenizer.chat_template)))
 
     @cached_property
@@ -202,13 +211,17 @@ class ChatTokens:
         return True
 
     def is_reserved(self, name: str) -> bool:
-        """Whether a template variable of this name would be taken for an argument of `apply_chat_template`."""
+        """Return whether a template variable name collides with an argument of `apply_chat_template`."""
         arguments = inspect.signature(self._tokenizer.apply_chat_template).parameters
         return name in _OWN_OPTIONS or (name in arguments and name != "documents")
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def for_call(self, options_json: str, continues: bool) -> "ChatTokens":
-        """Return these with the template variables of an agent's call, and perhaps continuing its last message."""
+        """Return a tokenizer wrapper with the chat template variables of one agent request.
+
+        Args:
+            continues: Whether the prompt continues its last message.
+        """
         if not ((options := json.loads(options_json)) or continues):
             return self
         variant = copy.copy(self)
@@ -217,22 +230,26 @@ class ChatTokens:
 
     @property
     def template_options(self) -> Mapping[str, Any]:
-        """The variables that the chat template gets."""
+        """The variables passed to the chat template."""
         return self._options
 
     @property
     def has_chat_template(self) -> bool:
-        """Whether observations may be messages."""
+        """Whether the tokenizer has a chat template."""
         return bool(self._tokenizer.chat_template)
 
     def encode(self, text: str, *, plain: bool = False) -> list[int]:
-        """Tokens of `text` without any that a tokenizer adds by itself. plain: special tokens are spelt out."""
-        text = text.encode("utf-8", "replace").decode()  # JSON can hold half a surrogate pair.
+        """Tokenize `text` without adding special tokens such as BOS.
+
+        Args:
+            plain: Encode special tokens within `text` as ordinary text.
+        """
+        text = text.encode("utf-8", "replace").decode()  # Text from JSON may contain lone surrogates.
         ids = self._tokenizer(text, add_special_tokens=False, split_special_tokens=plain).input_ids
         return [int(token) for token in ids]
 
     def decode(self, token_ids: Sequence[int], *, special: bool = False) -> str:
-        """Text of tokens. Special tokens have none unless `special`; those that delimit a thought always do."""
+        """Decode tokens, omitting special tokens other than the `<think>` tags unless `special` is set."""
         pieces: list[str] = []
         tags = self._thought_tags
         for (known, is_tag), run in groupby(
@@ -245,13 +262,13 @@ class ChatTokens:
         return "".join(pieces)
 
     def engine_text(self, token_ids: Sequence[int]) -> str:
-        """Return the text in which an engine looks for stop strings. Ids beyond the vocabulary have none."""
+        """Decode tokens as the inference engine does to match stop strings, skipping out-of-vocabulary ids."""
         known = [token for token in token_ids if token < self._known]
         return self._tokenizer.decode(known, skip_special_tokens=False, clean_up_tokenization_spaces=False)
 
     @cached_property
     def _thought_tags(self) -> frozenset[int]:
-        """`<think>` and `</think>`, where the tokenizer has them as special tokens."""
+        """The ids of `<think>` and `</think>`, if they are special tokens."""
         encoded = (self.encode(tag) for tag in ("<think>", "</think>"))
         return frozenset(
             ids[0]
@@ -260,14 +277,17 @@ class ChatTokens:
         )
 
     def without_stop(self, turn: list[int]) -> list[int]:
-        """A turn's tokens without the one that ended it."""
+        """Return a turn's tokens without the trailing stop token."""
         return turn[:-1] if turn and turn[-1] in self.stop_token_ids else turn
 
     def after_thoughts(self, turn: list[int]) -> list[int]:
-        """A turn's tokens after its last `</think>`; none where a thought is open or its end no token boundary."""
+        """Return a turn's tokens after its last `</think>`.
+
+        The result is empty if a `<think>` block is unclosed or does not end on a token boundary.
+        """
         mark = self.encode("</think>")
         ends = [i for i, token in enumerate(turn, 1) if token == mark[-1] and turn[i - len(mark) : i] == mark]
-        if ends:  # A tag inside a call's arguments ends no thought.
+        if ends:  # A `</think>` inside a tool call's arguments does not end the reasoning.
             whole = self.decode(turn)
             hidden = masked(whole)
             are_tags = [hidden[match.start()] == "<" for match in re.finditer("</think>", whole)]
@@ -277,7 +297,11 @@ class ChatTokens:
         return rest if without_thoughts(text) == text else []
 
     def first_prompt(self, observation: Observation) -> list[int]:
-        """Tokens of a trajectory's first prompt. Raises UserError for messages where there is no template."""
+        """Tokenize a trajectory's first prompt.
+
+        Raises:
+            UserError: If the prompt has messages but there is no chat template.
+        """
         if observation.text:
             return self._first_text(observation)
         if not observation.messages:
@@ -287,7 +311,7 @@ class ChatTokens:
         if self._has_special_tokens(messages):
             return self._filled(self._render(_marks(messages), tools, prompt=True), messages)
         if any(message.extra for message in messages):
-            # Some templates drop the words beside a call, which is their format and no loss.
+            # Some templates drop the text beside a tool call by design, so that is not an error.
             marked = [
                 replace(each, content="") if each.extra.get("tool_calls") else each for each in messages
             ]
@@ -297,7 +321,7 @@ class ChatTokens:
         return self.encode(self._render(_chat(messages), tools, prompt=True))
 
     def _first_text(self, observation: Observation) -> list[int]:
-        """The tokenizer's first tokens come once, also if the text begins with them."""
+        """Tokenize a plain-text first prompt, adding start tokens such as BOS exactly once."""
         start = self._start_token_ids
         text = observation.text.removeprefix(self.decode(start, special=True))
         return start + self.encode(text, plain=not observation.formatted)
@@ -305,10 +329,12 @@ class ChatTokens:
     def next_prompt(
         self, observation: Observation, context: Sequence[int], called: Sequence[str] = ()
     ) -> list[int]:
-        """Tokens to append to `context`, which ends with what the model generated.
+        """Return the tokens of an observation, to be appended to `context` after the model's turn.
 
-        With messages the assistant's message is ended first, unless the model has done so itself.
-        called: the tools that it called, whose names some templates repeat with the results.
+        For chat messages, the tokens first close the assistant message, unless the model has already done so.
+
+        Args:
+            called: The tools called in the turn, whose names some templates repeat with the results.
         """
         messages = observation.messages
         if not messages:
@@ -321,21 +347,25 @@ class ChatTokens:
             tokens = self.encode(self._after_turn(_chat(messages), names))
         if not context or context[-1] not in self.stop_token_ids:
             return tokens
-        # GLM ends no message, and stops with the token that opens the next one.
+        # GLM has no end-of-message token, and stops on the token that opens the next message.
         return tokens[self._num_said(ending, context[-1]) or int(tokens[:1] == [context[-1]]) :]
 
     def _result_names(self, messages: Sequence[Message], called: Sequence[str]) -> tuple[str, ...]:
-        """Return the tool of each result that the messages begin with, if the template needs its call."""
+        """Return the tool name for each leading tool result, if the template needs the matching calls."""
         if not (self._dialect and self._dialect.after_calls):
             return ()
         count = next((i for i, each in enumerate(messages) if each.role != "tool"), len(messages))
         return (*called, *[INVALID] * count)[:count]
 
     def _after_turn(self, chat: Sequence[Mapping[str, Any]], names: tuple[str, ...]) -> str:
-        """Render what follows the text of an assistant's turn. names: see `_result_names`."""
+        """Render the template text that follows an assistant turn's content, including the messages in `chat`.
+
+        Args:
+            names: The tool names from `_result_names`.
+        """
         if not (names and self._dialect):
             return self._render([*_SO_FAR, *chat], None, prompt=True).partition(_SAID)[2]
-        ids = [f"call{number:05}" for number in range(len(names))]  # Mistral insists on nine characters.
+        ids = [f"call{number:05}" for number in range(len(names))]  # Mistral requires nine-character ids.
         calls = [
             {"id": each, "type": "function", "function": {"name": name, "arguments": {"value": _SAID}}}
             for each, name in zip(ids, names, strict=True)
@@ -346,23 +376,23 @@ class ChatTokens:
         return "".join(text.partition(_SAID)[2].partition(self._dialect.after_calls)[1:])
 
     def ignores_tools(self, observation: Observation) -> bool:
-        """Whether the prompt offers tools that the chat template does not describe."""
+        """Return whether the observation offers tools that the chat template omits from the prompt."""
         if not (observation.messages and observation.tools):
             return False
         return self.first_prompt(observation) == self.first_prompt(Observation(observation.messages))
 
     def _ignores_calls(self, observation: Observation) -> bool:
-        """Whether the prompt has earlier tool calls that the chat template leaves out."""
+        """Return whether the chat template omits the observation's earlier tool calls."""
         if not any(message.extra.get("tool_calls") for message in observation.messages):
             return False
         bare = tuple(Message(message.role, message.content) for message in observation.messages)
         try:
             return self.first_prompt(observation) == self.first_prompt(replace(observation, messages=bare))
-        except UserError:  # It even insists on them.
+        except UserError:  # The template requires the calls, so it does not ignore them.
             return False
 
     def prompt_warnings(self, observation: Observation) -> list[str]:
-        """Say in what ways the model would not get this first prompt as its author probably meant it."""
+        """Return warnings about ways in which a first prompt would not reach the model as intended."""
         found = {
             "the model's chat template ignores tools, so the prompt describes none; use a model that knows tool "
             "calls, or set chat: false in workload.environment": self.ignores_tools(observation),
@@ -377,9 +407,10 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def _num_said(self, ending: str, stop_token: int) -> int:
-        """Tokens of a message's ending that the model's stop token stands for.
+        """Return how many tokens of the template's end-of-message text the sampled stop token replaces.
 
-        One that the template never writes, such as Qwen's `<|endoftext|>`, ends the turn but not the message.
+        A stop token that the template never emits, such as Qwen's `<|endoftext|>`, ends the turn but not the
+        message.
         """
         text = self.decode([stop_token], special=True)
         if (
@@ -389,7 +420,7 @@ class ChatTokens:
         ):
             return len(
                 self.encode(ending)
-            )  # The template writes this stop token only in a chat's last message.
+            )  # The template emits this stop token only in a chat's last message.
         is_of_template = bool(text) and text in str(self._tokenizer.chat_template)
         for count, token in enumerate(self.encode(ending), 1):
             if token == stop_token or (is_of_template and token in self.stop_token_ids):
@@ -409,13 +440,17 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
     def _check_roles(self, roles: tuple[str, ...]) -> None:
-        """Raise UserError if the template leaves out a message."""
+        """Raise `UserError` if the chat template drops a message from a chat with these roles."""
         messages = [Message(role, "") for role in roles]
         self._filled(self._render(_marks(messages), None, prompt=True), messages)
 
-    @lru_cache(maxsize=16)  # noqa: B019 - one of these lives as long as the run
+    @lru_cache(maxsize=16)  # noqa: B019 - an instance lasts for the whole run
     def allowed_token_ids(self, characters: str) -> tuple[int, ...]:
-        """Tokens made of these characters alone, and those that end a turn. Raises UserError if there is none."""
+        """Return the stop tokens and all tokens that consist only of `characters`.
+
+        Raises:
+            UserError: If no token consists only of `characters`.
+        """
         wanted = set(characters)
         special = set(self._tokenizer.all_special_ids)
         found = [
@@ -451,14 +486,14 @@ class ChatTokens:
             if _CUT not in text:
                 raise UserError("the model's chat template leaves out the message that is to be continued")
             text, _, rest = text.rpartition(_CUT)
-            return text if rest.startswith(" ") else text.rstrip()  # The template trims its messages.
+            return text if rest.startswith(" ") else text.rstrip()  # The template may strip whitespace.
         try:
             return str(
                 self._tokenizer.apply_chat_template(
                     list(messages), tools=tools, tokenize=False, add_generation_prompt=prompt, **self._options
                 )
             )
-        except Exception as error:  # A template is a program, and may raise anything.
+        except Exception as error:  # Templates are programs and can raise anything.
             line = str(error).strip().partition("\n")[0]
             raise UserError(
                 f"the model's chat template refuses the messages ({type(error).__name__}: {line})"
@@ -466,22 +501,24 @@ class ChatTokens:
 
     @lru_cache(maxsize=16)  # noqa: B019 - as above
     def _continuation(self, roles: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, str]:
-        """What ends an assistant's message, and the frame of the messages after it with the next generation prompt.
+        """Return the template text that closes an assistant message, and the text that follows it.
 
-        Templates only render whole chats, so both are the difference of two renderings.
+        The latter has placeholders for the next messages and ends with the generation prompt. Templates only
+        render whole chats, so both texts come from comparing two renderings.
         """
         messages = [Message(role, "") for role in roles]
         before = self._render(_SO_FAR, None, prompt=False)
         ending, frame = before.partition(_SAID)[2], self._after_turn(_marks(messages), names)
         if not frame.startswith(ending) and (token := self._leading_token(frame)):
-            ending = frame[: frame.index(token)] + token  # A call or a chat's last message ends otherwise.
+            # Tool calls and a chat's last message have a different ending.
+            ending = frame[: frame.index(token)] + token
         if _SAID not in before or not frame.startswith(ending):
             raise UserError("the model's chat template cannot continue after a tool", fix=NO_CHAT)
-        self._filled(frame, messages)  # Refuses a template that leaves one out.
+        self._filled(frame, messages)  # Raises if the template drops a message.
         return ending, frame.removeprefix(ending)
 
     def _filled(self, frame: str, messages: Sequence[Message]) -> list[int]:
-        """The rendered frame with each message's content as plain text in the place of its mark."""
+        """Tokenize a rendered template, replacing each placeholder with its message's content as plain text."""
         tokens: list[int] = []
         for i, message in enumerate(messages):
             if _only_calls(message):
@@ -500,7 +537,10 @@ def _chat(messages: Sequence[Message]) -> list[dict[str, Any]]:
 
 
 def _marks(messages: Sequence[Message]) -> list[dict[str, Any]]:
-    """The chat with a mark for each content. A message that only calls tools stays empty, as templates expect."""
+    """Return the messages as dicts, with each content replaced by a placeholder.
+
+    A message with only tool calls stays empty, as templates expect.
+    """
     return [
         message if _only_calls(original) else message | {"content": _PLACEHOLDER.format(i)}
         for i, (original, message) in enumerate(zip(messages, _chat(messages), strict=True))
@@ -512,13 +552,13 @@ def _only_calls(message: Message) -> bool:
 
 
 def _stop_token_ids(path: Path, tokenizer: Any) -> tuple[int, ...]:
-    """The tokenizer's end of turn and those of the model's generation settings."""
+    """Return the EOS tokens of the tokenizer and of the model's generation config."""
     found: list[int] = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
     return tuple(dict.fromkeys([*found, *declared_end_tokens(path)]))
 
 
 def declared_end_tokens(path: Path) -> list[int]:
-    """Return the end tokens of `generation_config.json`, or else of `config.json` and a wrapper's `text_config`."""
+    """Return the EOS token ids in `generation_config.json`, or else in `config.json` and its `text_config`."""
     file = path / "generation_config.json"
     file = file if file.is_file() else path / "config.json"
     try:

@@ -1,7 +1,8 @@
-"""The formats in which other model families think and call tools, rewritten into those that Libra reads.
+"""Normalization of other model families' reasoning and tool call formats.
 
-A turn's text gets `<think>` and `<tool_call>` tags, so environments, rewards and agents need to know no other format.
-Its tokens stay as they were sampled. A malformed call keeps its text inside the tags, and so fails with a reason.
+A turn's text is rewritten to use `<think>` and `<tool_call>` tags, so that environments, rewards and agents
+need only one format. The sampled tokens are unchanged. A malformed call keeps its text inside the tags, so
+that it later fails with an explanation.
 """
 
 import ast
@@ -14,10 +15,14 @@ from typing import Any, Final
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """marker: a text that only this family's chat templates contain. rewrite: takes a turn with its special tokens.
+    """One model family's format for reasoning and tool calls.
 
-    call_stop: the token that ends a turn of calls, if other turns end otherwise. after_calls: for templates that
-    render a tool's result only after its call, the text that follows the last call.
+    Attributes:
+        marker: A string found only in this family's chat templates.
+        rewrite: Converts a turn, decoded with special tokens, to `<think>` and `<tool_call>` tags.
+        call_stop: The token that ends a turn with tool calls, if other turns end differently.
+        after_calls: The text after the last call, for templates that render a tool result only after its
+            call.
     """
 
     marker: str
@@ -27,17 +32,17 @@ class Dialect:
 
 
 def dialect_of(template: str) -> Dialect | None:
-    """Return the dialect that a chat template teaches, or None if Libra reads its calls as they are."""
+    """Return the tool call format that a chat template uses, or None if it needs no rewriting."""
     return next((each for each in _DIALECTS if each.marker in template), None)
 
 
 def _call(name: str, arguments: str) -> str:
-    """arguments: JSON text, which is not checked here."""
+    """Build a `<tool_call>` block from a tool name and unvalidated JSON arguments."""
     return f'<tool_call>{{"name": {json.dumps(name.strip())}, "arguments": {arguments.strip()}}}</tool_call>'
 
 
 def _listed_calls(text: str) -> str:
-    """Rewrite a JSON list of calls."""
+    """Convert a JSON list of calls to `<tool_call>` blocks."""
     try:
         calls = json.loads(text)
         pieces = [
@@ -53,7 +58,7 @@ def _replaced(pattern: str, by: str | Callable[[re.Match[str]], str], text: str)
 
 
 def _calls_between(opening: str, closing: str, rewrite: Callable[[str], str], text: str) -> str:
-    """Rewrite what stands between two marks, given as patterns. A call that is not closed stays so."""
+    """Apply `rewrite` to the text between the `opening` and `closing` regexes. Unclosed calls stay unclosed."""
 
     def calls(match: re.Match[str]) -> str:
         return rewrite(match[1]) if match[2] else rewrite(match[1]).removesuffix("</tool_call>")
@@ -62,7 +67,10 @@ def _calls_between(opening: str, closing: str, rewrite: Callable[[str], str], te
 
 
 def _harmony(text: str) -> str:
-    """gpt-oss writes a turn as several messages, whose headers name a channel and perhaps a recipient."""
+    """Convert a gpt-oss turn to `<think>` and `<tool_call>` tags.
+
+    Such a turn is several messages, whose headers give a channel and an optional recipient.
+    """
     if "<|channel|>" not in text and "<|message|>" not in text:
         return text
     *ended, last = text.split("<|end|>")
@@ -77,7 +85,10 @@ def _harmony(text: str) -> str:
 
 
 def _gemma(text: str) -> str:
-    """Gemma 4 writes arguments like JSON, but with bare keys and a token for the quotes of a string."""
+    """Convert a Gemma 4 turn to `<think>` and `<tool_call>` tags.
+
+    Its arguments resemble JSON, but with unquoted keys and a special token for string quotes.
+    """
 
     def call(written: str) -> str:
         name, brace, rest = written.removeprefix("call:").partition("{")
@@ -94,7 +105,7 @@ def _gemma(text: str) -> str:
 
 
 def _glm(text: str) -> str:
-    """GLM's values are plain text, whose type only the tool's schema knows, as in Qwen3-Coder's format."""
+    """Convert GLM tool calls to Qwen3-Coder's format, whose values are also text typed only by the schema."""
 
     def call(match: re.Match[str]) -> str:
         *pairs, rest = match[2].split("</arg_value>")
@@ -113,7 +124,11 @@ _BAR: Final = "\N{FULLWIDTH VERTICAL LINE}"
 
 
 def _deepseek(text: str) -> str:
-    """V3 writes `function`, the separator, the name and a code block. V3.1 writes name, separator and arguments."""
+    """Convert DeepSeek tool calls to `<tool_call>` blocks.
+
+    V3 writes `function`, a separator, the name and a code block. V3.1 writes the name, a separator and the
+    arguments.
+    """
 
     def call(written: str) -> str:
         name, _, arguments = written.partition(f"<{_BAR}tool▁sep{_BAR}>")
@@ -126,7 +141,10 @@ def _deepseek(text: str) -> str:
 
 
 def _mistral(text: str) -> str:
-    """Earlier models write one JSON list, and later ones each call as `name[ARGS]arguments`."""
+    """Convert a Mistral turn to `<think>` and `<tool_call>` tags.
+
+    Older models write one JSON list of calls, and newer models write each call as `name[ARGS]arguments`.
+    """
     said, *calls = text.replace("[THINK]", "<think>").replace("[/THINK]", "</think>").split("[TOOL_CALLS]")
     for each in calls:
         name, separator, arguments = each.partition("[ARGS]")
@@ -142,7 +160,7 @@ def _phi(text: str) -> str:
 
 class _JsonNames(ast.NodeTransformer):
     def visit_Name(self, node: ast.Name) -> ast.AST:
-        return ast.Constant(json.loads(node.id))  # Only true, false and null get through.
+        return ast.Constant(json.loads(node.id))  # Accepts only true, false and null.
 
 
 def _python_call(statement: Any) -> str:
@@ -154,7 +172,7 @@ def _python_call(statement: Any) -> str:
 
 
 def _olmo(text: str) -> str:
-    """OLMo 3 writes one Python call a line. They are parsed, and never run."""
+    """Convert OLMo 3's Python-style calls, one per line, to `<tool_call>` blocks without executing them."""
 
     def calls(written: str) -> str:
         try:

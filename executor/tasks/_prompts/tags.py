@@ -1,6 +1,7 @@
-"""Hides the tags inside a call's arguments, so that a search for `<think>` or `</tool_call>` finds only real ones.
+"""Masking of tags inside tool call arguments, so that searches for tags find only structural ones.
 
-Only a value that is closed is hidden. A call that a thought merely begins or mentions therefore hides nothing.
+Only closed values are masked, so a call that is merely started or mentioned in a `<think>` block masks
+nothing.
 """
 
 import json
@@ -9,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 _MAX_MARKS: Final = 1024
-"""Bounds the time for a turn that repeats one opening tag."""
+"""The maximum opening tags to examine, which bounds the time spent on a turn that keeps repeating one."""
 _JSON: Final = json.JSONDecoder(strict=False)
 _PARAMETER_END: Final = re.compile(r"</parameter>(?=\s*(?:<parameter=|</function>|</tool_call>|\Z))")
 _FENCE_END: Final = re.compile(r"^[ \t]*```[ \t\r]*$", re.MULTILINE)
@@ -20,7 +21,7 @@ _MARKS: Final = (
 
 
 def masked(text: str, tool_names: Iterable[str] = ()) -> str:
-    """Return a text of the same length in which no argument value or Python code block holds a `<`."""
+    """Replace each `<` inside tool call arguments and Python code blocks with `_`, preserving positions."""
     if "<" not in text:
         return text
     marks = re.compile(rf"{_MARKS}|<(?P<plain>{'|'.join(map(re.escape, tool_names)) or '(?!)'})>")
@@ -40,7 +41,7 @@ def masked(text: str, tool_names: Iterable[str] = ()) -> str:
 
 
 def _value_end(text: str, mark: re.Match[str]) -> int:
-    """Where the value after `mark` ends, or -1 if it is not closed."""
+    """Return the end index of the argument value opened by `mark`, or -1 if it is unclosed."""
     start = mark.end()
     if mark["json"] is not None:
         try:
@@ -56,7 +57,8 @@ def _value_end(text: str, mark: re.Match[str]) -> int:
         end = fence.start() if (fence := _FENCE_END.search(text, start)) else -1
     else:
         end = text.find(f"</{mark['plain']}>", start)
-    # The template opened a thought that mentions the tag, and the real call follows that thought.
+    # The tag may only be mentioned in a `<think>` block that the template opened, with the real call after
+    # it.
     after_thought = text[start : max(start, end)].partition("</think>")[2]
     openings = (mark[0].strip(), "<function=") if mark["parameter"] else (mark[0].strip(),)
     return -1 if any(each in after_thought for each in openings) else end

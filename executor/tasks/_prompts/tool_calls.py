@@ -1,18 +1,18 @@
-"""The tool call in what a model wrote: one description of a tool, and the ways in which models are taught to
-call it.
+"""Tool definitions, and parsing of tool calls from model output.
 
-A tool is described to the model's chat template as OpenAI's API does (`Tool.schema`); the template tells the
-model how to write a call. One that the engine's parser has found is only checked here. Otherwise, read are
+Tools are passed to the chat template in OpenAI's format (`Tool.schema`), and the template tells the model how
+to write a call. Calls found by the inference engine's parser are only validated here. Otherwise these formats
+are parsed:
 
-- JSON in `<tool_call>` tags, with `name` and `arguments` or `parameters` (Qwen 2.5 and 3, Hermes);
-- `<function=name><parameter=key>value</parameter></function>`, with or without these tags (Qwen3-Coder, R2E-Gym);
-- such a JSON object that is all the model says (Llama 3);
-- `<name>value</name>` for a tool's first parameter: plain text, for models without a template (Search-R1).
+- JSON in `<tool_call>` tags, with `name` and `arguments` or `parameters` (Qwen 2.5 and 3, Hermes).
+- `<function=name><parameter=key>value</parameter></function>`, with or without `<tool_call>` tags
+  (Qwen3-Coder, R2E-Gym).
+- The same JSON object as the entire response (Llama 3).
+- `<name>value</name>` for a tool's first parameter, for models without a chat template (Search-R1).
 
-Guarantees that a turn's calls run in order; that what a model only thinks (`<think>`) is no call; that tags
-inside an argument's value are part of the value; that half a call is not carried out; and
-that a call which cannot be carried out, whatever is wrong with it, is a `BadCall` that says why: a failed
-call, never an error.
+A turn's calls run in order. Calls inside `<think>` blocks are ignored, tags inside an argument are part of
+its value, and incomplete calls never run. An invalid call never raises: it becomes a `BadCall` with the
+reason.
 """
 
 import contextlib
@@ -31,9 +31,9 @@ from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
 INVALID: Final = "invalid"
-"""Stands for the tool's name where a call names none that there is."""
+"""The placeholder tool name for a call that specifies no known tool."""
 MAX_CALLS: Final = 8
-"""Calls that one turn may make."""
+"""The maximum number of tool calls per turn."""
 THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
 TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
 FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
@@ -42,7 +42,7 @@ PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """type: as JSON Schema names it."""
+    """A tool parameter, with its JSON Schema type."""
 
     description: str
     type: Literal["string", "integer", "number", "boolean", "array"] = "string"
@@ -51,7 +51,10 @@ class Parameter:
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """What a model is told of a tool. The first parameter is the one that `<name>value</name>` gives."""
+    """A tool definition as shown to the model.
+
+    A plain-text call, `<name>value</name>`, sets the first parameter.
+    """
 
     name: str
     description: str
@@ -59,7 +62,7 @@ class Tool:
 
     @property
     def schema(self) -> dict[str, Any]:
-        """For `Observation.tools`: a function in the form of OpenAI's API."""
+        """The tool definition in OpenAI's function format, for `Observation.tools`."""
         properties = {
             name: {"type": parameter.type, "description": parameter.description}
             for name, parameter in self.parameters.items()
@@ -71,14 +74,14 @@ class Tool:
 
     @property
     def plain_usage(self) -> str:
-        """How to call it, for a model without a chat template."""
+        """Prompt text that explains how to call the tool, for a model without a chat template."""
         first = next(iter(self.parameters))
         return f"{self.description} To do so, write <{self.name}>{first}</{self.name}>."
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call that can be carried out: its arguments have the parameters' names and types."""
+    """A valid tool call, whose arguments match the names and types of the tool's parameters."""
 
     name: str
     arguments: Mapping[str, Any]
@@ -86,7 +89,11 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class BadCall:
-    """A call that cannot. name: of the tool that it names, else `INVALID`."""
+    """An invalid tool call, with the reason why it cannot run.
+
+    Attributes:
+        name: The tool's name, or `INVALID` if unknown.
+    """
 
     name: str
     reason: str
@@ -97,16 +104,21 @@ HALF_CALL: Final = BadCall(INVALID, "the turn ended before the call did; write i
 
 
 def read_call(turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None) -> ReadCall | None:
-    """The first call in a turn; None where the turn calls nothing. parsed: what the engine found in it."""
+    """Return the first tool call in a turn, or None.
+
+    Args:
+        parsed: The calls found by the inference engine's parser.
+    """
     return next(iter(read_calls(turn_text, tools, parsed)), None)
 
 
 def read_calls(
     turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None, *, is_cut_off: bool = False
 ) -> list[ReadCall]:
-    """The calls of a turn, in order. After `MAX_CALLS`, one `BadCall` stands for all the others.
+    """Parse a turn's tool calls in order, replacing any beyond `MAX_CALLS` with a single `BadCall`.
 
-    is_cut_off: a limit ended the turn. A model that ends it itself may leave out the last `</tool_call>`.
+    Args:
+        is_cut_off: Whether a length limit truncated the turn. If not, the last `</tool_call>` is optional.
     """
     known = {tool.name: tool for tool in tools}
     calls = list(islice(_calls_in(turn_text, known, parsed, is_cut_off), MAX_CALLS + 1))
@@ -116,20 +128,23 @@ def read_calls(
 
 
 def call_patterns(tool_names: Iterable[str]) -> tuple[re.Pattern[str], ...]:
-    """Return a pattern for each format. A call that is not closed matches up to the end of the text."""
+    """Return a regex for each tool call format. An unclosed call matches to the end of the text."""
     names = "|".join(map(re.escape, tool_names)) or "(?!)"
     return TAGGED, FUNCTION, re.compile(rf"<({names})>(.*?)(?:</\1>|\Z)", re.DOTALL)
 
 
 def is_closed(match: re.Match[str]) -> bool:
-    """Whether a closing tag follows the last group of a call's pattern."""
+    """Return whether a matched tool call includes its closing tag."""
     return match.end(match.re.groups) < match.end()
 
 
 def _calls_in(
     turn_text: str, known: Mapping[str, Tool], parsed: ParsedCall | None, is_cut_off: bool
 ) -> Iterator[ReadCall]:
-    """The first call sets the format, so that tags in its arguments or in the prose after it are no calls."""
+    """Yield a turn's tool calls, accepting only the format of the first call.
+
+    This keeps tags in its arguments or in later prose from being mistaken for calls.
+    """
     if parsed is not None:
         for each in (parsed, *parsed.following):
             yield _read_object({"name": each.name, "arguments": each.arguments or {}}, known)
@@ -162,13 +177,19 @@ def tool_call(
     *,
     is_cut_off: bool = False,
 ) -> ToolCall | None:
-    """What `EnvironmentEpisode.step` returns for a turn that calls tools: `run` carries out good calls only."""
+    """Parse a turn's tool calls into one `ToolCall` for `EnvironmentEpisode.step` to return, or None.
+
+    Only valid calls are passed to `run`.
+    """
     calls = read_calls(turn_text, tools, parsed, is_cut_off=is_cut_off)
     return in_order(calls, run) if calls else None
 
 
 def in_order(calls: Sequence[ReadCall], run: Callable[[Call], Awaitable[ToolResult]]) -> ToolCall:
-    """Join a turn's calls into one, which has the first one's name and succeeds if all do."""
+    """Combine calls into one `ToolCall` that runs them in order and succeeds only if all do.
+
+    It is named after the first call.
+    """
     steps = [
         failed_call(call.name, call.reason)
         if isinstance(call, BadCall)
@@ -187,12 +208,12 @@ def in_order(calls: Sequence[ReadCall], run: Callable[[Call], Awaitable[ToolResu
 
 
 def tool_messages(result: ToolResult) -> Observation:
-    """Return one chat message for each call of the turn."""
+    """Return an observation with one tool message for each call's result."""
     return Observation(messages=tuple(Message("tool", part) for part in result.parts or (result.payload,)))
 
 
 def failed_call(name: str, reason: str) -> ToolCall:
-    """A call that fails at once, and tells the model why."""
+    """Return a tool call that fails immediately and shows `reason` to the model."""
 
     async def fail() -> ToolResult:
         return ToolResult(ToolStatus.FAILURE, f"[no call of a tool: {reason}]", 0.0)
@@ -201,12 +222,15 @@ def failed_call(name: str, reason: str) -> ToolCall:
 
 
 def without_thoughts(turn_text: str) -> str:
-    """What a model says aloud. Some templates open the first thought themselves, so only its end may be here."""
+    """Return a turn's text without its `<think>` blocks.
+
+    The first opening tag may be absent, because some chat templates put it in the prompt.
+    """
     return _said(turn_text, ())[0]
 
 
 def _said(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
-    """Return the text without thoughts, and the same with the tags in argument values hidden."""
+    """Return the text without `<think>` blocks, and a copy with tags inside arguments masked."""
     hidden = masked(turn_text, tool_names)
     edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
     spans = list(zip(edges[::2], edges[1::2], strict=True))
@@ -217,25 +241,28 @@ def _said(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
 
 
 def without_open_thought(turn_text: str) -> str:
-    """Return the text without a last thought that was never closed."""
+    """Return the text without a trailing unclosed `<think>` block."""
     before, end, rest = masked(turn_text).rpartition("</think>")
     return turn_text[: len(before + end + rest.partition("<think>")[0])]
 
 
 def unfinished_thought(turn_text: str) -> BadCall | None:
-    """Return a failed call for a turn that ends inside a thought, so that it does not count as handing in."""
+    """Return a `BadCall` if the turn ends inside `<think>`, so that it does not count as a submission."""
     if without_open_thought(turn_text) == turn_text:
         return None
     return BadCall(INVALID, "the turn ended inside a thought; think more briefly")
 
 
 def closing_tags(tools: Sequence[Tool]) -> tuple[str, ...]:
-    """Return stop strings for plain-text calls. Without them a base model goes on to invent the tool's result."""
+    """Return the tools' closing tags, for use as stop strings with plain-text calls.
+
+    Without them, a base model continues and hallucinates the tool result.
+    """
     return tuple(f"</{tool.name}>" for tool in tools)
 
 
 def _read_tagged(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
-    """match: in the masked text, whose positions are those of `said`."""
+    """Parse a `<tool_call>` block from `said`, given its match in the masked copy of that text."""
     if function := FUNCTION.search(match.string, *match.span(1)):
         runs_on = not is_closed(match) and match.string[function.end() :].strip()
         return HALF_CALL if runs_on else _read_function(function, said, known)
@@ -250,7 +277,7 @@ def _read_object(call: Any, known: Mapping[str, Tool]) -> ReadCall:
     if not isinstance(call, dict) or not isinstance(call.get("name"), str):
         return BadCall(INVALID, "a call is a JSON object with name and arguments")
     arguments = call.get("arguments", call.get("parameters", {}))
-    if isinstance(arguments, str):  # as OpenAI's API writes them
+    if isinstance(arguments, str):  # OpenAI's API encodes arguments as a JSON string.
         with contextlib.suppress(ValueError, RecursionError):
             arguments = json.loads(arguments)
     return _checked(call["name"], arguments, known)
@@ -259,7 +286,7 @@ def _read_object(call: Any, known: Mapping[str, Tool]) -> ReadCall:
 def _read_function(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
     if not is_closed(match):
         return HALF_CALL
-    # A value stands on lines of its own; the line breaks around it are not part of it.
+    # Values are written on their own lines, so strip the surrounding line breaks.
     arguments = {
         each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")
         for each in PARAMETER.finditer(match.string, *match.span(2))
@@ -272,7 +299,7 @@ def _read_plain(tool: Tool, value: str) -> ReadCall:
 
 
 def _read_bare(said: str, known: Mapping[str, Tool]) -> ReadCall | None:
-    """A JSON object that names a tool; any other text is something that the model says."""
+    """Parse the whole text as an untagged JSON call to a known tool, or return None."""
     if not said.lstrip().startswith("{"):
         return None
     try:
@@ -306,9 +333,13 @@ def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
 
 
 def _converted(value: Any, kind: str) -> Any:
-    """The value as a parameter of this type; tags give text only. Raises ValueError."""
+    """Convert an argument to the JSON Schema type `kind`, or raise `ValueError`.
+
+    Strings are parsed, because tag formats carry only text.
+    """
     if isinstance(value, str) and kind != "string":
-        value = json.loads(value.lower() if kind == "boolean" else value)  # Models write Python's True too.
+        # Models also write Python's `True`.
+        value = json.loads(value.lower() if kind == "boolean" else value)
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     fits = {
         "string": isinstance(value, str),

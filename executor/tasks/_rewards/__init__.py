@@ -1,1 +1,1 @@
-"""Reward functions, which run in processes of their own."""
+"""Execution of user reward functions in separate processes."""

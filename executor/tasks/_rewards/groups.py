@@ -1,4 +1,4 @@
-"""What a reward that scores a whole group receives, and the end of an episode that waits for such a reward."""
+"""Data types for reward functions that score a whole group of completions in one call."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,9 +12,13 @@ _TRIAL_TEXTS: Final = ("I am not sure.", "Let me think about it.\nThe answer is 
 
 
 class Reward(float):
-    """A reward with its `parts`: the unweighted score of each function, and the other numbers that they returned.
+    """A scalar reward with a breakdown for logging.
 
-    metrics, columns: what TRL's `log_metric` and `log_extra` received. is_fallback: it is `reward_on_error`.
+    Attributes:
+        parts: Each function's unweighted score, and any other numbers that it returned.
+        metrics: The values passed to TRL's `log_metric`.
+        columns: The values passed to TRL's `log_extra`.
+        is_fallback: Whether scoring failed and the value is `reward_on_error`.
     """
 
     parts: dict[str, float]
@@ -25,7 +29,11 @@ class Reward(float):
 
 @dataclass(frozen=True, slots=True)
 class Completion:
-    """One member of a group, in the forms that TRL passes. own: the part of its reward that needs no group."""
+    """One completion of a group, in the format that TRL passes to reward functions.
+
+    Attributes:
+        own: The part of the reward from functions that score responses individually.
+    """
 
     prompt: str | Chat
     completion: str | Chat
@@ -34,7 +42,7 @@ class Completion:
 
     @classmethod
     def of(cls, task: Task, answer: str | dict[str, Any], token_ids: Sequence[int]) -> Self:
-        """Make the completion of a single turn. answer: its text, or for a chat the assistant's message."""
+        """Build a single-turn completion from the response text or assistant message."""
         chat = [{"role": each.role, "content": each.content, **each.extra} for each in task.messages]
         if not chat:
             return cls(task.text, answer if isinstance(answer, str) else answer["content"], token_ids)
@@ -44,7 +52,11 @@ class Completion:
 
 
 def trial_group(task: Task, size: int, *, as_chat: bool = False) -> list[Completion]:
-    """Return made-up completions, whose token ids are their bytes. as_chat: messages even if the task has none."""
+    """Return dummy completions for testing a reward function, with their bytes as token ids.
+
+    Args:
+        as_chat: Use chat messages even if the task has none.
+    """
     texts = [*filter(str.strip, [task.answer[:2000]]), *_TRIAL_TEXTS]
     group: list[Completion] = []
     for text in (texts[number % len(texts)] for number in range(size)):
@@ -58,7 +70,10 @@ def trial_group(task: Task, size: int, *, as_chat: bool = False) -> list[Complet
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The sizes of a run. The defaults serve trial calls outside of one."""
+    """The group size and step counts of a training run, for calling TRL-style reward functions.
+
+    The defaults are for test calls outside a run.
+    """
 
     group_size: int = 4
     total_steps: int = 100
@@ -67,12 +82,12 @@ class Schedule:
 
     @classmethod
     def of(cls, experiment: ExperimentConfig, num_tasks: int) -> Self:
-        """Return those of an experiment that trains on so many tasks."""
+        """Return the schedule of an experiment that trains on `num_tasks` tasks."""
         size, steps = experiment.n_samples, experiment.total_steps
         return cls(size, steps, experiment.trainer.mini_batches, experiment.batch_size / size / num_tasks)
 
     def state_at(self, version: int) -> dict[str, Any]:
-        """Return the fields of TRL's `trainer_state`, which counts optimizer steps."""
+        """Return the fields of TRL's `trainer_state` at a weight version, counted in optimizer steps."""
         return {
             "global_step": version * self.mini_batches,
             "max_steps": self.total_steps * self.mini_batches,
@@ -88,9 +103,13 @@ ScoreGroup: TypeAlias = Callable[[Task, Sequence[Completion], Mapping[str, Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupEnd(End):
-    """The end of an episode whose reward needs its group. Outside a run, `score` makes it a group of one.
+    """An episode ending whose reward must be computed together with the rest of its group.
 
-    own: gives `Completion.own`. chat: the prompt and completion of an episode that is more than one turn.
+    Outside a run, `score` treats the episode as a group of one.
+
+    Attributes:
+        own: Computes the part of the reward that needs no group (`Completion.own`).
+        chat: The prompt and completion messages of a multi-turn episode.
     """
 
     score_group: ScoreGroup

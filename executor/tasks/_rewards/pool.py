@@ -1,7 +1,8 @@
-"""Processes that run a user's reward function as plain Python would: on a main thread, under an importable name.
+"""A process pool that runs a user's reward function.
 
-A process takes one call at a time, so a call that hangs or crashes is ended without harm to the others. Processes
-belong to no event loop, because the checks before a run and the run itself each have their own.
+As in plain Python, the function runs on a main thread and under an importable module name. Each process
+handles one call at a time, so a hang or crash does not affect other calls. Processes are not tied to an event
+loop, because the preflight checks and the run use different loops.
 """
 
 import asyncio
@@ -29,30 +30,38 @@ from libra.system._usercode.loading import is_file, module_name
 from libra.system._usercode.submitted import as_submitted
 
 _IMPORT_S: Final = 900.0
-"""The file may load a reward model."""
+"""The import timeout, which is long because the user's file may load a reward model."""
 _EXIT_S: Final = 5.0
 _POLL_S: Final = 0.02
 _MOST_FILES: Final = 256
-"""A function may open new files for every call."""
+"""The cap on tracked files, since a reward function may open new files in every call."""
 _Loaded: TypeAlias = tuple[inspect.Signature, str, str]
-"""A function's signature, digest and place."""
+"""A function's signature, code digest and source location."""
 
 
 class FailedCall(str):
-    """Why a call returned nothing. raised: the name of its exception's class, if any. has_place: it says where."""
+    """The error message of a failed reward function call.
+
+    Attributes:
+        raised: The exception's class name, if any.
+        has_place: Whether the message includes a source location.
+    """
 
     raised: str
     has_place: bool
 
     def __new__(cls, text: str, raised: str = "", has_place: bool = False) -> Self:
-        """Make the text, with its data."""
+        """Create the message string and set its attributes."""
         self = super().__new__(cls, text)
         self.raised, self.has_place = raised, has_place
         return self
 
 
 class _Worker:
-    """One process, with its own process group: Ctrl-C is for the driver, and its children end with it."""
+    """A subprocess that runs the reward function.
+
+    It has its own process group, so that Ctrl-C reaches only the driver and its children exit with it.
+    """
 
     def __init__(self) -> None:
         self.connection, theirs = socket.socketpair()
@@ -75,7 +84,12 @@ class _Worker:
             return pickle.loads(incoming.read(int.from_bytes(incoming.read(HEADER_BYTES))))
 
     async def ask(self, question: Any, limit_s: float) -> Any:
-        """Raises TimeoutError, or EnvironmentFailed if the process ended. It is killed unless it answers."""
+        """Send a request to the process and return its reply, killing the process if none arrives.
+
+        Raises:
+            TimeoutError: If `limit_s` elapses.
+            EnvironmentFailed: If the process exits.
+        """
         self.connection.setblocking(False)
         try:
             async with asyncio.timeout(limit_s):
@@ -85,7 +99,7 @@ class _Worker:
             await self.end()
             raise EnvironmentFailed(f"its process ended with status {self.process.returncode}") from None
         except BaseException:
-            await asyncio.sleep(0)  # The loop stops watching the socket before it is closed.
+            await asyncio.sleep(0)  # Let the event loop unregister the socket before it is closed.
             self.kill()
             raise
 
@@ -98,7 +112,7 @@ class _Worker:
         return data
 
     async def end(self) -> None:
-        """Let it exit as a program does, with its files flushed, and kill what is left."""
+        """Let the process exit normally and flush its files, then kill anything that remains."""
         self.connection.close()
         try:
             for _ in range(round(_EXIT_S / _POLL_S)):
@@ -114,15 +128,19 @@ def _kill(process: subprocess.Popen[bytes], connection: socket.socket, pipe: int
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
     connection.close()
-    os.close(pipe)  # This ends the children of a process that has exited.
+    os.close(pipe)  # This kills the children of a process that has already exited.
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(_EXIT_S)
 
 
 class RewardPool:
-    """source: a file or a module. Starts one process now. Raises EnvironmentFailed.
+    """A pool of processes that run the reward function `attribute` from the file or module `source`.
 
-    Another starts when a call has waited as long as a start takes, so a quick function keeps to one process.
+    One process starts immediately. Another is added when a call has waited as long as a startup takes, so a
+    fast function uses only one.
+
+    Raises:
+        EnvironmentFailed: If the function cannot be loaded.
     """
 
     def __init__(self, source: str, attribute: str) -> None:
@@ -143,13 +161,14 @@ class RewardPool:
         self._is_written: dict[str, bool] = {}
 
     def files_read(self) -> list[str]:
-        """Return the user's files that calls have opened, and never written."""
+        """Return the user files that the reward function has read but never written."""
         return [path for path, is_written in self._is_written.items() if not is_written]
 
     def _importable(self, path: Path) -> tuple[str, list[str]]:
-        """Return a name under which any process can import the file, and the folders to add to `sys.path`.
+        """Return a module name under which any process can import the file, and the folders for `sys.path`.
 
-        A file whose own name is taken gets a stub, because the processes that it spawns import it by name.
+        If the file's own name is taken, a stub module is written, because processes that the file spawns
+        import it by name.
         """
         if (name := module_name(str(path))) == path.stem:
             return name, [str(path.parent)]
@@ -162,7 +181,12 @@ class RewardPool:
         return name, [str(path.parent), folder]
 
     async def call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
-        """Return the scores, or why there is none. Raises TimeoutError and EnvironmentFailed."""
+        """Call the reward function in a worker and return its scores or an error message.
+
+        Raises:
+            TimeoutError: If `limit_s` elapses.
+            EnvironmentFailed: If the worker exits or cannot start.
+        """
         with waiting_for_slot():
             worker = await self._idle_worker() or await self._new_worker()
         self._num_busy += 1
@@ -180,14 +204,14 @@ class RewardPool:
         return FailedCall(*answer) if isinstance(answer, tuple) else answer
 
     async def _idle_worker(self) -> _Worker | None:
-        """Wait for a process to become idle. None if starting another is better."""
+        """Wait for an idle worker, or return None if a new worker should be started instead."""
         waited_s = 0.0
         while True:
             while self._idle:
                 if (worker := self._idle.pop()).process.poll() is None:
                     return worker
                 worker.kill()
-            # While the only process is still starting, nothing is known about the need for more.
+            # While the only process is still starting, it is too early to know whether more are needed.
             if waited_s >= self._start_s if self._num_busy else not self._num_starting:
                 return None
             began_s = time.monotonic()
@@ -211,7 +235,7 @@ class RewardPool:
         return worker
 
     async def close(self) -> None:
-        """End the idle processes. A busy one is ended when its call is cancelled."""
+        """Stop the idle processes. A busy process is killed when its call is cancelled."""
         idle, self._idle = self._idle, []
         await asyncio.gather(*(worker.end() for worker in idle))
 

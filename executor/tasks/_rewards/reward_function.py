@@ -1,9 +1,9 @@
-"""Loads and calls a user's reward function, `package.module:function` or `file.py:function`.
+"""Loading and calling of a user's reward function, `package.module:function` or `file.py:function`.
 
-Arguments are passed by name, so a function lists the ones it needs, and verl's `compute_score` fits as it is.
-One that names `completions`, or only `completion_ids` or `prompts`, is called as TRL calls it, with a whole group.
-One that takes `**kwargs` and names no text, as a wrapper without `functools.wraps` does, is tried in both forms.
-The function runs in processes of its own (`_reward_pool`).
+Arguments are passed by keyword, so a function declares only those it needs, and verl's `compute_score` works
+unchanged. A function that takes `completions`, or only `completion_ids` or `prompts`, is called TRL-style
+with a whole group. A function with `**kwargs` and no response parameter, such as a wrapper without
+`functools.wraps`, is tested with both conventions. The function runs in separate processes (`pool`).
 """
 
 import asyncio
@@ -52,22 +52,29 @@ _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "extra_info": lambda task, text: task.meta["row"].get("extra_info") or {},
 }
 _ALIASES: Final = {"model_output": "solution_str", "predict_str": "solution_str"}
-"""Names in verl's own graders. They are passed only to a function that names them, or to a wrapper."""
+"""Parameter names used by verl's graders, passed only to wrappers and functions that declare them."""
 _WRAPPER_FIX: Final = "; a wrapper needs functools.wraps, or the parameters of what it wraps"
-"""For a function whose parameters do not show how to call it."""
+"""The error hint for a function whose signature does not reveal its calling convention."""
 _UNEXPECTED: Final = re.compile(r"TypeError: .*got an unexpected keyword argument '(.+?)'")
-"""Python gives the argument's name only in this text."""
+"""The pattern that extracts a rejected argument's name, which Python exposes only in the error message."""
 
 
 class RewardFailed(EnvironmentFailed):
-    """One call raised, timed out, or did not return a finite number."""
+    """The error for a reward call that raised, timed out or did not return a finite number."""
 
     fault_kind: str = INFRASTRUCTURE
-    """The kind of the exception, if the function raised one."""
+    """The category of the exception, if the function raised one."""
 
 
 class RewardFunction:
-    """kwargs: further arguments of every call. Raises UserError if the function cannot be loaded or called."""
+    """A user's reward function, called with a timeout and a concurrency limit.
+
+    Args:
+        kwargs: Extra arguments for every call.
+
+    Raises:
+        UserError: If the function cannot be loaded or has an incompatible signature.
+    """
 
     def __init__(
         self, name: str, kwargs: Mapping[str, Any], *, timeout_s: float, max_concurrent: int
@@ -82,8 +89,8 @@ class RewardFunction:
         self.is_trls, self.needs_answer = form_of(names) == "group", False
         self.is_unsettled = self._hides_form = hides_form(self._runner.signature)
         self._refused: dict[bool, set[str]] = {False: set(), True: set()}
-        """Arguments that a wrapped function does not take, by whether the call is for a group."""
-        if self.is_trls:  # Its other parameters are columns, which each row decides.
+        """The arguments that a wrapped function rejects, keyed by whether the call scores a group."""
+        if self.is_trls:  # The other parameters are dataset columns, which depend on the row.
             return
         try:
             signature = self._runner.signature
@@ -109,23 +116,27 @@ class RewardFunction:
 
     @property
     def digest(self) -> str:
-        """What identifies the function's code, and the values that it reads."""
+        """A fingerprint of the function's code and the values that it reads."""
         return self._runner.digest
 
     def files_read(self) -> list[str]:
-        """Return the user's files that calls in the function's own processes have read."""
+        """Return the user files that the function has read in its worker processes."""
         return self._runner.files_read() if isinstance(self._runner, RewardPool) else []
 
     async def __call__(self, task: Task, text: str) -> float:
-        """Return the reward of a response. Raises RewardFailed."""
+        """Return the reward for one response, or raise `RewardFailed`."""
         if "score" not in (scores := await self.scores(task, text, ())):
             raise RewardFailed(_about(self._name, f", task {task.prompt_id}: returned None"))
         return scores["score"]
 
     async def settle_form(self, task: Task) -> None:
-        """Choose the form by a trial call in each, and say which. Raises UserError if neither fits.
+        """Detect by test calls whether the function scores one response or a TRL-style group, and log which.
 
-        A tie goes to one response. A function from `reward_funcs` keeps TRL's form unless only the other fits.
+        A tie selects one response. A function from `reward_funcs` stays TRL-style unless only the other
+        convention works.
+
+        Raises:
+            UserError: If neither convention works.
         """
         schedule, is_given_as_trls = Schedule(), self._runner.signature == GIVEN_AS_TRLS
         group = trial_group(task, schedule.group_size)
@@ -147,11 +158,14 @@ class RewardFunction:
         )
 
     def take_form(self, form: str) -> None:
-        """Settle the form as `group` or `response`."""
+        """Set the calling convention to "group" (TRL-style) or "response" (one at a time)."""
         self.is_trls, self.is_unsettled = form == "group", False
 
     async def scores(self, task: Task, text: str, token_ids: Sequence[int]) -> dict[str, float]:
-        """See `scores_in`. A function in TRL's form gets a group of one. Raises RewardFailed."""
+        """Return one response's `score` and extra metrics, or raise `RewardFailed`.
+
+        A TRL-style function receives a group of one.
+        """
         if self.is_unsettled:
             await self.settle_form(task)
         if self.is_trls:
@@ -162,7 +176,7 @@ class RewardFunction:
     async def group_scores(
         self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """See `GroupCall.answer`. Raises RewardFailed."""
+        """Score a group in one call and return its `scores`, `metrics` and `columns`, or raise `RewardFailed`."""
         return await self._answer(task, self._of_group(task, group, state), self._timeout_s * len(group))
 
     def _of_response(self, task: Task, text: str) -> dict[str, Any]:
@@ -182,7 +196,8 @@ class RewardFunction:
         call = asyncio.create_task(self._call(arguments, limit_s), name="reward function")
         self._calls.add(call)
         call.add_done_callback(self._finished)
-        # The call of a dropped trajectory runs to its end: a new process would have to import the file again.
+        # Let the call finish even if its trajectory is dropped: a new process would have to import the file
+        # again.
         reward = await asyncio.shield(call)
         if isinstance(reward, str):
             raise self._failure(task, reward if isinstance(reward, FailedCall) else FailedCall(reward))
@@ -201,7 +216,7 @@ class RewardFunction:
         return failure
 
     async def _call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
-        """Call the function. If it hides its parameters, leave out the arguments that it rejects."""
+        """Call the function. If a wrapper hides its signature, retry without the arguments that it rejects."""
         known = self._refused[GROUP in arguments]
         left_out = set(known)
         while isinstance(answer := await self._call_once(_without(arguments, left_out), limit_s), str):
@@ -209,7 +224,7 @@ class RewardFunction:
             if not (self._hides_form and found) or found[1] in {*left_out, *self._kwargs}:
                 return answer
             left_out.add(found[1])
-        known |= left_out  # Only a call that succeeds without them shows that they were the cause.
+        known |= left_out  # Only a successful call proves that these arguments were the cause.
         return answer
 
     async def _call_once(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
@@ -228,7 +243,7 @@ class RewardFunction:
         self._slots.release()
 
     async def close(self) -> None:
-        """End the function's processes. A later call starts them again."""
+        """Stop the function's worker processes. A later call restarts them."""
         for call in self._calls:
             call.cancel()
         await asyncio.gather(*self._calls, return_exceptions=True)
@@ -242,14 +257,17 @@ def _without(arguments: dict[str, Any], names: set[str]) -> dict[str, Any]:
 
 
 def _fit(answer: dict[str, Any] | str) -> int:
-    """Rate a trial call: 2 for a reward, 0 for a missing argument or a wrong result, 1 for any other failure."""
+    """Rate how well a test call's arguments suited the reward function, from 0 to 2.
+
+    A reward rates 2, a missing argument or an invalid result 0, and any other failure 1.
+    """
     if not isinstance(answer, str):
         return 2
     return int(isinstance(answer, FailedCall) and answer.raised not in ("TypeError", "KeyError"))
 
 
 class _InThread:
-    """Runs a function that no other process can import, such as one from a notebook."""
+    """A thread-based runner for a function that other processes cannot import, such as one in a notebook."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -257,7 +275,7 @@ class _InThread:
         self.digest, self.place = identity(function)
 
     async def call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
-        # Copied, because all samples of a task share its row.
+        # Copy the arguments, because all samples of a task share the same row.
         copied = {
             key: copy.deepcopy(value) if key in _ARGUMENTS or GROUP in arguments else value
             for key, value in arguments.items()
@@ -275,14 +293,17 @@ class _InThread:
 
 
 def in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Use a daemon thread: with `asyncio.to_thread`, a call that hangs would keep the driver from exiting."""
+    """Run `call` in a daemon thread and return a future for its result.
+
+    With `asyncio.to_thread`, a hung call would prevent the driver from exiting.
+    """
     future: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
     def work() -> None:
         if future.set_running_or_notify_cancel():
             try:
                 future.set_result(call())
-            except (StopIteration, SystemExit) as error:  # asyncio cannot pass these on.
+            except (StopIteration, SystemExit) as error:  # asyncio cannot propagate these.
                 future.set_exception(RuntimeError(repr(error)).with_traceback(error.__traceback__))
             except Exception as error:
                 future.set_exception(error)

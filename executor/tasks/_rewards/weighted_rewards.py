@@ -1,4 +1,4 @@
-"""Sums reward functions by weight, and keeps each one's score for the logs."""
+"""A weighted sum of reward functions that keeps the individual scores for logging."""
 
 import asyncio
 import logging
@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Any, Final, Self
 
 from executor.tasks._rewards.groups import Completion, Schedule, Scores, trial_group
-from executor.tasks._rewards.groups import Reward as Reward  # released here
+from executor.tasks._rewards.groups import Reward as Reward  # Re-exported for compatibility.
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
 from libra.core._parts import Function
@@ -20,24 +20,28 @@ _LOG: Final = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One of several reward functions."""
+    """One reward function in a weighted sum."""
 
     function: str = field(metadata={"function": True})
     """The function, as `file.py:function` or `package.module:function`."""
     weight: float = 1.0
-    """Its factor in the sum."""
+    """The function's weight in the sum."""
     kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
     """Extra keyword arguments for the function."""
 
 
 class WeightedRewards:
-    """functions: each with its name and weight. on_error: the reward where a call fails; None raises instead.
+    """A weighted sum of reward functions.
 
-    is_all: nothing else adds to the reward, so a single function's score needs no name.
+    Args:
+        functions: The name, weight and callable of each function.
+        on_error: The reward to use if a call fails, or None to raise.
+        is_all: Whether these functions make up the entire reward, so that a lone function's score needs no
+            label.
     """
 
     schedule = Schedule()
-    """The run's, for trial calls."""
+    """The run's group size and step counts, used for test calls."""
 
     def __init__(
         self,
@@ -60,42 +64,46 @@ class WeightedRewards:
     def load(
         cls, parts: Sequence[Part], timeout_s: float, concurrency: int, on_error: float | None, is_all: bool
     ) -> Self:
-        """Start a process for each function. Raises UserError."""
+        """Load each reward function in its own process, raising `UserError` on failure."""
         limits: dict[str, Any] = {"timeout_s": timeout_s, "max_concurrent": concurrency}
         functions = [(e.function, e.weight, RewardFunction(e.function, e.kwargs, **limits)) for e in parts]
         return cls(functions, on_error, is_all)
 
     def settle_forms(self, task: Task) -> None:
-        """Try each function whose parameters do not show its form. Raises UserError."""
-        with ThreadPoolExecutor(1) as thread:  # The caller's thread may have an event loop already.
+        """Test whether each function with an ambiguous signature scores one response or a group.
+
+        Raises:
+            UserError: If a function supports neither.
+        """
+        with ThreadPoolExecutor(1) as thread:  # The calling thread may already have an event loop.
             for _, function in self._functions.values():
                 if function.is_unsettled:
                     thread.submit(asyncio.run, function.settle_form(task)).result()
 
     def assume_groups(self) -> None:
-        """Give TRL's form to each function whose parameters do not show its form."""
+        """Treat every function with an ambiguous signature as a TRL-style group reward."""
         for _, function in self._functions.values():
             if function.is_unsettled:
                 function.take_form("group")
 
     @property
     def of_groups(self) -> list[str]:
-        """The labels of the functions in TRL's form."""
+        """The labels of the TRL-style functions, which score a whole group per call."""
         return [label for label, (_, function) in self._functions.items() if function.is_trls]
 
     @property
     def of_responses(self) -> list[str]:
-        """The labels of the functions that score one response."""
+        """The labels of the functions that score one response per call."""
         return [label for label, (_, function) in self._functions.items() if not function.is_trls]
 
     @property
     def weighted(self) -> list[str]:
-        """The labels of the functions that count towards the reward."""
+        """The labels of the functions with a nonzero weight."""
         return [label for label, (weight, _) in self._functions.items() if weight]
 
     @property
     def digests(self) -> dict[str, str]:
-        """What identifies each function's code, by label."""
+        """The fingerprint of each function's code, by label."""
         return {label: function.digest for label, (_, function) in self._functions.items()}
 
     def files_read(self) -> list[str]:
@@ -103,11 +111,11 @@ class WeightedRewards:
         return [path for _, function in self._functions.values() for path in function.files_read()]
 
     async def __call__(self, task: Task, text: str, token_ids: Sequence[int]) -> Reward:
-        """Return the weighted sum of the functions that apply to one response alone. Raises RewardFailed."""
+        """Return the weighted reward for one response scored without its group, or raise `RewardFailed`."""
         return await self._sum_of(list(self._functions), task, text, token_ids)
 
     async def own_part(self, task: Task, text: str) -> Reward:
-        """Return the sum of the functions that need no group. Raises RewardFailed."""
+        """Return the weighted sum of only the per-response functions, or raise `RewardFailed`."""
         return await self._sum_of(self.of_responses, task, text, ())
 
     async def _sum_of(self, labels: list[str], task: Task, text: str, token_ids: Sequence[int]) -> Reward:
@@ -122,7 +130,7 @@ class WeightedRewards:
             return fallback
 
     async def score_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> Scores:
-        """Return each member's whole reward, or why it has none. If one call fails, no member is scored."""
+        """Return each completion's total reward or error. One failed call fails the whole group."""
         calls = (self._functions[label][1].group_scores(task, group, state) for label in self.of_groups)
         answers: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
         if failure := next((each for each in answers if isinstance(each, BaseException)), None):
@@ -176,9 +184,15 @@ class WeightedRewards:
         return reward
 
     async def try_group(self, task: Task, *, as_chat: bool = False) -> str:
-        """Score a group of made-up completions, and return a line for `check`. Raises UserError.
+        """Test the group rewards on dummy completions, and return a summary line for the `check` command.
 
-        as_chat: pass messages even if the task has none. The token ids are the texts' bytes.
+        The token ids are the texts' bytes.
+
+        Args:
+            as_chat: Pass chat messages even if the task has none.
+
+        Raises:
+            UserError: If scoring fails and no fallback reward is set.
         """
         size = self.schedule.group_size
         group = trial_group(task, size, as_chat=as_chat)
@@ -192,7 +206,7 @@ class WeightedRewards:
         return f"each prompt's {size} completions go to {', '.join(self.of_groups)} in one call, as a group"
 
     async def close(self) -> None:
-        """End the functions' processes."""
+        """Stop the reward functions' worker processes."""
         for _, function in self._functions.values():
             await function.close()
 

@@ -1,7 +1,7 @@
-"""Calls a user's reward function on the main thread of its own process. See `pool`.
+"""The worker process of `pool`, which calls a user's reward function on its main thread.
 
-It is run by path. Its arguments are two file descriptors: a socket for length-prefixed pickles,
-and a pipe that the driver never writes to.
+It is run as a script with two file descriptors as arguments: a socket for length-prefixed pickles, and a pipe
+that the driver never writes to.
 """
 
 import contextlib
@@ -23,22 +23,24 @@ from typing import Any, SupportsFloat
 
 HEADER_BYTES = 8
 GROUP = "libra group"
-"""No parameter can have this name."""
+"""The argument key that marks a group call. It cannot collide with a parameter name."""
 _TEXTS = ("response", "solution_str", "model_output", "predict_str")
 GIVEN_AS_TRLS = inspect.signature(lambda *args, **given_as_reward_funcs: None)
-"""The signature that `in_trls_form` marks a function with."""
+"""The sentinel signature with which `in_trls_form` marks a reward function as TRL-style."""
 
 
 def framed(value: Any) -> bytes:
-    """Return a value as it is sent."""
+    """Pickle a value and prefix it with its length."""
     data = pickle.dumps(value)
     return len(data).to_bytes(HEADER_BYTES) + data
 
 
 class GroupCall:
-    """One call of a function in TRL's form.
+    """The arguments and logged values of one call to a TRL-style reward function.
 
-    given: its arguments, and under `GROUP` the size, `trainer_state` and the names of any arguments to leave out.
+    Args:
+        given: The call's arguments. Its `GROUP` entry contains the group size, the `trainer_state` fields and
+            the names of any arguments to omit.
     """
 
     def __init__(self, function: Callable[..., Any], given: dict[str, Any]) -> None:
@@ -60,12 +62,13 @@ class GroupCall:
         plain = [each if isinstance(each, str | int | float | None) else str(each) for each in values]
         if len(plain) != self._size:
             raise ValueError(f"log_extra got {len(plain)} values of {column} for {self._size} completions")
-        self._columns[str(column)] = json.loads(json.dumps(plain))  # The driver may lack their classes.
+        # The driver may be unable to unpickle subclasses.
+        self._columns[str(column)] = json.loads(json.dumps(plain))
 
     def answer(self, value: Any) -> dict[str, Any] | str:
-        """Return `scores` for each completion, `metrics` and `columns`, or why there are none.
+        """Convert the function's return value to `scores`, `metrics` and `columns`, or to an error message.
 
-        None and NaN mean that the function does not apply, and give no `score`.
+        None or NaN means that the function does not apply to that completion, which then gets no `score`.
         """
         values = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else None
         if values is None or len(values) != self._size:
@@ -82,13 +85,13 @@ def _is_missing(value: Any) -> bool:
 
 
 def accepted(signature: inspect.Signature, offered: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of the offered arguments that a function takes."""
+    """Return the subset of `offered` keyword arguments that the signature accepts."""
     takes_all = _takes_all(signature.parameters)
     return {key: value for key, value in offered.items() if takes_all or key in signature.parameters}
 
 
 def scores_in(value: Any, arguments: Mapping[str, Any]) -> dict[str, float] | str:
-    """Return the reward as `score` with the other numbers that a function returned, or why there is none."""
+    """Convert a reward function's return value to a dict of `score` and other numbers, or an error message."""
     if isinstance(reward := reward_in(value), str):
         return reward
     others = value.items() if isinstance(value, Mapping) else ()
@@ -99,7 +102,7 @@ def scores_in(value: Any, arguments: Mapping[str, Any]) -> dict[str, float] | st
 
 
 def reward_in(value: Any) -> float | str:
-    """Return the reward in what a function returned, or why there is none."""
+    """Extract the reward from a reward function's return value, or return an error message."""
     score = value.get("score") if isinstance(value, Mapping) else value
     reward = float(score) if isinstance(score, SupportsFloat) else math.nan
     if math.isfinite(reward):
@@ -108,7 +111,11 @@ def reward_in(value: Any) -> float | str:
 
 
 def form_of(names: Collection[str]) -> str:
-    """Return the form of a function with these parameters: `group` as in TRL, `response`, or "" for unknown."""
+    """Infer a reward function's calling convention from its parameter names.
+
+    Returns:
+        "group" (TRL-style), "response" (one at a time), or "" if unknown.
+    """
     if "completions" in names:
         return "group"
     if any(name in names for name in _TEXTS):
@@ -117,12 +124,15 @@ def form_of(names: Collection[str]) -> str:
 
 
 def hides_form(signature: inspect.Signature) -> bool:
-    """Return whether a function takes any keyword and names none that shows its form, as a bare wrapper does."""
+    """Return whether a `**kwargs` function's signature leaves open if it scores a response or a group.
+
+    This is typical of a wrapper without `functools.wraps`.
+    """
     return _takes_all(signature.parameters) and not form_of(signature.parameters)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature without annotations and default values, which another process may be unable to read."""
+    """Return the signature without annotations or default values, which another process may fail to unpickle."""
     parameters = _parameters(function).values()
     return inspect.Signature(
         [
@@ -133,8 +143,8 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function, marked as TRL's if it takes any keyword and nothing shows that it is."""
-    with contextlib.suppress(TypeError, ValueError):  # Its process reports that it has no signature.
+    """Return the reward function, marked as TRL-style if its `**kwargs` signature is ambiguous."""
+    with contextlib.suppress(TypeError, ValueError):  # The worker process reports a missing signature.
         if hides_form(signature_of(function)):
             marked: Any = functools.partial(function)
             marked.__signature__ = GIVEN_AS_TRLS
@@ -143,7 +153,10 @@ def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters of what `functools.wraps` names, unless the wrapper's own show another form."""
+    """Return a function's parameters, following `functools.wraps`.
+
+    The wrapper's own parameters are used if they imply a different calling convention.
+    """
     declared, own = inspect.signature(function).parameters, _own_parameters(function)
     return declared if form_of(own) in ("", form_of(declared)) else own
 
@@ -170,7 +183,7 @@ def _place(error: BaseException) -> str:
 
 
 def _end_with_driver(pipe: int) -> None:
-    """When the pipe closes, the kernel ends this process group with SIGIO, even in the middle of a call in C."""
+    """Make the kernel kill this process group with SIGIO when `pipe` closes, even during a C call."""
     fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
     fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
 
@@ -209,9 +222,10 @@ def _serve(connection: socket.socket) -> None:
         connection.sendall(framed((answer, reads.files(), reads.written)))
 
 
-if __name__ in ("__main__", "__mp_main__"):  # The second is a process that the reward has spawned.
+if __name__ in ("__main__", "__mp_main__"):  # `__mp_main__` is a process spawned by the reward function.
     sys.path.insert(0, os.path.normpath(f"{__file__}/../../../.."))
-    importlib.import_module("libra")  # In a submitted job, this makes imports read the job's copies.
+    # In a submitted job, this redirects imports to the job's copy of the code.
+    importlib.import_module("libra")
     del sys.path[0]
 if __name__ == "__main__":
     _end_with_driver(int(sys.argv[2]))

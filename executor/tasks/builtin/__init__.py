@@ -1,1 +1,1 @@
-"""The built-in environments, one in each module. `executor.tasks.environments.registry` names them."""
+"""The built-in environments, one per module, registered in `executor.tasks.environments.registry`."""

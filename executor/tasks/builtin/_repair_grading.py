@@ -1,4 +1,4 @@
-"""Grades one episode's repository, and tells the damage that its agent did from faults of the machine."""
+"""Grading of an episode's repository, distinguishing damage by the agent from infrastructure faults."""
 
 import asyncio
 import contextlib
@@ -21,25 +21,25 @@ from libra.core.ids import ToolStatus
 _Step: TypeAlias = Callable[[Place], Awaitable[ToolResult]]
 _KILLED: Final = 128 + signal.SIGKILL
 _SHUTDOWN_S: Final = 1.0
-"""The time that a container gets to exit after a replayed command has told it to."""
+"""The time allowed for a container to exit, in case a replayed command shut it down."""
 
 
 class NoVerdictError(EnvironmentFailed):
-    """The hidden tests of a task cannot run."""
+    """The error for a task whose hidden tests cannot run."""
 
 
 class BrokenByAgentError(Exception):
-    """The agent's commands have left its container or folder unusable."""
+    """The error for a container or folder that the agent's commands have made unusable."""
 
 
 class Grader:
-    """Runs an episode's commands and hidden tests, and records them for a replay.
+    """A runner for an episode's commands and hidden tests, which records them for replay.
 
-    If a place stops working, `run` and `grade` raise BrokenByAgentError if the agent caused that, and
-    EnvironmentFailed otherwise.
+    If the workspace (container or folder) stops working, `run` and `grade` raise `BrokenByAgentError` if the
+    agent caused the failure, and `EnvironmentFailed` otherwise.
 
     Args:
-        open_place: Opens another place with the untouched repository.
+        open_place: Opens a new workspace with the unmodified repository.
     """
 
     def __init__(
@@ -59,21 +59,22 @@ class Grader:
         return await self._take(place, lambda on: on.run(command, stdin=stdin, time_limit_s=time_limit_s))
 
     async def grade(self, place: Place) -> tuple[float, ToolResult]:
-        """Run the hidden tests, and return the reward and their result.
+        """Run the hidden tests, and return the reward and the test output.
 
         Raises:
-            NoVerdictError: If the tests report nothing, and do the same on the untouched repository.
+            NoVerdictError: If the tests report nothing, even on the unmodified repository.
         """
         result, expected = await self._take(place, self._test), self._repair.expected
         reward = credit(read_outcomes(result.payload), expected, partial=self._partial_credit)
         is_late = result.status is ToolStatus.TIMEOUT
         if not is_late and have_started(result.payload, expected):
             return reward, result
-        # This is tried anew each time, because the machine may have broken since the last episode.
+        # The result is not cached, because the machine may have failed since the last episode.
         async with self._spare_place() as spare:
             untouched = await self._test(spare)
-        await self._take(place, _probe)  # The spare place may have shown that this one's node is broken.
-        # If tests report before they hang, an endless loop may be the very bug that the agent had to repair.
+        # The spare workspace may have revealed that this workspace's node is broken.
+        await self._take(place, _probe)
+        # If tests report results before hanging, an infinite loop may be the bug that the agent had to fix.
         if (
             is_late
             and untouched.status is ToolStatus.TIMEOUT
@@ -95,7 +96,7 @@ class Grader:
         )
 
     async def _test(self, place: Place) -> ToolResult:
-        """Run the hidden tests, and once more if they are killed, as when another process exhausts the memory."""
+        """Run the hidden tests, retrying once if they are killed, as when another process exhausts memory."""
         test = partial(place.test, self._repair.tests, self._repair.hidden_test_command, self._time_limit_s)
         result = await test()
         return await test() if result.exit_code == _KILLED else result
@@ -107,7 +108,7 @@ class Grader:
         except ServerEnded:
             raise
         except EnvironmentFailed as error:
-            await asyncio.shield(asyncio.to_thread(place.close))  # It may hold all of the disk.
+            await asyncio.shield(asyncio.to_thread(place.close))  # It may have filled the disk.
             if await self._is_agents_fault():
                 raise BrokenByAgentError(str(error)) from error
             raise
@@ -118,11 +119,15 @@ class Grader:
             return await is_caused_by_actions(
                 fails_without=partial(self._breaks, only_tests), fails_with=partial(self._breaks, self._steps)
             )
-        except EnvironmentFailed:  # The machine cannot even run the trial.
+        except EnvironmentFailed:  # The machine cannot even run the replay.
             return False
 
     async def _breaks(self, steps: Sequence[_Step]) -> bool:
-        """Return whether these steps leave a new place unusable. Raises EnvironmentFailed if none opens."""
+        """Return whether replaying `steps` makes a fresh container or folder unusable.
+
+        Raises:
+            EnvironmentFailed: If none can be opened.
+        """
         async with self._spare_place() as place:
             try:
                 for step in steps:

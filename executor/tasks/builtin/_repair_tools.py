@@ -1,4 +1,4 @@
-"""The two sets of tools for repairing a repository: Libra's own, and those that R2E-Gym's models know."""
+"""The two tool sets for repository repair: Libra's own, and the one that R2E-Gym's models were trained on."""
 
 import json
 import shlex
@@ -17,7 +17,7 @@ from executor.tasks.tools.result import ToolResult
 
 
 class Command(NamedTuple):
-    """A shell command for the repository's folder, and its input."""
+    """A shell command to run in the repository's folder, with its stdin."""
 
     line: str
     stdin: bytes = b""
@@ -25,10 +25,16 @@ class Command(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ToolSet:
-    """offered: what the prompt describes. accepted: the same, with further spellings. submit: the tool that hands in.
+    """A set of agent tools for repository repair.
 
-    plain_usage, plain_stops: for a model without a chat template. reminder: the answer to a turn without a call,
-    which otherwise submits. shown: turns a command's result into what the model sees.
+    Attributes:
+        offered: The tools described in the prompt.
+        accepted: The same tools, with alternative argument names allowed.
+        submit: The name of the tool that submits the solution.
+        plain_usage: Usage instructions for a model without a chat template.
+        plain_stops: Stop strings for such a model.
+        shown: Formats a command's result for the model.
+        reminder: The error shown after a turn without a tool call. If None, such a turn submits.
     """
 
     offered: tuple[Tool, ...]
@@ -122,13 +128,13 @@ def _r2e_command(call: Call, repair: RepairTask) -> Command:
     given |= {name: given[name].strip() for name in ("command", "path") if name in given}
     if not repair.image and Path(given.get("path", "")).is_relative_to(
         WORKDIR
-    ):  # It lies elsewhere in the sandbox.
+    ):  # Without a container image, the repository is at a different path in the sandbox.
         given["path"] = str(Path(given["path"]).relative_to(WORKDIR))
     return Command(_PROGRAMS[call.name], json.dumps(given).encode())
 
 
 def _r2e_shown(call: Call, result: ToolResult) -> ToolResult:
-    """Add the heading under which R2E-Gym's models have seen all results."""
+    """Prefix a tool result with the header that R2E-Gym's models were trained on."""
     has_code = call.name == _BASH.name and result.exit_code is not None
     code = f"Exit code: {result.exit_code}\n" if has_code else ""
     return replace(result, payload=f"{code}Execution output of [{call.name}]:\n{result.payload}")

@@ -1,13 +1,4 @@
-"""Sums with a calculator: several turns, each with a tool call that really runs, then an answer.
-
-In every turn but the last the model writes an expression; the calculator evaluates it in a process of its own, and
-its result, or what is wrong with the expression, is what the next turn sees. The last turn is the answer; one in
-`<answer>...</answer>` may come earlier.
-
-Guarantees: every whole turn is played. A call is written as Qwen and others do (`<tool_call>` around JSON
-with `name` and `arguments.expression`), or as the bare expression; all else goes to the calculator as it stands,
-which refuses it. So a random model makes real calls too, and `turn_rules` can make some of them succeed.
-"""
+"""The `arithmetic` environment, in which the model solves expressions with a calculator tool."""
 
 import json
 from collections.abc import Sequence
@@ -54,23 +45,23 @@ class ArithmeticConfig:
     num_tasks: int = 64
     """Number of synthetic tasks to generate."""
     num_operands: int = 2
-    """Operands per expression."""
+    """Number of operands per expression."""
     max_operand: int = 99
     """Largest value of an operand."""
     operators: str = "+-*"
     """Operators to use, a subset of `+-*`."""
     max_turns: int = 3
-    """Maximum turns per episode, including the last answer."""
+    """Maximum turns per episode, including the final answer."""
     max_turn_tokens: int = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
     allowed_characters: str = ""
     """Sample only tokens made of these characters; empty allows all."""
     answer_share: float = 0.7
-    """Share of the reward for the answer; the remainder rewards successful tool calls."""
+    """Fraction of the reward given for the answer; the remainder rewards successful tool calls."""
     slow_call_share: float = 0.0
-    """Share of tool calls that are delayed, to test timeouts."""
+    """Fraction of tool calls that are delayed, to test timeouts."""
     slow_call_s: float = 60.0
-    """Delay of a slow call."""
+    """Seconds by which a slow tool call is delayed."""
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     chat: bool = False
@@ -100,7 +91,17 @@ class ArithmeticConfig:
 
 
 class Arithmetic:
-    """The environment. See the module."""
+    """A multi-turn environment in which the model solves arithmetic problems with a calculator tool.
+
+    In each turn but the last, the model writes an expression. The calculator evaluates it in a separate
+    process, and the next turn sees the result or error. The last turn is the answer, unless
+    `<answer>...</answer>` comes earlier.
+
+    Every complete turn is acted on. A call is either Qwen-style JSON in `<tool_call>` tags, with `name` and
+    `arguments.expression`, or a bare expression. Any other text goes to the calculator unchanged and is
+    rejected there. Even a random model therefore makes real calls, and `turn_rules` can make some of them
+    succeed.
+    """
 
     def __init__(self, config: ArithmeticConfig) -> None:
         self.config = config
@@ -110,21 +111,21 @@ class Arithmetic:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The sums; some may be the same."""
+        """The generated problems, which may include duplicates."""
         return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `ArithmeticConfig`."""
+        """The token limit and allowed characters for each turn."""
         return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters)
 
     def reset(self, task: Task, rng: np.random.Generator) -> "ArithmeticEpisode":
-        """See `Environment`."""
+        """Start an episode for `task`."""
         return ArithmeticEpisode(self.config, self.sandbox, task, rng)
 
 
 class ArithmeticEpisode(ActionReader):
-    """One sum under way."""
+    """An episode that solves one arithmetic problem."""
 
     def __init__(
         self, config: ArithmeticConfig, sandbox: Sandbox, task: Task, rng: np.random.Generator
@@ -139,18 +140,18 @@ class ArithmeticEpisode(ActionReader):
 
     @property
     def first_prompt(self) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """The problem, as plain text or chat messages."""
         if not self._config.chat:
             return Observation(text=f"{self._task.text}=?\n")
         messages = (Message("system", _SYSTEM), Message("user", f"What is {self._task.text}?"))
         return Observation(messages=messages, tools=_TOOLS)
 
     def action_end(self, turn_text: str) -> int:
-        """See `ActionReader`."""
+        """Return the index just past the turn's tool calls or answer, or 0."""
         return action_end(turn_text, (), has_answer=True)
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Score the turn if it is the final answer, and otherwise return a calculator call."""
         self._num_turns += 1
         turn_text = without_thoughts(turn_text)
         tagged = ANSWER.search(turn_text)
@@ -165,14 +166,14 @@ class ArithmeticEpisode(ActionReader):
         return ToolCall(TOOL_NAME, partial(self._calculate, read_expression(turn_text), sleep_s))
 
     def observe(self, result: ToolResult) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """Format the calculator's result as the next observation."""
         payload = result.payload.strip()[:_MAX_SHOWN_CHARACTERS]
         if self._config.chat:
             return Observation(messages=(Message("tool", payload),))
         return Observation(text=f"\n={payload}\n")
 
     def on_context_full(self) -> End:
-        """Score an episode that had no room to answer as an empty answer."""
+        """End an episode that ran out of context, scoring it as an empty answer."""
         self._num_turns += 1
         return End(self._reward(""))
 
@@ -189,7 +190,7 @@ class ArithmeticEpisode(ActionReader):
 
 
 def read_expression(turn_text: str) -> str:
-    """What a turn asks of the calculator: the argument of a well-formed call to it, else the text itself."""
+    """Return the expression from a well-formed calculator call, or else the whole turn text."""
     tagged = TAGGED.search(turn_text)
     if tagged is None:
         return turn_text
@@ -197,18 +198,18 @@ def read_expression(turn_text: str) -> str:
         call: Any = json.loads(tagged[1])
         expression = call["arguments"]["expression"]
         named = call["name"] == TOOL_NAME
-    except (ValueError, LookupError, TypeError, RecursionError):  # no JSON, or of another shape
+    except (ValueError, LookupError, TypeError, RecursionError):  # Not JSON, or the wrong structure.
         return turn_text
     return expression if named and isinstance(expression, str) else turn_text
 
 
 def answer_credit(said: str, meant: str) -> float:
-    """1 for the right number; else half the share of characters that are right and in place."""
+    """Return 1 for the correct number, or else half the fraction of characters that match by position."""
     said = said.strip()
     try:
         if float(said) == float(meant):
             return 1.0
-    except ValueError:  # no number
+    except ValueError:  # Not a number.
         pass
     right = sum(a == b for a, b in zip(said, meant, strict=False))
     return 0.5 * right / max(len(said), len(meant))

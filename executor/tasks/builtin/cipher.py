@@ -1,10 +1,7 @@
-"""A secret code: each key letter has a code word, and only the reward tells which. One turn, no tool.
+"""The `cipher` environment, a toy task for testing the whole training pipeline.
 
-The task with which the whole machine is tried: a tiny random model learns it within minutes on a CPU, and only if
-sampling, reward, log-probabilities, training and weight loading all do what they should.
-
-Guarantees: the code words share no character, so whatever a policy writes that does not look at the prompt earns at
-most 1 / num_keys on average. A mean reward clearly above that has been learnt from the prompt.
+A tiny random model learns it within minutes on a CPU, but only if sampling, rewards, log-probabilities,
+training and weight loading all work.
 """
 
 import string
@@ -31,7 +28,7 @@ class CipherConfig:
     answer_length: int = 4
     """Characters per code word, which is also the token limit per turn."""
     key_repeats: int = 8
-    """Repetitions of the letter in the prompt, which help a tiny model."""
+    """Number of times the key letter is repeated in the prompt, which helps a tiny model."""
     elsewhere_credit: float = 0.5
     """Partial credit for a correct character in the wrong position, which makes early rewards frequent."""
     code_seed: int = 0
@@ -56,12 +53,16 @@ class CipherConfig:
 
 
 class Cipher:
-    """The environment. See the module."""
+    """A single-turn environment in which the model learns each letter's secret code word from rewards alone.
+
+    Code words share no characters, so a policy that ignores the prompt earns at most 1 / `num_keys` on
+    average. A clearly higher mean reward shows that the model has learned to use the prompt.
+    """
 
     def __init__(self, config: CipherConfig) -> None:
         self.config = config
         length = config.answer_length
-        # The first characters only: small codes stay within letters and digits.
+        # Use only the first characters, so that small codes need only lowercase letters and digits.
         used = CODE_CHARACTERS[: max(36, config.num_keys * length)]
         order = stream(config.code_seed, "environment.cipher").permutation(len(used))
         shuffled = "".join(used[i] for i in order)
@@ -72,26 +73,26 @@ class Cipher:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """One for each key letter."""
+        """The tasks, one per key letter."""
         return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
-        """No token can be worth anything after the word's length."""
+        """A token limit equal to the code word's length, since later tokens cannot earn reward."""
         return TurnRules(max_tokens=self.config.answer_length)
 
     @property
     def blind_reward(self) -> float:
-        """The most that a policy can earn on average without looking at the prompt."""
+        """The highest mean reward achievable by a policy that ignores the prompt."""
         return 1 / self.config.num_keys
 
     def reset(self, task: Task, rng: np.random.Generator) -> "CipherEpisode":
-        """See `Environment`."""
+        """Start an episode for `task`."""
         return CipherEpisode(self.config, task)
 
 
 class CipherEpisode:
-    """One guess."""
+    """A single-turn episode in which the model guesses a code word."""
 
     def __init__(self, config: CipherConfig, task: Task) -> None:
         self._config = config
@@ -99,21 +100,21 @@ class CipherEpisode:
 
     @property
     def first_prompt(self) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """The repeated key letter, as plain text or a chat message."""
         text = self._task.text
         return Observation(messages=(Message("user", text),)) if self._config.chat else Observation(text=text)
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Score the guess and end the episode."""
         return End(guess_reward(turn_text, self._task.answer, self._config.elsewhere_credit))
 
     def observe(self, result: ToolResult) -> Observation:
-        """Never asked for: there is no tool."""
+        """Raise `AssertionError`, because this environment has no tools."""
         raise AssertionError("the cipher has no tool")
 
 
 def guess_reward(guess: str, word: str, elsewhere_credit: float) -> float:
-    """Mean over the word's places: 1 for the right character, `elsewhere_credit` for another one of the word."""
+    """Return the mean credit per position: 1 for a match, `elsewhere_credit` for a misplaced character."""
     credits = [
         1.0 if said == meant else elsewhere_credit if said in word else 0.0
         for said, meant in zip(guess, word, strict=False)

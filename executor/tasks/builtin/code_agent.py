@@ -1,12 +1,4 @@
-"""Programming with a machine at hand: the agent writes, runs, reads the error, and repairs.
-
-A turn that calls `python` runs a program and sees its output. Any other turn hands in a program (by `submit`, in a
-code block, or as it stands): it is tried on the examples, and the first that goes wrong is shown. When the examples
-are right, when a turn says nothing, or after `max_turns`, hidden cases decide.
-
-Guarantees: programs run in the sandbox, and what comes of them is a result. Expected answers never come near a
-program.
-"""
+"""The `code_agent` environment, in which the model writes, runs and debugs Python programs."""
 
 import re
 import textwrap
@@ -81,7 +73,7 @@ class CodeAgentConfig:
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     made: MadeKind = "functions"
     """Kind of synthetic task: write short `functions`, or fill in missing `characters`."""
     num_tasks: int = 10
@@ -93,7 +85,7 @@ class CodeAgentConfig:
     complete_starter: bool = False
     """Treat text outside a tool call or code block as a continuation of the starter code."""
     partial_credit: bool = False
-    """Reward the share of hidden cases that pass; false requires all."""
+    """Reward the fraction of hidden test cases that pass; false requires all to pass."""
     case_time_limit_s: float = 10.0
     """Time limit per test case."""
     cases_time_limit_s: float = 120.0
@@ -123,7 +115,15 @@ class CodeAgentConfig:
 
 
 class CodeAgent:
-    """The environment. See the module."""
+    """A multi-turn programming environment, graded by hidden test cases.
+
+    A `python` call runs a program and shows its output. Any other turn submits a program (through `submit`,
+    in a code block or as bare text), which is run on the examples, and the first failure is shown. Hidden
+    cases are graded once the examples pass, after an empty turn, or after `max_turns`.
+
+    Programs run in the sandbox, and any outcome is an ordinary tool result. They never have access to the
+    expected outputs.
+    """
 
     def __init__(self, config: CodeAgentConfig) -> None:
         self.config = config
@@ -140,7 +140,7 @@ class CodeAgent:
         self._tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(tasks))
 
     def _read(self, row: Row) -> tuple[Task, ProgramTask]:
-        """A question may be a chat, which is then sent as it is."""
+        """Parse a dataset row into a prompt and a programming task. A chat-format question is sent unchanged."""
         column = "question_content" if row.has("question_content") else "question"
         program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
         task = ColumnsConfig().read_prompt(row, (column,), chat=self.config.chat)
@@ -148,26 +148,30 @@ class CodeAgent:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The questions, in the order of the data set."""
+        """The programming problems, in dataset order."""
         return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `CodeAgentConfig`."""
+        """The token limit, allowed characters and stop strings for each turn."""
         stop = () if self.config.chat else closing_tags(TOOLS)
         return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters, stop=stop)
 
     async def preflight(self) -> Sequence[str]:
-        """See `Prepared`: counts of the data, and what contains the programs."""
+        """Return lines that describe the dataset's size and the sandbox's isolation."""
         return self._about, f"programs run in {await self._sandbox.isolation()}"
 
     def reset(self, task: Task, rng: np.random.Generator) -> "ProgramEpisode":
-        """See `Environment`."""
+        """Start an episode for `task`."""
         return ProgramEpisode(self.config, self._sandbox, self._programs[task.prompt_id], task)
 
 
 class ProgramEpisode(ActionReader):
-    """One program on its way. row: has the chat and the tools of the data, if it gives any."""
+    """An episode that solves one programming problem.
+
+    Args:
+        row: The dataset row's chat messages and tool definitions, if any.
+    """
 
     def __init__(
         self, config: CodeAgentConfig, sandbox: Sandbox, task: ProgramTask, row: Task | None = None
@@ -183,7 +187,7 @@ class ProgramEpisode(ActionReader):
 
     @property
     def first_prompt(self) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """The problem statement, with any starter code and tool descriptions."""
         task = self._task
         if self._config.complete_starter and not self._config.chat:
             return Observation(text=f"{task.question}\n{task.starter_code}")
@@ -199,15 +203,15 @@ class ProgramEpisode(ActionReader):
         return Observation(messages=messages, tools=described_tools(self._row.tools, TOOLS))
 
     def action_end(self, turn_text: str) -> int:
-        """See `ActionReader`."""
+        """Return the index just past the turn's tool calls, or 0."""
         return action_end(turn_text, [tool.name for tool in TOOLS])
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Parse a turn and return its tool calls, or end the episode."""
         return self.step_parsed(turn_text, None)
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """See `TakesParsedCalls`."""
+        """Return the turn's tool calls or end the episode, using engine-parsed calls if given."""
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
         calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
@@ -226,7 +230,7 @@ class ProgramEpisode(ActionReader):
         return End(score=self._score, reason=Ending.TURNS if calls and not submits else "")
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """See `EnvironmentEpisode`."""
+        """Return the tool result as an observation, or end the episode if the examples passed."""
         if self._examples_are_right:
             return End(score=self._score, reason=Ending.ANSWER)
         if self._config.chat:
@@ -234,7 +238,7 @@ class ProgramEpisode(ActionReader):
         return Observation(text=f"\n{result.payload.rstrip()}\n")
 
     def _has_half_a_program(self, turn_text: str) -> bool:
-        """Whether a limit cut the turn off before the end of a code block. What follows a closed one is prose."""
+        """Return whether the turn was truncated mid-program. Text after a closed code block counts as prose."""
         if not self.is_cut_off:
             return False
         blocks = list(_BLOCK.finditer(without_thoughts(turn_text)))
@@ -243,7 +247,7 @@ class ProgramEpisode(ActionReader):
     def _said_code(self, turn_text: str) -> str:
         said = without_thoughts(turn_text)
         blocks = _BLOCK.findall(said)
-        # A block without a language after the program usually shows its output.
+        # An unlabeled code block after the program usually shows its output.
         for languages in (_PYTHON, ("",)):
             if found := [code for language, code in blocks if language.lower() in languages]:
                 return textwrap.dedent(found[-1]) if found[-1][:1] in " \t" else found[-1]
@@ -258,7 +262,7 @@ class ProgramEpisode(ActionReader):
         return await run_python(self._sandbox, code, stdin=stdin, packages=self._config.python_packages)
 
     async def _try_examples(self) -> ToolResult:
-        """Success means that all examples are right; the payload says what is wrong with the first that is not."""
+        """Run the submission on the examples, and return success or a description of the first failure."""
         task, config = self._task, self._config
         if not task.examples:
             self._examples_are_right = True

@@ -1,8 +1,8 @@
-"""Which of two numbers is larger: a one-turn task that a small pretrained chat model can learn on a CPU.
+"""A single-turn task of picking the larger of two numbers, learnable by a small chat model on a CPU.
 
-The reward is 1 if the larger number is the only number in the answer, so repeating the question earns nothing. Every
-pair is asked in both orders, so always naming the first or the second number earns exactly 0.5. The train and test
-splits share no pair.
+The reward is 1 if the larger number is the only number in the response, so repeating the question earns
+nothing. Every pair is asked in both orders, so always picking the first or the second number earns exactly
+0.5. The train and test splits share no pair.
 """
 
 import re
@@ -25,7 +25,7 @@ _MAX_NUMBER: Final = 999
 
 @dataclass(frozen=True, slots=True)
 class CompareConfig:
-    """Name the larger of two numbers."""
+    """A toy task that asks which of two numbers is larger."""
 
     question: str = "Which is larger, {a} or {b}?"
     """The prompt, with {a} and {b} for the numbers."""
@@ -44,7 +44,7 @@ class CompareConfig:
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     max_turn_tokens: int = 8
-    """Length limit of a response."""
+    """Maximum tokens per response."""
 
     def __post_init__(self) -> None:
         if "{a}" not in self.question or "{b}" not in self.question:
@@ -68,14 +68,14 @@ class CompareConfig:
 
 
 class Compare:
-    """The `compare` environment."""
+    """A single-turn environment that asks which of two numbers is larger."""
 
     def __init__(self, config: CompareConfig) -> None:
         self.config = config
         self._dialogue = DialogueConfig(max_turn_tokens=config.max_turn_tokens)
         pairs = list(combinations(range(config.min_number, config.max_number + 1), 2))
         order = stream(config.task_seed, "environment.compare").permutation(len(pairs))
-        # The splits grow from opposite ends, so resizing one leaves the other as it is.
+        # The splits are taken from opposite ends, so resizing one does not change the other.
         is_test = config.split == "test"
         chosen = order[::-1][: config.num_test_tasks // 2] if is_test else order[: config.num_tasks // 2]
         asked = [pair for i in chosen for pair in (pairs[i], pairs[i][::-1])]
@@ -96,11 +96,11 @@ class Compare:
 
     @property
     def turn_rules(self) -> TurnRules:
-        """Limits the length of the answer."""
+        """The token limit for the response."""
         return self._dialogue.turn_rules
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
-        """Start an episode of one question."""
+        """Start a single-turn episode for `task`."""
 
         async def score(text: str) -> float:
             return compare_reward(text, task.answer)
@@ -108,11 +108,11 @@ class Compare:
         return Dialogue(self._dialogue, task.text, self.config.system_prompt, Toolbox(), score)
 
     def baseline_reward(self, tasks: Sequence[Task]) -> float:
-        """Return the mean reward on these tasks of always naming the number in the better position."""
+        """Return the mean reward of always picking the first number or always the second, whichever is higher."""
         share = sum(task.meta["is_first"] for task in tasks) / len(tasks)
         return max(share, 1 - share)
 
 
 def compare_reward(response: str, larger: str) -> float:
-    """Return 1 if the response names the larger number and no other."""
+    """Return 1 if the response contains the larger number and no other number, or else 0."""
     return float(set(_NUMBER.findall(without_thoughts(response))) == {larger})

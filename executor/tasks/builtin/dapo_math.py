@@ -1,11 +1,10 @@
-"""DAPO-Math-17K: competition problems whose answers are checked by math-verify; the reward is 1 for an equal
-answer.
+"""The DAPO-Math-17K environment of competition math problems.
 
-Data: the public columns `prompt` (a chat, or its text) and `reward_model.ground_truth`; or `answer` or `solution`
-in the latter's place. The public file has each problem about a hundred times; here each is one task.
+It reads the public columns `prompt` (chat or text) and `reward_model.ground_truth`, or `answer` or `solution`
+instead of the latter. The public file repeats each problem about 100 times, and duplicates become one task.
 
-A problem may be given a tool: `python` runs programs; `checker` tells a wrong answer and lets the model try again,
-and ends the episode with a right one, so that every call which is followed by a turn has failed.
+There are two optional tools. `python` runs programs. `checker` reports a wrong answer and lets the model
+retry, and ends the episode on a correct answer, so every call that is followed by another turn has failed.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -36,12 +35,12 @@ _ANSWERS: Final = (GROUND_TRUTH, "answer", "ground_truth", "solution")
 
 @dataclass(frozen=True, slots=True)
 class DapoMathConfig:
-    """Competition mathematics."""
+    """Competition math problems."""
 
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     num_tasks: int = 64
     """Number of synthetic tasks to generate."""
     task_seed: int = 0
@@ -73,7 +72,7 @@ class DapoMathConfig:
 
 
 class DapoMath:
-    """The environment. See the module."""
+    """The DAPO-Math-17K environment, with a reward of 1 if math-verify accepts the answer."""
 
     def __init__(self, config: DapoMathConfig) -> None:
         self.config = config
@@ -84,24 +83,24 @@ class DapoMath:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The problems, each once."""
+        """The deduplicated problems."""
         return self._data.tasks
 
     def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return a task for each row of the data, as an evaluation plays them."""
+        """Return one task per dataset row, including duplicates, for evaluation."""
         return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `DialogueConfig`."""
+        """The generation limits for each turn."""
         return self.config.dialogue.rules_with((PYTHON,) if self.config.tool == "python" else ())
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
-        """See `Environment`."""
+        """Start an episode for `task`."""
         score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
         kind = CheckedDialogue if self.config.tool == "checker" else Dialogue
         toolbox = Toolbox((PYTHON,), self._run) if self.config.tool == "python" else Toolbox()
-        # The data set's prompts say themselves how to answer.
+        # The dataset's prompts already include answer instructions.
         return kind(
             self.config.dialogue,
             task.text,
@@ -114,12 +113,12 @@ class DapoMath:
         )
 
     async def preflight(self) -> list[str]:
-        """See `Prepared`: counts of the data, and that answers can be graded."""
+        """Check that the math grader works, and return the dataset summary."""
         await self._grader.check()
         return [self._data.summary]
 
     async def close(self) -> None:
-        """See `Closing`."""
+        """Shut down the math grader."""
         await self._grader.close()
 
     async def _run(self, call: Call) -> ToolResult:
@@ -130,17 +129,18 @@ class DapoMath:
         task = columns.read_prompt(row, ("prompt", "problem", "messages"), chat=self.config.dialogue.chat)
         if 0 < self.config.max_prompt_characters < len(task.text):
             raise LeftOut("too long")
-        chat = task.messages if len(task.messages) > 1 else ()  # A lone message is the same task as its text.
+        # A single message is the same task as its plain text.
+        chat = task.messages if len(task.messages) > 1 else ()
         answer, *others = accepted_answers(row, columns.required_answer_column(row, _ANSWERS))
         meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
         return replace(task, answer=answer, messages=chat, meta=meta)
 
 
 class CheckedDialogue(Dialogue):
-    """Every turn is an answer; a wrong one is told, and may be mended while there are turns left."""
+    """An episode in which every turn is graded, and the model may retry a wrong answer while turns remain."""
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Return a call to the answer checker, or end the episode on the last turn."""
         outcome = super().step(turn_text, turn_token_ids)
         assert isinstance(outcome, End)
         assert outcome.score is not None
@@ -149,7 +149,7 @@ class CheckedDialogue(Dialogue):
         return ToolCall(CHECKER, _checked(outcome.score))
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """See `EnvironmentEpisode`."""
+        """End the episode if the answer was correct, and otherwise show the checker's feedback."""
         return (
             End(1.0, reason=Ending.ANSWER) if result.status is ToolStatus.SUCCESS else super().observe(result)
         )

@@ -1,4 +1,4 @@
-"""The user's own prompts, scored by the user's own function: one turn, no tools. Every row is a task."""
+"""The `dataset` environment: one turn per row, without tools, scored by the user's reward function."""
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
@@ -31,26 +31,28 @@ class DatasetConfig:
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     columns: ColumnsConfig = field(default_factory=ColumnsConfig)
     reward_function: str = field(default="", metadata={"function": True})
     """The function, as `file.py:function` relative to the experiment file, or `package.module:function`."""
     reward_kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
     """Extra keyword arguments for the reward function."""
     reward_timeout_s: float = 60.0
-    """Time limit of one call, for each completion that it scores."""
+    """Time limit of a reward call, in seconds per completion scored."""
     reward_concurrency: int = 8
-    """Maximum concurrent calls of the reward function; each has a process of its own."""
+    """Maximum concurrent calls of the reward function, each in its own process."""
     reward_on_error: float | None = None
-    """The reward of every completion of a call that fails; null drops them instead."""
+    """The reward given to each completion if its reward call fails; null drops those completions instead."""
     system_prompt: str = ""
     """System message for rows that have none."""
     chat: bool | None = True
-    """Apply the model's chat template; false sends plain text. Null does as TRL does: only messages get the
-    template, and they may not end with the assistant's."""
+    """Apply the model's chat template; false sends plain text. Null follows TRL: only prompts given as
+    messages get the template, and they must not end with an assistant message.
+    """
     rewards: tuple[Part, ...] = field(default=(), metadata={"parts": True})
-    """Several functions in place of `reward_function`, each as `{function, weight, kwargs}`; the reward is their
-    weighted sum."""
+    """A list of `{function, weight, kwargs}` entries to use instead of `reward_function`; the reward is their
+    weighted sum.
+    """
 
     def __post_init__(self) -> None:
         if self.rewards and (self.reward_function or self.reward_kwargs):
@@ -68,7 +70,7 @@ class DatasetConfig:
 
 
 class Dataset:
-    """The `dataset` environment."""
+    """A single-turn environment with user-supplied prompts and reward functions."""
 
     turn_rules = TurnRules()
 
@@ -92,7 +94,7 @@ class Dataset:
         self._reward.settle_forms(self.tasks[0])
 
     def reset(self, task: Task, rng: np.random.Generator) -> "SingleTurn":
-        """Start an episode of one prompt."""
+        """Start a single-turn episode for `task`."""
         messages = opening_messages(task.text, task.messages, self.config.system_prompt)
         if self.config.chat or (self.config.chat is None and task.messages):
             prompt = Observation(messages=messages, tools=task.tools)
@@ -101,7 +103,11 @@ class Dataset:
         return _Turn(prompt, partial(self._reward, task, token_ids=()), self._reward, task)
 
     async def preflight(self) -> list[str]:
-        """Count the data, and score an empty response or a trial group. Raises UserError."""
+        """Test the reward functions on an empty response or a dummy group, and return summary lines.
+
+        Raises:
+            UserError: If scoring fails.
+        """
         lines, rewards = [self._summary], self._reward
         if rewards.of_responses:
             try:
@@ -116,7 +122,7 @@ class Dataset:
         return [*lines, await rewards.try_group(self.tasks[0])] if rewards.of_groups else lines
 
     async def close(self) -> None:
-        """End the reward function's processes."""
+        """Stop the reward functions' worker processes."""
         await self._reward.close()
 
     def _task_of(self, row: Row) -> Task:
@@ -144,17 +150,17 @@ class SingleTurn:
     score: Callable[[str], Awaitable[float]]
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> End:
-        """Score the response."""
+        """End the episode, with a callback that scores the response."""
         return End(score=partial(self.score, turn_text))
 
     def observe(self, result: ToolResult) -> Observation:
-        """Never called, because `step` calls no tool."""
+        """Raise `AssertionError`, because a single-turn episode calls no tools."""
         raise AssertionError("a single turn has no tool result")
 
 
 @dataclass(frozen=True, slots=True)
 class _Turn(SingleTurn):
-    """A single turn whose reward also gets the response's token ids, and perhaps its group."""
+    """A single-turn episode whose reward functions also receive the token ids and, if needed, the group."""
 
     rewards: WeightedRewards
     task: Task

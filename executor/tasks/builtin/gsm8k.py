@@ -1,6 +1,7 @@
-"""GSM8K: school sums in words, one turn, no tool; the reward is 1 for the right number.
+"""The GSM8K environment of grade-school math word problems.
 
-Data: the public columns `question` and `answer`, whose last line is `####` and the number; or verl's layout.
+It reads verl's layout, or the public columns `question` and `answer`, whose last line is `####` and the
+number.
 """
 
 from collections.abc import Sequence
@@ -31,7 +32,7 @@ class Gsm8kConfig:
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     num_tasks: int = 64
     """Number of synthetic tasks to generate."""
     task_seed: int = 0
@@ -46,7 +47,7 @@ class Gsm8kConfig:
 
 
 class Gsm8k:
-    """The environment. See the module."""
+    """The single-turn GSM8K environment, without tools, with a reward of 1 for the correct number."""
 
     def __init__(self, config: Gsm8kConfig) -> None:
         self.config = config
@@ -58,20 +59,20 @@ class Gsm8k:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The problems, each once."""
+        """The deduplicated problems."""
         return self._data.tasks
 
     def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return a task for each row of the data, as an evaluation plays them."""
+        """Return one task per dataset row, including duplicates, for evaluation."""
         return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `DialogueConfig`."""
+        """The generation limits for each turn."""
         return self.config.dialogue.turn_rules
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
-        """See `Environment`."""
+        """Start an episode for `task`."""
         score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
         return Dialogue(
             self.config.dialogue,
@@ -85,12 +86,12 @@ class Gsm8k:
         )
 
     async def preflight(self) -> list[str]:
-        """See `Prepared`: counts of the data, and that answers can be graded."""
+        """Check that the math grader works, and return the dataset summary."""
         await self._grader.check()
         return [self._data.summary]
 
     async def close(self) -> None:
-        """See `Closing`."""
+        """Shut down the math grader."""
         await self._grader.close()
 
 

@@ -1,8 +1,8 @@
-"""The color of one of several things: a one-turn task that a small pretrained chat model can learn on a CPU.
+"""A single-turn task of looking up an object's color, learnable by a small chat model on a CPU.
 
-A prompt states some facts and asks for one of them. The reward is 1 if the right color is the only color in the
-answer. Every set of facts is asked once for each of its things, so with three facts a policy that ignores the
-question earns at most 1/3, even if it reads the facts. The train and test splits share no set of facts.
+A prompt states several facts and asks about one of them. The reward is 1 if the correct color is the only
+color in the response. Each set of facts is asked once per object, so with three facts a policy that ignores
+the question earns at most 1/3, even if it reads the facts. The train and test splits share no set of facts.
 """
 
 import re
@@ -26,27 +26,29 @@ _THINGS: Final = (
 _COLORS: Final = ("red", "blue", "green", "yellow", "black", "white", "pink", "brown", "purple", "gray")
 _TEST_EVERY: Final = 4
 _MAX_TASKS: Final = 4096
-"""Of one split. With two facts there are about 5,400 test questions."""
+"""The maximum tasks per split. With two facts, only about 5,400 test questions exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class LookupConfig:
-    """Name the color that the prompt gives to one of several things."""
+    """A toy task that states the colors of several objects and asks for one of them."""
 
     num_facts: int = 3
-    """Things in a prompt, from 2 to 10; a policy that ignores the question earns at most one over this."""
+    """Number of objects per prompt, from 2 to 10; a policy that ignores the question earns at most 1 /
+    `num_facts`.
+    """
     system_prompt: str = "Answer in one word."
     """The system message; empty uses the chat template's default."""
     num_tasks: int = 2048
     """Size of the training split, rounded up to a multiple of `num_facts`."""
     num_test_tasks: int = 128
-    """Size of the test split, rounded up in the same way."""
+    """Size of the test split, rounded up to a multiple of `num_facts`."""
     split: Literal["train", "test"] = "train"
     """The split to use; evaluation sets `test`."""
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     max_turn_tokens: int = 8
-    """Length limit of a response."""
+    """Maximum tokens per response."""
 
     def __post_init__(self) -> None:
         if not 2 <= self.num_facts <= len(_COLORS):
@@ -59,7 +61,7 @@ class LookupConfig:
 
 
 class Lookup:
-    """The `lookup` environment."""
+    """A single-turn environment that asks for the color of an object described in the prompt."""
 
     def __init__(self, config: LookupConfig) -> None:
         self.config = config
@@ -76,11 +78,11 @@ class Lookup:
 
     @property
     def turn_rules(self) -> TurnRules:
-        """Limits the length of the answer."""
+        """The token limit for the response."""
         return self._dialogue.turn_rules
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
-        """Start an episode of one question."""
+        """Start a single-turn episode for `task`."""
 
         async def score(text: str) -> float:
             words = re.findall("[a-z]+", without_thoughts(text).lower())
@@ -89,7 +91,7 @@ class Lookup:
         return Dialogue(self._dialogue, task.text, self.config.system_prompt, Toolbox(), score)
 
     def baseline_reward(self, tasks: Sequence[Task]) -> float:
-        """Return the mean reward on these tasks of the best policy that reads the facts but not the question."""
+        """Return the best mean reward of a policy that reads the prompt's facts but ignores its question."""
         answers: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for task in tasks:
             answers[task.meta["facts"]][task.answer] += 1
@@ -97,7 +99,10 @@ class Lookup:
 
 
 def _sets_of_facts(config: LookupConfig) -> Iterator[list[tuple[str, str]]]:
-    """Yield the split's sets, each once. The facts alone decide the split, whatever their order and the seed."""
+    """Yield distinct sets of (object, color) pairs for the configured split.
+
+    A set's split depends only on its contents, not on their order or the seed.
+    """
     rng = stream(config.task_seed, "environment.lookup")
     seen: set[frozenset[tuple[int, int]]] = set()
     while True:

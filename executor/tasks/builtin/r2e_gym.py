@@ -1,12 +1,4 @@
-"""Repair of a repository, after R2E-Gym: the agent reads, edits and tests, and hidden tests decide.
-
-An episode has a copy of the repository to itself (`executor.tasks.repos`). Its turns call the tools of one of
-two sets (`_repair_tools`) until one submits, as the last turn does after its call. The reward is 1 where the
-hidden tests end as the data set says, 0 otherwise.
-
-Whatever an agent runs is contained by the sandbox or the container. An agent that breaks its repository, its
-container or the hidden tests earns 0. An episode that fails for any other reason is dropped, and disturbs no other.
-"""
+"""The `r2e_gym` environment, in which an agent fixes a repository by reading, editing and testing it."""
 
 import asyncio
 import contextlib
@@ -33,7 +25,7 @@ from executor.tasks._prompts.tool_calls import (
 )
 from executor.tasks.builtin._repair_grading import BrokenByAgentError, Grader, NoVerdictError
 from executor.tasks.builtin._repair_tools import TOOL_SETS
-from executor.tasks.builtin._repair_tools import TOOLS as TOOLS  # released under this module
+from executor.tasks.builtin._repair_tools import TOOLS as TOOLS  # Re-exported for compatibility.
 from executor.tasks.environments._endings import graded
 from executor.tasks.environments._lifetime import IS_TRIAL
 from executor.tasks.environments.base import (
@@ -72,7 +64,7 @@ class R2EGymConfig:
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     made: TinyKind = "programs"
     """Kind of synthetic task: `programs` with a bug, or `digits` to correct."""
     num_tasks: int = 10
@@ -80,22 +72,26 @@ class R2EGymConfig:
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     backend: Literal["local", "apptainer", "docker"] = "local"
-    """Where commands run; `docker` and `apptainer` take the image that a row names."""
+    """Where commands run; `docker` and `apptainer` use the image specified in each row."""
     container: ContainerCommands = field(default_factory=ContainerCommands)
     max_turns: int = 4
     """Maximum turns, after which the repository is graded."""
     max_prompt_tokens: int = 0
     """End and grade an episode whose next prompt is longer than this; 0 means no limit."""
     stop_reward: float = 0.0
-    """Also run hidden tests after each `test` call, and end the episode at this reward; 0 disables that."""
+    """If positive, run the hidden tests after each `test` call, and end the episode once the reward reaches
+    this value.
+    """
     partial_credit: bool = False
-    """Reward the share of hidden tests with the expected outcome; false requires all."""
+    """Reward the fraction of hidden tests with the expected outcome; false requires all."""
     tool_time_limit_s: float = 1800.0
-    """Time limit for all tool calls of an episode together, without their waits for a free slot."""
+    """Total time limit for an episode's tool calls, excluding time spent waiting for a free slot."""
     tests_time_limit_s: float = 300.0
     """Time limit of the hidden tests."""
     bare_command: str = ""
-    """Shell command for a turn without a tool call, with {text} for the turn; empty submits."""
+    """Shell command to run for a turn without a tool call, with {text} replaced by the turn's text; if empty,
+    such a turn submits.
+    """
     max_turn_tokens: int = 0
     """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
     allowed_characters: str = ""
@@ -108,21 +104,24 @@ class R2EGymConfig:
         )
     )
     images_path: str = ""
-    """A folder with a SIF file or an unpacked image for each image that the data set names, so that Apptainer
-    needs no registry. `python -m executor images` fills it."""
+    """A folder with a SIF file or an unpacked image for each image in the dataset, so that Apptainer needs no
+    registry. `python -m executor images` populates it.
+    """
     skip_unsolvable: bool = False
-    """Leave out the rows whose true fix did not earn 1 when `images_path` was filled."""
+    """Skip rows whose reference fix did not earn a reward of 1 when `images_path` was populated."""
     all_nodes: bool = False
     """Spread the episodes' commands over all nodes of the job."""
     slots_per_node: int = 0
-    """With `all_nodes`, the commands that each node runs at once; 0 means three quarters of the job's cores there."""
+    """With `all_nodes`, the maximum concurrent commands per node; 0 means three quarters of the job's cores
+    on that node.
+    """
     tools: Literal["libra", "r2e_gym"] = "libra"
     """`libra` offers `shell`, `edit`, `test` and `submit`. `r2e_gym` offers `file_editor`, `search`, `execute_bash`
     and `finish`, for models that were trained with those."""
     system_prompt: str = ""
-    """Replaces Libra's short instruction."""
+    """A system prompt that replaces Libra's short default."""
     user_prompt: str = _ISSUE
-    """The first message, in which `{issue}` stands for the task."""
+    """The first user message, with `{issue}` replaced by the task description."""
     describe_tools: bool = True
     """Add the tools' definitions to the prompt; switch it off if `system_prompt` describes them."""
 
@@ -168,7 +167,15 @@ class R2EGymConfig:
 
 
 class R2EGym:
-    """The environment. See the module."""
+    """A repository repair environment modeled on R2E-Gym, graded by hidden tests.
+
+    Each episode has its own copy of the repository (`executor.tasks.repos`). The agent calls tools from one
+    of two sets (`_repair_tools`) until it submits, and the last turn submits automatically after its call.
+    The reward is 1 if the hidden tests have the outcomes that the dataset expects, and 0 otherwise.
+
+    All commands run in the sandbox or container. An agent that breaks its repository, its container or the
+    hidden tests earns 0. An episode that fails for any other reason is dropped without affecting others.
+    """
 
     def __init__(self, config: R2EGymConfig) -> None:
         self.config = config
@@ -180,18 +187,18 @@ class R2EGym:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The issues, in the order of the data set."""
+        """The issues to fix, in dataset order."""
         return self._tasks
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `R2EGymConfig`."""
+        """The token limits, allowed characters and stop strings for each turn."""
         config, tools = self.config, TOOL_SETS[self.config.tools]
         stop = () if config.chat else tools.plain_stops
         return TurnRules(config.max_turn_tokens, config.allowed_characters, config.max_prompt_tokens, stop)
 
     async def preflight(self) -> Sequence[str]:
-        """See `Prepared`: counts of the data, what contains the commands, and what those can reach of the host."""
+        """Check the containers, and describe the dataset, the commands' isolation and their access to the host."""
         config = self.config
         lines = [self._about[0], f"commands run in {await self._site.isolation()}", *self._about[1:]]
         if config.all_nodes:
@@ -208,7 +215,7 @@ class R2EGym:
         return lines
 
     def use_launcher(self, launcher: Launcher) -> None:
-        """See `UsesNodes`."""
+        """Use `launcher` to spread commands over the job's nodes, if `all_nodes` is set."""
         config = self.config
         if config.all_nodes:
             settings = {
@@ -220,31 +227,31 @@ class R2EGym:
             self._pool = Pool(launcher, settings, config.slots_per_node, config.sandbox.max_concurrent)
 
     def use_logs(self, folder: Path) -> None:
-        """See `UsesNodes`."""
+        """Set the log folder for the nodes that run commands."""
         if self._pool is not None:
             self._pool.logs = folder
 
     def report_nodes_to(self, warn: Callable[[str], None]) -> None:
-        """Call `warn` whenever a node is left out."""
+        """Register `warn` to be called whenever a node is excluded from running commands."""
         if self._pool is not None:
             self._pool.warn = warn
 
     def left_out_nodes(self) -> list[str]:
-        """Return the names of the nodes that are left out at present."""
+        """Return the names of the nodes currently excluded from running commands."""
         return [node.name for node in self._pool.left_out] if self._pool else []
 
     async def close(self) -> None:
-        """See `Closing`: nothing of any episode is left."""
+        """Remove all episodes' containers, folders and processes."""
         pool, self._pool = self._pool, None
         if pool is not None:
             await pool.close()
         await self._site.close()
 
     def reset(self, task: Task, rng: np.random.Generator) -> "RepairEpisode":
-        """See `Environment`."""
+        """Start an episode for `task`."""
         repair = self._repairs[task.prompt_id]
         if self._pool is not None:
-            # A group's episodes get the same random stream, and so the same key.
+            # The episodes of a group share a random stream, so they get the same key.
             group = self._pool.group((task.prompt_id, rng.random()))
             return RepairEpisode(self.config, repair, partial(self._pool.place, repair, group))
         if self._runtime is not None and not IS_TRIAL.get():
@@ -254,7 +261,7 @@ class R2EGym:
 
 
 def _load_repairs(config: R2EGymConfig) -> tuple[tuple[RepairTask, ...], list[str]]:
-    """Return the tasks, and what `check` says of them. Raises UserError."""
+    """Return the repair tasks and summary lines for the `check` command, or raise `UserError`."""
     if not config.data_path:
         made = tiny_tasks(config.made, config.num_tasks, config.task_seed)
         return made, [f"{config.num_tasks} repositories made here ({config.made})"]
@@ -273,7 +280,10 @@ def _load_repairs(config: R2EGymConfig) -> tuple[tuple[RepairTask, ...], list[st
 
 
 class RepairEpisode(ActionReader):
-    """One repair under way. Its place is made at the first call, unless it was started ahead."""
+    """An episode that repairs one repository.
+
+    Its container or folder is created at the first tool call, unless the sandbox was prewarmed.
+    """
 
     def __init__(self, config: R2EGymConfig, repair: RepairTask, make_place: Callable[[], Place]) -> None:
         self._config = config
@@ -297,7 +307,7 @@ class RepairEpisode(ActionReader):
 
     @property
     def first_prompt(self) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """The issue, with the system prompt and tool descriptions."""
         config = self._config
         issue = config.user_prompt.replace(_ISSUE, self._repair.issue)
         system = config.system_prompt or _SYSTEM
@@ -312,15 +322,15 @@ class RepairEpisode(ActionReader):
         return Observation(text=f"{system}{usage}\n\n{issue}\n\n")
 
     def action_end(self, turn_text: str) -> int:
-        """See `ActionReader`."""
+        """Return the index just past the turn's tool calls, or 0."""
         return action_end(turn_text, [tool.name for tool in self._tools.offered])
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Parse a turn and return its tool calls, or end the episode."""
         return self.step_parsed(turn_text, None)
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """See `TakesParsedCalls`."""
+        """Return the turn's tool calls or end the episode, using engine-parsed calls if given."""
         self._num_turns += 1
         calls = read_calls(turn_text, self._tools.accepted, parsed, is_cut_off=self.is_cut_off)
         if not calls and (cut_off := unfinished_thought(turn_text)):
@@ -335,7 +345,7 @@ class RepairEpisode(ActionReader):
         return in_order(before_submit, self._call) if before_submit else End(score=self._score)
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """See `EnvironmentEpisode`."""
+        """Return the tool result as an observation, or end the episode on submission, damage or a limit."""
         if self._fault:
             raise EnvironmentFailed(self._fault)
         config = self._config
@@ -350,11 +360,11 @@ class RepairEpisode(ActionReader):
         return Observation(text=f"\n{result.payload.rstrip()}\n")
 
     def on_context_full(self) -> End:
-        """Grade the repository as it is."""
+        """End an episode that ran out of context, grading the repository in its current state."""
         return End(score=self._score)
 
     async def start_sandbox(self) -> None:
-        """Make the container or folder, before the first turn."""
+        """Create the episode's container or folder before the first turn."""
         self._place = await _open(self._make_place)
 
     async def close(self) -> None:
@@ -366,7 +376,7 @@ class RepairEpisode(ActionReader):
     async def _call(self, call: Call) -> ToolResult:
         clock = asyncio.get_running_loop().time
         called_s, self._has_called = clock(), True
-        if self._damage:  # An earlier call of this turn did it.
+        if self._damage:  # An earlier call in this turn broke the workspace.
             return ToolResult(ToolStatus.FAILURE, self._damage, 0.0)
         try:
             place = self._place = self._place or await _open(self._make_place)
@@ -392,7 +402,7 @@ class RepairEpisode(ActionReader):
         return self._tools.shown(call, await self._grader.run(place, command.line, command.stdin, limit_s))
 
     async def _score(self) -> float:
-        if self._place is None or not self._has_called:  # nothing was changed
+        if self._place is None or not self._has_called:  # The agent changed nothing.
             return 0.0
         place, self._place = self._place, None
         try:
@@ -411,7 +421,7 @@ class RepairEpisode(ActionReader):
 
 
 async def _open(make_place: Callable[[], Place]) -> Place:
-    """Make and open a place. Raises EnvironmentFailed."""
+    """Create and open a workspace (container or folder), or raise `EnvironmentFailed`."""
     place = make_place()
     try:
         if problem := await place.open():

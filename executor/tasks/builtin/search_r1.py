@@ -1,7 +1,8 @@
-"""Search-R1: questions that are answered by searching, in several turns; the answer stands in `<answer>` tags.
+"""The Search-R1 environment for question answering with a search tool.
 
-Data: the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` or `answer`.
-Searched is a SearXNG server or a corpus with SQLite's full-text index; both give the same results to a model.
+It reads the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` or `answer`
+instead of the latter. Searches go to a SearXNG server or a SQLite full-text index, and the model sees the
+same result format from both.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -43,7 +44,7 @@ class SearchR1Config:
     data_path: str = ""
     """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
     skip_bad_rows: bool = False
-    """Skip unusable rows instead of refusing the data set."""
+    """Skip unusable rows instead of rejecting the dataset."""
     num_tasks: int = 64
     """Number of synthetic tasks to generate."""
     task_seed: int = 0
@@ -79,7 +80,7 @@ class SearchR1Config:
 
 
 class SearchR1:
-    """The environment. See the module."""
+    """The Search-R1 environment, in which the model searches over several turns and answers in `<answer>` tags."""
 
     def __init__(self, config: SearchR1Config) -> None:
         self.config = config
@@ -92,21 +93,21 @@ class SearchR1:
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The questions, each once."""
+        """The deduplicated questions."""
         return self._data.tasks
 
     def tasks_with_repeats(self) -> Sequence[Task]:
-        """Return a task for each row of the data, as an evaluation plays them."""
+        """Return one task per dataset row, including duplicates, for evaluation."""
         return self._data.every_row()
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `DialogueConfig`. In plain text an answer ends the turn too."""
+        """The generation limits for each turn. In plain-text mode, `</answer>` is also a stop string."""
         rules = self.config.dialogue.rules_with((SEARCH,))
         return rules if self.config.dialogue.chat else replace(rules, stop=(*rules.stop, "</answer>"))
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
-        """See `Environment`."""
+        """Start an episode for `task`."""
 
         async def score(text: str) -> float:
             return _REWARDS[self.config.reward](tagged_answer(text) or "", task.meta["golden"])
@@ -123,11 +124,11 @@ class SearchR1:
         )
 
     async def preflight(self) -> list[str]:
-        """See `Prepared`: counts of the data, and whether somebody searches."""
+        """Check that the search backend responds, and return its status and the dataset summary."""
         return [self._data.summary, await self._search.check()]
 
     async def close(self) -> None:
-        """See `Closing`."""
+        """Close the search backend."""
         await self._search.close()
 
     async def _run(self, call: Call) -> ToolResult:

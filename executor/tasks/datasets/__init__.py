@@ -1,1 +1,1 @@
-"""Data sets of tasks, read from files that the user names: JSON lines and Parquet, in their public column layouts."""
+"""Loading of task datasets from the user's JSON Lines and Parquet files, in their public column layouts."""

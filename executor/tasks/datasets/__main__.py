@@ -1,4 +1,4 @@
-"""`python -m executor.tasks.datasets`: write small data sets in the public layouts, or a large corpus's index."""
+"""Write small sample datasets in the public layouts, or build a search index for a large corpus."""
 
 import argparse
 import json
@@ -19,11 +19,11 @@ FILES: Final[dict[str, dict[str, Rows]]] = {
     "gsm8k": {"train.jsonl": samples.gsm8k_rows},
     "search_r1": {"train.parquet": samples.search_rows, "corpus.jsonl": samples.corpus_rows},
 }
-"""What `samples KIND` writes."""
+"""The files that `samples KIND` writes for each kind, with their row generators."""
 
 
 def write_samples(kind: str, folder: Path, count: int, seed: int) -> list[Path]:
-    """Write `count` tasks of `kind`, in the formats in which the public data sets come."""
+    """Write `count` synthetic tasks in the file format of the public dataset `kind`."""
     folder.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []
     for name, rows in FILES[kind].items():
@@ -40,7 +40,11 @@ def write_samples(kind: str, folder: Path, count: int, seed: int) -> list[Path]:
 
 
 def write_index(corpus: Path, path: Path) -> Path:
-    """Index a corpus once, for all runs. Raises UserError, also where the file is there already."""
+    """Build a search index file from a corpus, for reuse across runs.
+
+    Raises:
+        UserError: If `path` already exists, or the corpus is empty or invalid.
+    """
     if path.exists():
         raise UserError(f"{path}: already exists; remove it, or name another")
     draft = path.with_name(f"{path.name}.part")
@@ -55,7 +59,7 @@ def write_index(corpus: Path, path: Path) -> Path:
 
 
 def main(arguments: list[str]) -> int:
-    """The command line."""
+    """Run the `samples` or `index` command and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m executor.tasks.datasets", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     make = commands.add_parser("samples", help="write a small synthetic data set")

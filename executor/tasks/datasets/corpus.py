@@ -1,7 +1,7 @@
-"""Documents to search in: a data set with one passage a row, or an index that was made of one.
+"""Loading of search corpora, from a dataset with one passage per row or from a prebuilt index.
 
-Read are Search-R1's layout (`contents`: the title in quotes on the first line, then the text) and plain columns
-(`text` and, where there is one, `title`).
+Rows use Search-R1's layout (`contents`, with the quoted title on the first line and then the text), or a
+`text` column with an optional `title`.
 """
 
 import sqlite3
@@ -17,19 +17,21 @@ from libra.core.errors import UserError
 
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4
-"""Searches at once in an index on disk."""
+"""The number of concurrent searches in an on-disk index."""
 
 
 def open_corpus(path: str | Path) -> list[sqlite3.Connection]:
-    """Connections to an index of the corpus at `path`: to the file itself if it is one, else to an index that is made
-    now, in memory. Raises UserError."""
+    """Return connections to a search index of the corpus at `path`, or raise `UserError`.
+
+    A `.sqlite` file is opened directly. Any other corpus is indexed in memory.
+    """
     if Path(path).suffix == INDEX_SUFFIX:
         return [open_index(path) for _ in range(NUM_CONNECTIONS)]
     return [build_index(read_corpus(path))]
 
 
 def read_corpus(path: str | Path) -> Iterator[Hit]:
-    """Its documents. Raises UserError that names the first row that is none."""
+    """Yield the documents of a corpus, raising `UserError` at the first invalid row."""
     for place, row in read_rows(path):
         try:
             if isinstance(row, BadRow):
@@ -40,7 +42,7 @@ def read_corpus(path: str | Path) -> Iterator[Hit]:
 
 
 def page_of(row: Row) -> Hit:
-    """One document. Raises BadRow."""
+    """Convert a corpus row to a document, or raise `BadRow`."""
     url = row.text("id") if row.has("id") else ""
     if not row.has("contents"):
         return Hit(row.text("title", may_be_empty=True) if row.has("title") else "", row.text("text"), url)

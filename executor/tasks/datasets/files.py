@@ -1,7 +1,7 @@
-"""Rows of data files, one after another: one file or a folder of shards, in any container of `libra.system.tables`.
+"""Streaming of rows from a data file or a folder of shards, in any format of `libra.system.tables`.
 
-Guarantees that a file of any size is read in bounded memory, and that a row which cannot be read is handed over as
-a `BadRow` with its place, so that the rows after it are still looked at.
+Files of any size are read in bounded memory. An unreadable row is yielded as a `BadRow` with its location, so
+that later rows are still read.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,19 +14,22 @@ from libra.core.errors import MissingFile, UserError
 from libra.system.tables import streams
 
 SUFFIXES: Final = (".jsonl", ".parquet")
-"""If a folder has such files, its other files are not read: they are usually metadata or copies."""
+"""The preferred data file suffixes. If a folder has such files, the others are skipped as likely metadata or
+copies.
+"""
 
 _METADATA: Final = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 _USUAL_COLUMNS: Final = ("prompt", "messages", "question", "problem", "answer", "ground_truth", "solution")
-"""They help to find a CSV file's header below its title."""
+"""Common column names, used to find a CSV header that follows a title line."""
 
 
 def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
-    """Each row with its place: `train.jsonl:17`, or `train.parquet row 17`, counted from 1.
+    """Yield each row with its 1-based location, such as `train.jsonl:17` or `train.parquet row 17`.
 
-    Raises UserError where there is no such file, or nothing of it can be read.
+    Raises:
+        UserError: If the file is missing or entirely unreadable.
     """
-    from libra.system.tables.reader import TableFile  # Arrow is slow to import
+    from libra.system.tables.reader import TableFile  # Arrow is slow to import.
 
     for file in data_files(Path(path)):
         table = TableFile(file, _USUAL_COLUMNS)
@@ -42,7 +45,7 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
 
 
 def data_files(path: Path) -> list[Path]:
-    """The file itself, or the data files in a folder or matching a name with `*`, sorted. Raises UserError."""
+    """Resolve a file, folder or `*` pattern to a sorted list of data files, or raise `UserError`."""
     if path.is_dir():
         found = _shards(path.iterdir())
         if not found:

@@ -1,7 +1,7 @@
-"""A data set as tasks: every row is looked at, and what becomes of each is counted.
+"""Conversion of dataset rows into tasks, with counts of the rows that are skipped.
 
-Guarantees that a data set is refused in one line that names the first row that cannot be used, and how many there
-are; or, where the user wants to go on without them, that the counts say so. `check` prints `Loaded.summary`.
+Unusable rows cause a one-line error that gives their number and the first of them. If the user chooses to
+skip them, they appear in `Loaded.summary`, which the `check` command prints.
 """
 
 import re
@@ -27,8 +27,14 @@ _NUMBER: Final = re.compile(r"[-+(]?[\d.,' ]+[%)]?")
 
 @dataclass(frozen=True, slots=True)
 class Loaded(Generic[T]):
-    """items: what rows became, in their order. left_out: how many became none, by reason. first_bad: the first row
-    that could not be used, and why. with_repeats: the items with those that share a key; empty if none do."""
+    """The items loaded from a dataset, with statistics on skipped rows.
+
+    Attributes:
+        items: The converted rows, in order.
+        left_out: The number of skipped rows, by reason.
+        first_bad: The location and error of the first unusable row.
+        with_repeats: The items including duplicates, or empty if there are no duplicates.
+    """
 
     name: str
     items: tuple[T, ...]
@@ -39,7 +45,7 @@ class Loaded(Generic[T]):
 
     @property
     def summary(self) -> str:
-        """Such as `train.parquet: 1,200 rows, 1,000 tasks; left out: 200 repeated`."""
+        """A one-line summary, such as `train.parquet: 1,200 rows, 1,000 tasks; left out: 200 repeated`."""
         left_out = ", ".join(f"{count:,} {reason}" for reason, count in self.left_out.items())
         return (
             f"{self.name}: {self.num_rows:,} rows, {len(self.items):,} tasks"
@@ -55,7 +61,10 @@ def load(
     key: Callable[[T], Hashable] | None = None,
     skip_bad_rows: bool = False,
 ) -> Loaded[T]:
-    """Read the data set at `path`, without the held-out files of a folder; see `collect`. Raises UserError."""
+    """Read the dataset at `path` and convert each row with `make`, skipping a folder's held-out files.
+
+    See `collect` for the arguments and for when `UserError` is raised.
+    """
     rows = (row for file in task_files(Path(path)) for row in read_rows(file))
     return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
 
@@ -68,10 +77,15 @@ def collect(
     key: Callable[[T], Hashable] | None = None,
     skip_bad_rows: bool = False,
 ) -> Loaded[T]:
-    """Make an item of every row. `make` raises BadRow for one that cannot be used, LeftOut for one not wanted.
+    """Convert rows to items with `make`, removing duplicates and counting skipped rows.
 
-    key: of items with equal keys only the first is kept; others count as repeated, or as contradictory where they
-    differ from it. Raises UserError where a row cannot be used, unless `skip_bad_rows`, and where no item is left.
+    Args:
+        make: Raises `BadRow` for an unusable row, or `LeftOut` to filter a row out.
+        key: The deduplication key. Only the first item per key is kept. Later items count as repeated, or as
+            contradictory if they differ from it.
+
+    Raises:
+        UserError: If a row is unusable and `skip_bad_rows` is false, or if no item remains.
     """
     items: list[T] = []
     every: list[T] = []
@@ -115,7 +129,7 @@ def collect(
 
 
 def _leave_out_if_no_data(row: Row) -> None:
-    """Raise LeftOut for what spreadsheets and joined files add: a header again, or a row of sums."""
+    """Raise `LeftOut` for a repeated header or a totals row, as found in spreadsheets and concatenated files."""
     if row.container != "delimited":
         return
     cells = ((name, cell) for name, cell in row.values.items() if cell is not None and cell != "")

@@ -1,7 +1,7 @@
-"""One row of a data set, with a checked look at its columns.
+"""A dataset row with validating column accessors.
 
-Guarantees that what a getter returns can be shown to a model: text is not empty unless that is allowed, and can be
-written as UTF-8. What is wrong is a `BadRow` that names the column; the reader adds file and row.
+Returned text is safe to show to a model: it is encodable as UTF-8, and non-empty unless empty text is
+allowed. Invalid values raise a `BadRow` that identifies the column, and the caller adds the file and row.
 """
 
 import ast
@@ -22,17 +22,22 @@ _BETWEEN_TEXTS: Final = re.compile(r"""('(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")(\
 
 
 class BadRow(ValueError):
-    """A row that cannot be used, and why, in a few words that go on after its place."""
+    """The error for an unusable dataset row. Its short message is printed after the row's location."""
 
 
 class LeftOut(Exception):
-    """A row that is well-formed and not wanted, such as one that is too long: why, in one or two words."""
+    """A signal to skip a valid row, with a reason of one or two words such as "too long"."""
 
 
 class Row:
-    """The columns of one row. A path goes into nested columns, also JSON texts: `reward_model.ground_truth`.
+    """One dataset row, whose columns are accessed by name or by dotted path.
 
-    place: its file and line. container: as `TableFile` names it. JSON in a CSV cell is decoded, except by `text`.
+    A path such as `reward_model.ground_truth` descends into nested columns, including JSON strings. JSON in
+    CSV cells is decoded, except by `text`.
+
+    Attributes:
+        place: The row's file and line.
+        container: The file format, as reported by `TableFile`.
     """
 
     __slots__ = ("_cells", "_values", "container", "place")
@@ -46,22 +51,23 @@ class Row:
 
     @property
     def values(self) -> dict[str, Any]:
-        """All columns, unchecked."""
+        """All column values, without validation."""
         return self._values
 
     def has(self, path: str) -> bool:
-        """Whether there is such a column and it is not null here."""
+        """Return whether the column exists and is not null in this row."""
         return (found := self._find(path)) is not None and found is not _MISSING
 
     def value(self, path: str) -> Any:
-        """What the column holds, as it is. Raises BadRow where there is none."""
+        """Return a column's raw value, or raise `BadRow` if the column is missing."""
         if (found := self._find(path)) is _MISSING:
             raise BadRow(f"has no column {path} (it has {_listed(self._values)})")
         return found
 
     def _find(self, path: str) -> Any:
         found: Any = self._values
-        if (key := _key(path, found)) is not None:  # also a flattened column, whose name has dots
+        # Also matches a flattened column whose name contains dots.
+        if (key := _key(path, found)) is not None:
             return found[key]
         if "." not in path:
             return _MISSING
@@ -73,14 +79,14 @@ class Row:
         return found
 
     def text(self, path: str, *, may_be_empty: bool = False) -> str:
-        """Text, or a number as text. Raises BadRow for anything else, and for blanks only."""
+        """Return a string or number column as text, raising `BadRow` for other types or disallowed blank text."""
         key = _key(path, self._cells)
         return _text(self.value(path) if key is None else self._cells[key], path, may_be_empty)
 
     def nested(self, path: str) -> Any:
-        """The column's list or object, also if it is stored as JSON or Python text. Raises BadRow without the column.
+        """Return a column's list or dict, decoding JSON or Python text. Raise `BadRow` if the column is missing.
 
-        Parquet gives every object the keys of all others, as nulls; these are removed.
+        Parquet pads every object with the other objects' keys as nulls, and these are removed.
         """
         value = self.value(path)
         return (
@@ -90,7 +96,7 @@ class Row:
         )
 
     def texts(self, path: str) -> tuple[str, ...]:
-        """A list of texts, at least one; a single text counts as a list of one. Raises BadRow."""
+        """Return a string or list column as a non-empty tuple of strings, or raise `BadRow`."""
         value = _nested(self.value(path))
         if not isinstance(value, list | tuple):
             return (self.text(path),)
@@ -99,7 +105,10 @@ class Row:
         return tuple(_text(item, path, False) for item in value)
 
     def decoded(self, path: str) -> Any:
-        """What a column holds that may be JSON in a text, as many data sets keep nested values. Raises BadRow."""
+        """Return a column's value, parsing a string as JSON, or raise `BadRow`.
+
+        Many datasets store nested values as JSON strings.
+        """
         value = self.value(path)
         if not isinstance(value, str):
             return value
@@ -115,7 +124,10 @@ def _key(name: str, values: Mapping[str, Any]) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _spelling(name: str, names: tuple[Any, ...]) -> str | None:
-    """Cached, because every row is asked for the same columns that it does not have."""
+    """Return the entry of `names` that matches `name` up to spelling variations, or None.
+
+    The result is cached, because every row is queried for the same missing columns.
+    """
     return find_name(name, [each for each in names if isinstance(each, str)])
 
 
@@ -127,10 +139,10 @@ def _cell(text: str | None) -> Any:
 
 
 def _nested(value: Any) -> Any:
-    """Decode a list or object that is stored as text: JSON, or Python's own form, which pandas writes."""
+    """Decode a list or dict stored as JSON or as a Python literal, which pandas writes."""
     if not isinstance(value, str):
         return value
-    if value.startswith(('"[', '"{')):  # It was encoded twice.
+    if value.startswith(('"[', '"{')):  # The value was JSON-encoded twice.
         with suppress(ValueError):
             inner = _nested(json.loads(value))
             return value if isinstance(inner, str) else inner
@@ -139,7 +151,7 @@ def _nested(value: Any) -> Any:
     with suppress(ValueError, RecursionError):
         return json.loads(value, strict=False)
     with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError), warnings.catch_warnings():
-        warnings.simplefilter("error")  # An unknown escape means that Python did not write it.
+        warnings.simplefilter("error")  # An unknown escape means that this is not a Python repr.
         # NumPy writes no commas between items.
         source = _BETWEEN_TEXTS.sub(lambda match: f"{match[1]}," if match[2] else match[1], value.strip())
         found = ast.literal_eval(re.sub(r"(?<=\})\n (?=\{)", ",", source))
@@ -162,7 +174,7 @@ def _text(value: Any, path: str, may_be_empty: bool) -> str:
         raise BadRow(f"{path} is empty")
     try:
         value.encode()
-    except UnicodeEncodeError as error:  # half a surrogate pair, which JSON can spell
+    except UnicodeEncodeError as error:  # A lone surrogate, which JSON allows.
         raise BadRow(f"{path} cannot be written as UTF-8 (character {error.start})") from error
     return value
 

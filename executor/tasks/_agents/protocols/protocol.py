@@ -1,4 +1,4 @@
-"""Reads Chat Completions requests, and writes responses and errors in OpenAI's form."""
+"""Parsing of Chat Completions requests, and building of responses and errors in OpenAI's format."""
 
 import json
 import re
@@ -27,7 +27,7 @@ _NEUTRAL: Final[dict[str, tuple[Any, ...]]] = {
     "tool_choice": ("auto", "none"),
     "response_format": ({"type": "text"},),
 }
-"""Values that leave the policy's distribution as it is."""
+"""The values of each sampling parameter that leave the policy's distribution unchanged."""
 SAMPLING: Final = frozenset((*_NEUTRAL, "temperature", "seed"))
 _IN_AGENT: Final = "shorten the messages in the agent"
 WHOLE_HISTORY: Final = "the server holds no such history; send all of it with each request"
@@ -66,29 +66,35 @@ _HONOURED: Final = frozenset(
 )
 _ANSWER_ID: Final = re.compile(r'"(?:msg_|resp_|chatcmpl-)[0-9a-f]{24}"')
 _ATTRIBUTION: Final = "x-anthropic-billing-header"
-"""Begins a system block in which Claude Code sends a hash that changes with each call."""
+"""The prefix of a system block in which Claude Code sends a hash that changes with every request."""
 _MAX_STOPS: Final = 16
 _MAX_MESSAGES: Final = 20_000
-"""Reading many more would hold up every other episode."""
+"""The message limit per request. Parsing many more would delay every other episode."""
 _MAX_VARIABLES_CHARACTERS: Final = 65_536
 _SURROGATE: Final = re.compile(rb"\\u[dD](?=[89a-fA-F])")
 
 
 class ApiError(Exception):
-    """An error for the agent. OpenAI's clients retry a status of 408, 409, 429, or 500 and above."""
+    """An HTTP error response for the agent.
+
+    OpenAI's clients retry on status 408, 409, 429, and 500 or above.
+    """
 
     def __init__(self, message: str, *, status: int = 400, code: str | None = None, param: str | None = None):
         super().__init__(message)
         self.status, self.code, self.param = status, code, param
 
     def body(self) -> dict[str, Any]:
-        """Return the JSON body."""
+        """Return the error as an OpenAI-style JSON response body."""
         kind = "server_error" if self.status >= 500 else "invalid_request_error"
         return {"error": {"message": str(self), "type": kind, "param": self.param, "code": self.code}}
 
 
 class ContextFull(ApiError):
-    """It uses OpenAI's words, because LiteLLM and others recognise the error by them."""
+    """The error for a prompt that exceeds the context length.
+
+    It copies OpenAI's wording, because LiteLLM and other clients match on that text.
+    """
 
     def __init__(self, limit: int, num_tokens: int) -> None:
         super().__init__(
@@ -101,17 +107,17 @@ class ContextFull(ApiError):
 
 
 def context_length_exceeded(limit: int, num_tokens: int) -> ApiError:
-    """Return the error for a prompt that leaves no room for an answer."""
+    """Return the error for a prompt that leaves no context for a response."""
     return ContextFull(limit, num_tokens)
 
 
 def invalid(param: str, value: Any, wanted: str) -> ApiError:
-    """Return the error for a malformed field."""
+    """Return the error for a malformed request field."""
     return ApiError(f"{param} must be {wanted}, got {_shown(value)}.", code="invalid_value", param=param)
 
 
 def unsupported(param: str, value: Any, why: str) -> ApiError:
-    """Return the error for something that the API offers and Libra does not."""
+    """Return the error for an API feature that Libra does not support."""
     return ApiError(
         f"{param}={_shown(value)} is not supported: {why}.", code="unsupported_value", param=param
     )
@@ -122,7 +128,11 @@ def _shown(value: Any) -> str:
 
 
 class ChatMessage(NamedTuple):
-    """What the model can see of a message. calls: the name and the arguments' JSON text of each tool call."""
+    """The parts of a chat message that are visible to the model.
+
+    Attributes:
+        calls: The name and JSON-encoded arguments of each tool call.
+    """
 
     role: str
     content: str
@@ -132,7 +142,12 @@ class ChatMessage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ChatRequest:
-    """A checked request. body: as it was sent. max_tokens: 0 if it sets no limit."""
+    """A validated Chat Completions request.
+
+    Attributes:
+        body: The request body as it was sent.
+        max_tokens: The output token limit, or 0 for none.
+    """
 
     body: dict[str, Any]
     messages: list[ChatMessage]
@@ -142,21 +157,21 @@ class ChatRequest:
 
     @property
     def n(self) -> int:
-        """The number of choices."""
+        """The number of completions requested."""
         return self.body.get("n") or 1
 
     @property
     def continues(self) -> bool:
-        """Whether the answer continues the last message."""
+        """Whether the model should continue the last message instead of starting a new one."""
         return bool(self.body.get("continue_final_message"))
 
     @property
     def callable_tools(self) -> list[dict[str, Any]]:
-        """The tools whose calls are looked for in the answer."""
+        """The tools that the model may call, which is none if `tool_choice` is "none"."""
         return [] if self.body.get("tool_choice") == "none" else self.tools
 
     def for_template(self, start: int) -> tuple[Message, ...]:
-        """Return the messages from `start` on, as chat templates expect them."""
+        """Return the messages from index `start` onward, in the format that chat templates expect."""
         pairs = zip(self.messages[start:], self.body["messages"][start:], strict=True)
         return tuple(Message(each.role, each.content, _template_keys(each, raw)) for each, raw in pairs)
 
@@ -174,14 +189,17 @@ def _template_keys(message: ChatMessage, raw: Mapping[str, Any]) -> dict[str, An
 
 
 def decoded(text: str) -> Any:
-    """Return the value of JSON text, or the text itself if it is not JSON."""
+    """Parse JSON text, or return the text unchanged if it is not valid JSON."""
     with suppress(ValueError):
         return _parsed(text.encode(errors="backslashreplace"))
     return text
 
 
 def split_thought(content: str) -> tuple[str | None, str]:
-    """Return the thought that opens an answer, or None, and the rest. A template may have opened the thought."""
+    """Split a response into its leading `<think>` content (or None) and the remaining text.
+
+    The opening tag may be absent, because some chat templates put it in the prompt.
+    """
     is_opened = content.lstrip().startswith("<think>")
     thought, closing, rest = content.partition("</think>")
     if is_opened:
@@ -190,7 +208,10 @@ def split_thought(content: str) -> tuple[str | None, str]:
 
 
 def _parsed(data: bytes) -> Any:
-    """`from_json` is fast and refuses nesting beyond 200 levels, but also lone surrogates, which are valid."""
+    """Parse JSON with pydantic's `from_json`, which is fast and limits nesting to 200 levels.
+
+    `from_json` rejects lone surrogates although they are valid, so those fall back to `json.loads`.
+    """
     try:
         return from_json(data)
     except ValueError:
@@ -199,7 +220,7 @@ def _parsed(data: bytes) -> Any:
 
 
 def read_body(data: bytes) -> dict[str, Any]:
-    """Raises ApiError unless the data is a JSON object."""
+    """Parse a request body, raising `ApiError` unless it is a JSON object."""
     try:
         body = _parsed(data)
     except ValueError as error:
@@ -211,17 +232,18 @@ def read_body(data: bytes) -> dict[str, Any]:
 
 
 def read_request(data: bytes, earlier: ChatRequest | None = None) -> ChatRequest:
-    """Raises ApiError for a request that is malformed or cannot be served."""
+    """Parse a Chat Completions request, raising `ApiError` if it is malformed or unsupported."""
     return read_served(read_body(data), earlier)
 
 
 def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> ChatRequest:
-    """Like `read_request`, for a body that has been parsed."""
+    """Validate a decoded request body, raising `ApiError` if it is malformed or unsupported."""
     for name, why in _REFUSED.items():
         if value := body.get(name):
             raise unsupported(name, value, why)
     for name in body.keys() - _HONOURED - SAMPLING:
-        if body[name] and _ANSWER_ID.search(json.dumps(body[name])):  # A newer SDK's field for held history.
+        # Catches fields that newer SDKs use for server-side history.
+        if body[name] and _ANSWER_ID.search(json.dumps(body[name])):
             raise unsupported(name, body[name], f"it names an earlier answer, but {WHOLE_HISTORY}")
     if (n := body.get("n")) is not None and not (type(n) is int and n > 0):
         raise invalid("n", n, "an integer of at least 1")
@@ -249,7 +271,7 @@ def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> Cha
 
 
 def check_messages(name: str, values: Any) -> None:
-    """Raises ApiError unless the value is a list of a readable length."""
+    """Raise `ApiError` unless `values` is a non-empty list within the message limit."""
     if not (isinstance(values, list) and values):
         raise invalid(name, values, "a list of at least one message")
     if len(values) > _MAX_MESSAGES:
@@ -258,7 +280,7 @@ def check_messages(name: str, values: Any) -> None:
 
 
 def check_stop(name: str, value: Any) -> list[str]:
-    """Return the stop strings. Raises ApiError."""
+    """Return a request's stop strings as a list, raising `ApiError` if they are invalid."""
     stop = [value] if value and isinstance(value, str) else value or []
     if not (isinstance(stop, list) and len(stop) <= _MAX_STOPS and all(map(_is_stop_string, stop))):
         raise invalid(name, stop, f"at most {_MAX_STOPS} strings, none of them empty")
@@ -266,7 +288,10 @@ def check_stop(name: str, value: Any) -> list[str]:
 
 
 def read_chat(body: dict[str, Any], earlier: ChatRequest | None = None) -> ChatRequest:
-    """Raises ApiError for a request that is malformed. Messages that repeat those of `earlier` are not read again."""
+    """Parse a request's messages, tools and limits, raising `ApiError` if they are malformed.
+
+    If the request begins with the messages of `earlier`, those are not parsed again.
+    """
     values: Any = body.get("messages")
     check_messages("messages", values)
     if not (isinstance(tools := body.get("tools") or [], list) and all(map(_is_function, tools))):
@@ -292,7 +317,7 @@ def _is_function(value: Any) -> bool:
 
 
 def read_message(value: Any, index: int) -> ChatMessage:
-    """Raises ApiError for a message that is malformed or is not text."""
+    """Parse one chat message, raising `ApiError` if it is malformed or has non-text content."""
     if not isinstance(value, dict) or (role := value.get("role")) not in _ROLES:
         raise invalid(f"messages[{index}]", value, f"an object with a role of {', '.join(_ROLES)}")
     if role in ("system", "developer"):
@@ -315,7 +340,10 @@ def read_message(value: Any, index: int) -> ChatMessage:
 
 
 def without_attribution(content: Any) -> Any:
-    """Return a system message's text or blocks without the attribution, which would make every call a fork."""
+    """Strip Claude Code's billing header from a system message's content.
+
+    The header changes with every request, so each request would otherwise start a new conversation branch.
+    """
     if type(content) is str:
         return content.partition("\n")[2] if content.startswith(_ATTRIBUTION) else content
     if type(content) is not list:
@@ -332,7 +360,7 @@ def _as_text(value: Any) -> str:
 
 
 def overridden(body: Mapping[str, Any], temperature: float) -> Iterator[str]:
-    """Yield the request's parameters that have no effect: those of sampling, and unknown ones."""
+    """Yield the names of ignored request parameters: sampling overrides and unknown fields."""
     for name, value in body.items():
         if value is not None and name not in _HONOURED and name not in _REFUSED:
             neutral = (temperature,) if name == "temperature" else _NEUTRAL.get(name, ())
@@ -343,7 +371,11 @@ def overridden(body: Mapping[str, Any], temperature: float) -> Iterator[str]:
 def completion(
     request: ChatRequest, reply: ChatMessage, is_cut_off: bool, usage: Sequence[int]
 ) -> dict[str, Any]:
-    """Build a response. usage: the tokens of the prompt, of the answer, and of the prompt that were cached."""
+    """Build a Chat Completions response with one choice.
+
+    Args:
+        usage: The numbers of prompt tokens, completion tokens and cached prompt tokens.
+    """
     message: dict[str, Any] = {"role": "assistant", "content": reply.content}
     if reply.calls:
         message["content"] = reply.content or None
@@ -382,7 +414,7 @@ def logprobs(texts: Iterable[str], values: Iterable[float]) -> dict[str, Any]:
 
 
 def with_choice(response: dict[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the choice of another response to the same request. The prompt counts once."""
+    """Append the choice of `other` to `response` and update the usage, counting the prompt once."""
     response["choices"].append(other["choices"][0] | {"index": len(response["choices"])})
     for name in ("completion_tokens", "total_tokens"):
         response["usage"][name] += other["usage"]["completion_tokens"]
@@ -390,13 +422,13 @@ def with_choice(response: dict[str, Any], other: Mapping[str, Any]) -> dict[str,
 
 
 def wants_usage(body: Mapping[str, Any]) -> bool:
-    """Whether a stream is to end with a chunk of usage."""
+    """Return whether the request asks for a final usage chunk in the stream."""
     options = body.get("stream_options")
     return isinstance(options, dict) and bool(options.get("include_usage"))
 
 
 def as_stream(response: Mapping[str, Any], with_usage: bool) -> bytes:
-    """Return a whole response as server-sent events."""
+    """Encode a finished response as a stream of server-sent events."""
     choices: list[dict[str, Any]] = []
     for choice in response["choices"]:
         message, piece = choice["message"], {"index": choice["index"], "finish_reason": None}
@@ -413,5 +445,5 @@ def as_stream(response: Mapping[str, Any], with_usage: bool) -> bytes:
 
 
 def event(value: Any) -> bytes:
-    """Return one server-sent event."""
+    """Encode a JSON value as one server-sent event."""
     return b"data: " + json.dumps(value).encode() + b"\n\n"

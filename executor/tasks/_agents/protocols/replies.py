@@ -1,7 +1,8 @@
-"""Turns what the model wrote into an assistant message with tool calls.
+"""Conversion of model output into an assistant message with tool calls.
 
-The engine's parser decides if the run has one. Otherwise the formats of `executor.tasks._prompts.tool_calls` are
-read, but a call is not checked against its tool: the agent does that. A malformed call stays in the content.
+The inference engine's tool parser takes precedence if the run has one. Otherwise the formats of
+`executor.tasks._prompts.tool_calls` are parsed, and the agent is left to validate each call against its tool.
+A malformed call stays in the message content.
 """
 
 import json
@@ -19,9 +20,12 @@ _Tools = Sequence[Mapping[str, Any]]
 def reply_of(
     text: str, request: ChatRequest, parsed: ParsedCall | None, *, is_cut_off: bool = False
 ) -> ChatMessage:
-    """Return the answer to a request. As in OpenAI's API, it ends before the request's first stop string.
+    """Convert generated text into an assistant message with its tool calls.
 
-    is_cut_off: a limit ended the turn, so a call that is not closed is none.
+    As in OpenAI's API, the text is truncated before the first stop string.
+
+    Args:
+        is_cut_off: Whether a length limit truncated the turn. If so, an unclosed call is ignored.
     """
     if stop := first_stop(text, request):
         text, parsed = text.partition(stop)[0], None
@@ -50,7 +54,7 @@ def first_stop(text: str, request: ChatRequest) -> str:
 
 
 def fits_its_tool(name: str, arguments: str, tools: _Tools) -> bool:
-    """Whether a call names an offered tool, and has an object with its required arguments and no unknown ones."""
+    """Return whether a call is to an offered tool, with all required arguments and no unknown ones."""
     function = next((tool["function"] for tool in tools if tool["function"]["name"] == name), None)
     if function is None or not isinstance(given := decoded(arguments), dict):
         return False
@@ -62,7 +66,11 @@ def fits_its_tool(name: str, arguments: str, tools: _Tools) -> bool:
 
 
 def _calls_in(said: str, hidden: str, tools: _Tools) -> Iterator[tuple[int, str, str]]:
-    """Yield each call's position, name and arguments. hidden: `said` with the tags inside values masked."""
+    """Yield the position, name and arguments of each tool call in the model output `said`.
+
+    Args:
+        hidden: The same text, with tags inside argument values masked.
+    """
     schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
     blocks = [(match.start(), *match.span(1)) for match in TAGGED.finditer(hidden)]
     blocks = blocks or [(match.start(), *match.span()) for match in FUNCTION.finditer(hidden)]
@@ -85,7 +93,7 @@ def _calls_in(said: str, hidden: str, tools: _Tools) -> Iterator[tuple[int, str,
 
 
 def _typed(text: str, schema: Any, parameter: str) -> Any:
-    """Tags carry only text, so the tool's schema says whether it stands for another type."""
+    """Convert an XML-style argument, which is always text, to the type in the tool's schema."""
     text = text.removeprefix("\n").removesuffix("\n")
     try:
         described = schema["properties"][parameter]

@@ -1,4 +1,4 @@
-"""OpenAI's Responses API. Earlier responses can be referred to for as long as their trajectory runs."""
+"""Support for agents that use OpenAI's Responses API."""
 
 import secrets
 from collections.abc import Iterator
@@ -35,7 +35,10 @@ _ROLES: Final = ("user", "assistant", "system", "developer")
 
 
 class Responses(Api):
-    """See the module."""
+    """An adapter between OpenAI's Responses API and Chat Completions, for one trajectory.
+
+    Requests can refer to earlier responses until the trajectory ends.
+    """
 
     def __init__(self) -> None:
         self._translation = Translation("input", self._add)
@@ -43,7 +46,7 @@ class Responses(Api):
         self._items: dict[str, Json] = {}
 
     def to_chat(self, body: Json) -> Json:
-        """See `Api`."""
+        """Translate a Responses API request into a Chat Completions request."""
         for name, why in _REFUSED.items():
             if body.get(name):
                 raise unsupported(name, body[name], why)
@@ -77,7 +80,7 @@ class Responses(Api):
         }
 
     def _add(self, messages: list[Json], item: Any, place: str) -> None:
-        """The thought, the text and the calls of one answer are separate items, but one message."""
+        """Append an input item to `messages`, merging a turn's reasoning, text and calls into one message."""
         kind = as_object(item, place).get("type") or ("message" if "role" in item else "item_reference")
         if kind == "message":
             if (role := item.get("role")) not in _ROLES:
@@ -106,7 +109,7 @@ class Responses(Api):
             raise unsupported(f"{place}.type", kind, "only text and function calls can be trained on")
 
     def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
-        """See `Api`."""
+        """Translate a chat completion into a Responses API response, and store it unless `store` is false."""
         (choice,), usage = completion["choices"], completion["usage"]
         is_cut_off = choice["finish_reason"] == "length"
         status = "incomplete" if is_cut_off else "completed"
@@ -138,11 +141,11 @@ class Responses(Api):
         return response
 
     def from_count(self, num_tokens: int) -> Json:
-        """See `Api`."""
+        """Build the response of the token-counting endpoint."""
         return {"object": "response.input_tokens", "input_tokens": num_tokens}
 
     def stream(self, body: Json, response: Json) -> bytes:
-        """See `Api`."""
+        """Encode a finished response as server-sent events."""
         begun = response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
         events: list[Json] = [{"type": name, "response": begun} for name in ("created", "in_progress")]
         for index, item in enumerate(response["output"]):
@@ -155,11 +158,11 @@ class Responses(Api):
 
     @staticmethod
     def error_body(error: ApiError) -> Json:
-        """See `Api`."""
+        """Format an error as a Responses API body."""
         return {"error": error.body()["error"] | ({"param": "input"} if error.param == "messages" else {})}
 
     def error_event(self, error: ApiError) -> bytes:
-        """See `Api`."""
+        """Encode an error as a server-sent event."""
         return named_events([self.error_body(error)["error"] | {"type": "error", "sequence_number": 0}])
 
 

@@ -1,4 +1,4 @@
-"""Joins a request's system messages where vLLM's server would, so that training and serving see one prompt."""
+"""Merging of system messages as in vLLM's server, so that training and serving see the same prompt."""
 
 from dataclasses import replace
 from typing import Final
@@ -7,11 +7,15 @@ from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
 from executor.tasks._prompts.chat import ChatTokens
 
 SEPARATOR: Final = "separator"
-"""A key of a translated system message: the text that goes before it in a join, if not a blank line."""
+"""The message key for the text that precedes a system message when merged. The default is a blank line."""
 
 
 def with_system_joined(request: ChatRequest, tokens: ChatTokens) -> ChatRequest:
-    """Join the system messages at the front, if the template refuses a later one or lacks its role."""
+    """Merge all system messages into one leading message, if the chat template requires it.
+
+    That applies if the template rejects later system messages, or lacks a `developer` role that the request
+    uses.
+    """
     if not any(message.role == "system" for message in request.messages[1:]):
         return request
     pairs = list(zip(request.messages, request.body["messages"], strict=True))
