@@ -1,6 +1,6 @@
-"""The parts of a real run put together: what stands behind the ports, the driver, and the record.
+"""Assembles a training run's engines, trainer, environment, event loop and run record.
 
-Guarantees that the record is closed however the run ends, and that it holds every step that the controller took.
+The record includes every controller step, and is closed however the run ends.
 """
 
 import asyncio
@@ -91,7 +91,9 @@ from libra.record.manifest import HostInfo, RunInfo
 from libra.system._usercode.reads import watching_reads
 
 _WITH_ITS_REPLICA = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
-"""A load that ends so has not failed: its replica was lost, or a plan has stopped it."""
+"""The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
+was stopped by a plan transition.
+"""
 _ASYNC_RESET_WARNING = (
     "warning: the environment's async reset runs when a trajectory is admitted, so the trajectory waits for it; "
     "set start_ahead.enabled: true to run it ahead of time"
@@ -100,7 +102,12 @@ _ASYNC_RESET_WARNING = (
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a run ended. figures: of its record's summary. notes: closing lines for the user."""
+    """The result of one attempt at a training run.
+
+    Attributes:
+        figures: The run record's summary metrics.
+        notes: Closing messages for the user.
+    """
 
     reason: EndReason
     figures: dict[str, float]
@@ -111,16 +118,24 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Host:
-    """What the outermost layer knows: `info(reason, notes)` for the manifest, `shape()` for host.json."""
+    """Callbacks that supply the run record's metadata.
+
+    Attributes:
+        info: Builds the manifest from the end reason and notes.
+        shape: Returns the content of `host.json`.
+    """
 
     info: Callable[[EndReason, tuple[str, ...]], RunInfo]
     shape: Callable[[], HostInfo]
 
 
 class RealWorld:
-    """Everything behind the ports, and the driver. start_s: what engines and trainer took to come up.
+    """The backend that connects the controller to real engines, trainer and environment.
 
-    `executor.fleet.world` extends it for a run on shared GPUs.
+    `executor.fleet.world` extends it for runs that share GPUs.
+
+    Attributes:
+        start_s: The startup time of the engines and trainer.
     """
 
     engines_type: type[VllmEngines] = VllmEngines
@@ -205,16 +220,17 @@ class RealWorld:
 
     @property
     def version(self) -> int:
-        """Of the trainer's weights."""
+        """The trainer's current weight version."""
         return self._folder.progress.version
 
     async def start(self, start_version: int) -> None:
-        """Bring trainer and engines up. Raises UserError."""
-        # The engines' events carry the run's clock, which is set to zero once they are there.
+        """Start the trainer and engines, and run the initial evaluation if due. Raises UserError."""
+        # Engine events use the run's clock, which is reset to zero once the engines are up.
         layout = self._plan.layout
-        # vLLM sizes its cache by the whole GPU's free memory, so a colocated trainer has to be idle by then.
-        # An engine that only pauses is given its size, and starts beside the trainer.
-        # The FSDP backend may refuse a model that Libra does not list, and should do so before any engine starts.
+        # vLLM sizes its KV cache from the whole GPU's free memory, so a colocated trainer must be idle by
+        # then. An engine that pauses instead of sleeping has a fixed cache size, and starts in parallel with
+        # the trainer. The FSDP backend may reject a model that Libra does not list, and should do so before
+        # any engine starts.
         is_behind = self._weights.published_version() < start_version
         takes_turns = layout.colocated and layout.on_gpus and not layout.pauses
         if is_behind or takes_turns or self._plan.shape.priced.caveat:
@@ -232,9 +248,10 @@ class RealWorld:
                 raise _for_a_person(group) from group
             probe = ready.result()
         if layout.pauses and layout.on_gpus and isinstance(self._engine_launcher, VllmLauncher):
-            # Beside paused engines the trainer keeps torch's cache, but a restarted engine needs its share free.
+            # With paused engines, the trainer keeps torch's cache, but a restarted engine needs its memory
+            # free.
             self._engine_launcher.free_memory_first(self._trainer.empty_cache)
-        # One replica of each TP size stands for the others.
+        # Checking one replica per TP size is enough.
         for replica_id in {each.tp: each.replica_id for each in self._plan.replicas}.values():
             if probe and (client := self.engines.client(replica_id)):
                 await self._weights.check_model(probe, client)
@@ -247,7 +264,10 @@ class RealWorld:
         self.start_s = self.clock.now_s()
 
     def _size_engines(self) -> None:
-        """Lower the colocated engines' share if the warmed-up trainer keeps more than planned. Raises UserError."""
+        """Lower the colocated engines' memory fraction if the warmed-up trainer uses more than planned.
+
+        Raises UserError.
+        """
         plan, measured, launcher = self._plan, self._trainer.gpu_gib, self._engine_launcher
         sleeps = plan.layout.colocated and not plan.layout.pauses
         if not (measured and sleeps and isinstance(launcher, VllmLauncher)):
@@ -265,7 +285,7 @@ class RealWorld:
             launcher.set_memory_share(share)
 
     async def _trainer_ready(self) -> Probe | None:
-        """Wait for the trainer. With FSDP or FP8 it then scores a probe, which the engines must score alike."""
+        """Wait for the trainer. With FSDP or FP8, return probe log-probs that the engines must match."""
         plan = self._plan
         await self._trainer.wait_ready(plan.config.engines.startup_timeout_s)
         for line in filter(None, (described_backend(plan.trainer, plan.shape), *self._trainer.notes)):
@@ -277,7 +297,7 @@ class RealWorld:
         return await self._weights.probe_model(plan.shape.vocab_size, length, bool(plan.trainer.lora))
 
     async def close(self) -> None:
-        """Stop evaluation, engines and joiners."""
+        """Stop the evaluation, engines, borrowed trainer ranks and open episodes."""
         if self._evaluator:
             self._evaluator.stop()
         await asyncio.gather(self.engines.close(), *([self._loans.close()] if self._loans else []))
@@ -287,7 +307,7 @@ class RealWorld:
             self._best.close()
 
     def save_and_stop(self, reason: EndReason) -> None:
-        """End the run after the train step under way, with a checkpoint."""
+        """Finish the current train step, write a checkpoint and end the run."""
 
         async def save() -> None:
             await self._training.hold()
@@ -313,7 +333,7 @@ class RealWorld:
             self.save_and_stop(EndReason.TIME_LIMIT)
 
     async def run(self, host: Host, version: WeightVersion) -> Outcome:
-        """The run itself, with its record."""
+        """Run and record the training loop, and write the final model if it completes."""
         config = self._plan.config
         error: BaseException | None = None
         files = {GIVEN_FILE: self._evidence.content()} if self._evidence.given else {}
@@ -374,9 +394,10 @@ class RealWorld:
         )
 
     async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
-        """Where the policies have ended the run, let the trainer finish its update, so that its weights are saved.
+        """If a policy caused the run to end, let the trainer finish its update so that it can be saved.
 
-        A run that has lost its engines ends at once, because its nodes may be failing and its job is to be requeued.
+        A run that has lost its engines ends at once, because its nodes may be failing and its job needs
+        requeuing.
         """
         if self.engines.has_lost_contact and self._has_no_engines():
             return
@@ -385,7 +406,7 @@ class RealWorld:
             self._saves_at_end = await self._training.finish_update() and self.version > 0
 
     async def _complete(self, notes: list[str]) -> EndReason | None:
-        """Write the last checkpoint and the final model. Return the reason if the run is stopped before that."""
+        """Write the last checkpoint and the final model. Return the stop reason if interrupted."""
         stopped = await self.driver.run_aside(self._checkpoint(self.version, self._folder.progress, due=True))
         if stopped:
             return stopped
@@ -395,7 +416,10 @@ class RealWorld:
         return await self.driver.run_aside(self._finish(notes))
 
     async def _finish(self, notes: list[str]) -> None:
-        """Write and evaluate the final model. The run counts as done only afterwards, so a resume repeats this."""
+        """Write and evaluate the final model.
+
+        The run is marked done only afterwards, so a resume repeats this.
+        """
         view, version = self.controller.view, self.version
         for each in view.trajectories.values():
             if each.place is Place.GENERATING:
@@ -409,7 +433,7 @@ class RealWorld:
         notes += serving_notes((*self._plan.config.sampling.stop, *self._plan.environment.turn_rules.stop))
         if self._evaluator is None:
             return
-        if self._plan.resolved.experiment.start_ahead.enabled:  # Their room goes to the evaluation.
+        if self._plan.resolved.experiment.start_ahead.enabled:  # Free prewarmed sandboxes for the evaluation.
             await self._open_episodes.close_all()
         if self._best and self._evaluator.last_version != version:
             await self._best.offer(version)
@@ -428,7 +452,7 @@ class RealWorld:
             return await evaluator.finish(list(self.controller.view.replicas), version)
 
     def _prepare_policies(self) -> None:
-        """Restore their state, have checkpoints save it, and look up the columns that they ask for."""
+        """Restore the policies' state, add it to checkpoints, and look up the dataset columns they need."""
         resolved, controller = self._plan.resolved, self.controller
         self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
         policies = resolved.policies_of(controller)
@@ -442,7 +466,7 @@ class RealWorld:
         self.status.say(f"warning: the checkpoint of step {self.version} lacks a policy's state: {error}")
 
     def files_read(self) -> list[str]:
-        """Return the user's files that the policies read when they were built, and the rewards so far."""
+        """Return the user files read by the policies' constructors and, so far, by the reward functions."""
         rewards = rewards_of(self._plan.environment)
         return [*self._reads.files(), *(rewards.files_read() if rewards else ())]
 
@@ -506,10 +530,10 @@ class RealWorld:
 
     @cached_property
     def _copied_samples(self) -> CopiedSamples:
-        # With truncated or greedy sampling, the engines' log-probs are not those of the draws.
+        # With truncated or greedy sampling, the engines' log-probs do not describe the sampling distribution.
         sampling = self._plan.config.sampling
         is_known = sampling.temperature > 0 and not (sampling.is_truncated or self._plan.config.playback)
-        # At temperature 1 they cover the whole vocabulary, also where only some characters are allowed.
+        # At temperature 1, log-probs cover the whole vocabulary, even if only some characters are allowed.
         is_restricted = sampling.temperature == 1 and self._plan.environment.turn_rules.allowed_characters
         return CopiedSamples(is_watching=is_known and not is_restricted)
 
@@ -539,7 +563,10 @@ class RealWorld:
         )
 
     def _is_last_try(self, trajectory_id: TrajectoryId) -> bool:
-        """A user's recovery policy without `max_turn_failures` may drop a trajectory after any failure."""
+        """Return whether one more failed turn may get the trajectory dropped.
+
+        A custom recovery policy without `max_turn_failures` may drop it after any failure.
+        """
         most = getattr(self._plan.resolved.policies["recovery"].config, "max_turn_failures", 1)
         trajectory = self.controller.view.trajectories.get(trajectory_id)
         return trajectory is not None and trajectory.num_failures + 1 >= most
@@ -559,7 +586,10 @@ class RealWorld:
             await self._best.offer(version)
 
     async def _may_begin(self, version: int) -> None:
-        """A plan is forced in order to see it applied, so a short run saves its last step for it."""
+        """Delay the last train step until a forced GPU reconfiguration has been applied.
+
+        Otherwise a short run could end before the reconfiguration that the user asked to see.
+        """
         experiment = self._plan.resolved.experiment
         planner = experiment.global_resource_planner
         is_forced = planner.force_runtime_reconfigure and planner.runtime_dynamic_reconfiguration_enabled
@@ -572,7 +602,10 @@ class RealWorld:
             await self.engines.wait_vacated()
 
     async def _after_step(self, version: int, progress: Progress) -> None:
-        """Wait for the evaluation, or the trainer would prune weights that the held engines have yet to load."""
+        """Wait for any running evaluation, then start a checkpoint if one is due.
+
+        Without the wait, the trainer would prune weights that the evaluating engines have yet to load.
+        """
         if self._evaluator:
             self._evaluator.note_wanted()
             with _progress.stage("evaluation", "holding up the next train step"):
@@ -617,13 +650,14 @@ class RealWorld:
             sorts_groups=plan.trainer.grpo.mini_batches == 1 and not experiment.stream_training,
         )
         applies = experiment.global_resource_planner.runtime_dynamic_reconfiguration_enabled
-        spawn = self.driver.spawn if applies else self.driver.spawn_awaited  # a dry run is made for its plans
+        # A dry run exists to record its plans, so it waits for them.
+        spawn = self.driver.spawn if applies else self.driver.spawn_awaited
         planner = self._planner(spawn)
         timers = WallClockPort(self.clock, self.driver.emit)
         return Ports(source, self.port, self.engines, trainer, planner, timers)
 
     def _resizer(self) -> Resizer | None:
-        """What carries out `ResizeTrainer`."""
+        """Return the handler of `ResizeTrainer` actions, or None under colocation."""
         return None if self._plan.layout.colocated else self._loans or self.restarts
 
     def _loans_on(self, launcher: Launcher) -> Loans | None:
@@ -640,7 +674,10 @@ class RealWorld:
         )
 
     def _joiner_launcher(self, launcher: Launcher) -> WorkerLauncher:
-        """Return what starts trainer ranks on lent GPUs. A world without processes overrides this."""
+        """Return the launcher for trainer ranks on GPUs borrowed from rollout.
+
+        Test backends without subprocesses override this.
+        """
         plan, config = self._plan, self._plan.config
         return WorkerLauncher(
             launcher,
@@ -653,7 +690,10 @@ class RealWorld:
         )
 
     def _planner(self, spawn: Callable[[Coroutine[Any, Any, None], str], object]) -> RealPlanner:
-        """Return the port that searches for plans in another process. A world without processes overrides this."""
+        """Return the component that searches for GPU allocation plans in a subprocess.
+
+        Test backends without subprocesses override this.
+        """
         return RealPlanner(self._plan.solve, self.clock, self.driver.emit, spawn)
 
     def _restarts_on(self, launcher: Launcher) -> Restarts:
@@ -687,10 +727,10 @@ class RealWorld:
         while True:
             await self.engines.sample(self._acceptance.on_metrics)
             await asyncio.sleep(self._plan.config.metrics_period_s)
-            if self.controller.view.trainer.resizing:  # replicas may follow on the GPUs that it leaves
+            if self.controller.view.trainer.resizing:  # New replicas may start on the GPUs that it frees.
                 continue
             if self._has_no_engines():
-                self.driver.stop(EndReason.STALLED)  # timers alone would keep the GPUs for ever
+                self.driver.stop(EndReason.STALLED)  # Timers alone would occupy the GPUs forever.
 
     def _has_no_engines(self) -> bool:
         replicas = self.controller.view.replicas.values()
@@ -703,7 +743,11 @@ class RealWorld:
         await SharedLoad(files, view, emit, say, heartbeat_s=settings.heartbeat_s).run()
 
     async def _checkpoint(self, version: int, progress: Progress, due: bool = False) -> None:
-        """due: the run ends, so it must be complete on return. Others are written while the run goes on."""
+        """Write a checkpoint in the background if one is scheduled for this step.
+
+        Args:
+            due: Force a checkpoint and wait for it, because the run is ending.
+        """
         if not (due or self._checkpoints.is_due(version)):
             return
         await self._checkpoints.finish()
@@ -742,7 +786,8 @@ class RealWorld:
                 mixed_groups_warning(log.num_mixed_groups, log.version, self._folder.is_version_1)
             )
         lora = self._plan.trainer.lora
-        is_apart = (lora and lora.dropout) or self._plan.config.sampling.is_truncated  # by design
+        # A log-prob gap is expected.
+        is_apart = (lora and lora.dropout) or self._plan.config.sampling.is_truncated
         if not is_apart and (warning := self._gap.warning(log.version, log.staleness_mean, log.figures)):
             self.status.say(warning)
         release_free_pages()
@@ -787,13 +832,13 @@ class RealWorld:
         self.status.on_step(step)
 
     def _judge(self, step: Step) -> None:
-        """End a run whose policies have given up, make no progress, or have a state that cannot be saved."""
+        """End the run if the policies abort, make no progress, or have state that cannot be saved."""
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self._is_hopeless = True
             self.driver.fail(UserError(hopeless))
         elif fault := self._progress_watch.on_step(step):
             if self.controller.end_reason() is EndReason.STEPS_DONE:
-                self.driver.stop(EndReason.STEPS_DONE)  # The busy inbox hides it from the driver.
+                self.driver.stop(EndReason.STEPS_DONE)  # The driver misses this while its inbox is busy.
             else:
                 self.driver.fail(PolicyError(f"{fault}, then the same command resumes"))
         if isinstance(step.event, ev.TrainStepFinished):
@@ -816,7 +861,7 @@ class RealWorld:
 
 
 def _for_a_person(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The first of several errors that a person can mend, else all of them."""
+    """Return the group's first `UserError`, or the whole group if it has none."""
     found: BaseException | None = group.subgroup(UserError)
     while isinstance(found, BaseExceptionGroup):
         found = found.exceptions[0]

@@ -1,8 +1,8 @@
-"""One attempt at a real run, from a plan to a closed record.
+"""Runs one attempt at a training run, from startup to shutdown.
 
-Order of a start: the trainer first (a resumed run takes its weights from the checkpoint, and the engines theirs
-from the trainer), the engines beside it where they can; the run's clock begins when all are there. Order of an end,
-however it comes: the record is closed, then engines and trainer are stopped; nothing is left behind.
+The trainer starts first, because on resume it loads the checkpoint and supplies the engines' weights. Engines
+start in parallel if possible, and the run's clock starts once all are up. However the attempt ends, the
+record is closed, then the engines and trainer are stopped, leaving nothing behind.
 """
 
 import asyncio
@@ -48,14 +48,14 @@ __all__ = ["Host", "Outcome", "Parts", "execute"]
 NUM_PROBES = 2
 _CHECKPOINT_S = 600.0
 _STOP_S = 5.0
-"""How long the trainer may take to end by itself; in the middle of a step it is not waited for."""
+"""The time allowed for the trainer to exit by itself. A running train step is not awaited."""
 
 
 @asynccontextmanager
 async def launched_trainer(
     plan: RunPlan, folder: RunFolder, launcher: Launcher
 ) -> AsyncIterator[LaunchedTrainer]:
-    """The trainer's ranks, and their client; both are gone afterwards."""
+    """Launch the trainer's ranks, yield their client, and shut both down on exit."""
 
     async def start(ranks: Ranks) -> TrainerProcesses:
         return await TrainerProcesses.start(
@@ -90,7 +90,7 @@ async def launched_trainer(
 
 @dataclass(frozen=True)
 class Parts:
-    """What a run is built on, for tests to put something else in its place."""
+    """Factories for a run's main components, which tests can replace with mocks."""
 
     trainer: Callable[[RunPlan, RunFolder, Launcher], AbstractAsyncContextManager[LaunchedTrainer]] = (
         launched_trainer
@@ -108,9 +108,14 @@ async def execute(
     on_world: Callable[[RealWorld], None],
     parts: Parts | None = None,
 ) -> Outcome:
-    """Run to the end. `on_world` gets the world when engines and trainer are up, to watch and to stop it.
+    """Run one attempt at the training run, resuming from the latest checkpoint if there is one.
 
-    Raises UserError where the run could not begin; what breaks it later is `Outcome.error`, and its record is kept.
+    Args:
+        on_world: Receives the backend once the engines and trainer are up, to monitor or stop it.
+
+    Raises:
+        UserError: If the run cannot start. Later failures are returned in `Outcome.error`, and their record
+            is kept.
     """
     plan, say = plan.as_in_force(folder.root), keeping_warnings(folder.root, say)
     plan = replace(
@@ -118,7 +123,8 @@ async def execute(
     )
     config = plan.config
     parts = parts or Parts()
-    nodes = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}  # all, before any is used
+    # Look up all nodes before using any.
+    nodes = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}
     checkpoints = Checkpoints(
         folder.root / "checkpoints",
         interval_steps=config.checkpoint.interval_steps,
@@ -172,17 +178,20 @@ async def execute(
 
 
 async def _run(world: RealWorld, host: Host, folder: RunFolder) -> Outcome:
-    """Run the world. What users' code has read is stored first too, since the attempt may be killed."""
+    """Run the training loop, recording which files user code has read.
+
+    The list is also stored beforehand, because the attempt may be killed.
+    """
     version = WeightVersion(folder.progress.version)
     remember_files(folder.root, world.files_read(), afresh=True)
     outcome = await world.run(host, version)
-    with suppress(OSError):  # The outcome has the cause of a full disk.
+    with suppress(OSError):  # The outcome already reports a full disk.
         remember_files(folder.root, world.files_read(), afresh=False)
     return outcome
 
 
 def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher) -> None:
-    """Give the environments the job's nodes, and close the environments with the stack."""
+    """Give the environments access to the job's nodes, and register their cleanup on `stack`."""
     held_out = plan.splits.held_out
     for environment in (plan.environment, *([held_out.environment] if held_out else [])):
         stack.push_async_callback(close_environment, environment)
@@ -193,7 +202,10 @@ def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher
 def _resume(
     plan: RunPlan, folder: RunFolder, checkpoints: Checkpoints, say: Callable[[str], None]
 ) -> RunPlan:
-    """Find where to go on, and return the plan with the tasks that this folder evaluates. Raises UserError."""
+    """Find the checkpoint to resume from, and return the plan with this run's held-out tasks.
+
+    Raises UserError.
+    """
     plan = with_held_out_of(plan, folder.root)
     folder.resume(checkpoints)
     for line in check_changes(plan, folder):
@@ -208,7 +220,7 @@ def _resume(
 
 
 def probe_tolerance(plan: RunPlan) -> float:
-    """Largest difference of log-probs that is rounding: of the coarser of the trainer's and the engines' dtype."""
+    """Return the largest trainer-engine log-prob difference that rounding in the coarser dtype explains."""
     if fp8_keys(plan.resolved.experiment):
         return MAX_FP8_PROBE_ERROR
     return max(MAX_PROBE_ERROR[plan.trainer.dtype], MAX_PROBE_ERROR[plan.engine_dtype])
@@ -223,7 +235,7 @@ def _weights(
         mode=sync.mode,
         folder=folder.weights,
         start_path=plan.model_path,
-        # Engines are launched without the adapter that a run starts from, so the trainer publishes version 0.
+        # Engines launch without the run's initial adapter, so the trainer publishes version 0.
         start_version=-1 if plan.trainer.lora and plan.trainer.lora.adapter_path else 0,
         keep_versions=sync.keep_versions,
         vocab_size=plan.shape.vocab_size,
@@ -243,7 +255,10 @@ def _weights(
 
 
 async def _with_its_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
-    """A weight sync may be the first to notice that the trainer has died."""
+    """Replace the outcome's error with `TrainerLost` if the trainer has died.
+
+    The death may first surface as a failed weight sync.
+    """
     if isinstance(outcome.error, UserError) and not isinstance(outcome.error, TrainerLost):
         try:
             await trainer.wait_ready(_STOP_S)
@@ -253,7 +268,7 @@ async def _with_its_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
 
 
 async def _with_last_checkpoint(outcome: Outcome, checkpoints: Checkpoints) -> Outcome:
-    """A checkpoint that is still being written saves the next attempt its steps, if there is time for it."""
+    """Wait, with a timeout, for a checkpoint in progress, so that the next attempt repeats fewer steps."""
     hurried = outcome.reason in (EndReason.INTERRUPTED, EndReason.TIME_LIMIT)
     limit_s = _STOP_S if hurried or isinstance(outcome.error, TrainerLost) else _CHECKPOINT_S
     try:
@@ -265,6 +280,6 @@ async def _with_last_checkpoint(outcome: Outcome, checkpoints: Checkpoints) -> O
 
 
 async def _end(trainer: TrainerClient) -> None:
-    """Let the ranks end by themselves, if they are idle."""
+    """Let the trainer's ranks exit cleanly if they are idle."""
     with contextlib.suppress(UserError, TimeoutError):
         await asyncio.wait_for(trainer.stop(), _STOP_S)

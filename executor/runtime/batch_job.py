@@ -1,4 +1,4 @@
-"""The batch job of a run: its script, who may use the run's folder, and going back into the queue."""
+"""Slurm support for a run: batch scripts, exclusive use of the run folder, and requeuing."""
 
 import math
 import os
@@ -26,12 +26,12 @@ from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import Job, find_job, job_on
 
 ERROR_FILE = "error.pickle"
-"""In the folder of the job that `check --submit` queues."""
+"""The file in its job folder to which `check --submit` writes an error."""
 _CHECK_S = 900
 
 
 def job_log(root: Path, job_id: str = "%j") -> Path:
-    """Where the driver of a submitted run writes."""
+    """Return the path of a submitted run's Slurm log."""
     return root.resolve() / "logs" / f"slurm-{job_id}.log"
 
 
@@ -47,9 +47,13 @@ def job_script(
     plans: Sequence[RunPlan] = (),
     frozen: bool = False,
 ) -> str:
-    """The job runs in the current folder, so relative paths keep their meaning. name, cluster, plans: a fleet's.
+    """Return the sbatch script for a run.
 
-    frozen: it reads the copies that `executor.startup._freezing` makes.
+    The job runs in the current directory, so relative paths stay valid. Only a fleet (pipelines sharing GPUs)
+    passes `name`, `cluster` and `plans`.
+
+    Args:
+        frozen: Make the job read the copies made by `executor.startup._freezing`.
     """
     site, cluster = plan.slurm, cluster or plan.resolved.experiment.cluster
     margin_s = min(site.checkpoint_margin_s, site.time_s // 4 or site.checkpoint_margin_s)
@@ -66,14 +70,14 @@ def job_script(
 
 
 def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> str:
-    """Return the script of a short job that runs `check` on the nodes that the run would ask for."""
+    """Return the sbatch script for a short job that runs `check` on the run's node allocation."""
     argv = _command("check", experiment, root, sets, cell)
     argv.insert(argv.index("check", 1), f"--error-file={root.resolve() / ERROR_FILE}")
     return short_script(plan, f"check {plan.resolved.experiment.name}", root, argv, _CHECK_S)
 
 
 def short_script(plan: RunPlan, name: str, root: Path, argv: Sequence[str], limit_s: int) -> str:
-    """Return the script of a job that runs a command once on the plan's nodes, for at most this time."""
+    """Return an sbatch script that runs `argv` once on the plan's nodes, for at most `limit_s`."""
     site = plan.slurm
     if not 0 < site.time_s <= limit_s:
         site = replace(site, time=time.strftime("%H:%M:%S", time.gmtime(limit_s)))
@@ -84,7 +88,7 @@ def short_script(plan: RunPlan, name: str, root: Path, argv: Sequence[str], limi
 def _node_options(
     plans: Sequence[RunPlan], site: SlurmConfig, cluster: ClusterConfig, root: Path
 ) -> tuple[list[str], SlurmConfig]:
-    """Return the job's own options, and the site with those that must follow its own."""
+    """Return the sbatch options that precede the site's, and `site` with those that follow appended."""
     if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
         raise UserError(
             f"{site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more",
@@ -108,16 +112,17 @@ def _command(verb: str, experiment: Path, root: Path, sets: Sequence[str], cell:
 
 
 def job_of(state: RunState, root: Path | None = None) -> Job | None:
-    """What Slurm says of the run's job; None where it has none, or Slurm is elsewhere. Raises UserError.
+    """Return the run's Slurm job, or None if it has none or Slurm is unavailable. Raises UserError.
 
-    root: the run's folder, which tells whether the job was sent to another cluster.
+    Args:
+        root: The run folder, which records whether the job went to another cluster.
     """
     cluster = stored_cluster(job_log(root).parent, state.job_id) if root else ""
     return job_on(cluster, state.job_id) if state.job_id and commands.is_here() else None
 
 
 def phase_of(state: RunState, job: Job | None, now: float) -> str:
-    """What the driver wrote last, unless Slurm or its silence say that it is `queued` or `dead`."""
+    """Return the run's stored phase, corrected by its Slurm job state and heartbeat, e.g. to `dead`."""
     if job is not None and job.state == "PENDING":
         return "queued"
     if state.phase in ("submitted", "requeued"):
@@ -128,7 +133,10 @@ def phase_of(state: RunState, job: Job | None, now: float) -> str:
 
 
 def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
-    """Beside the folder's lock: a job that waits holds none, and on many file systems other hosts miss it."""
+    """Raise UserError if another queued or running job or driver owns the run folder.
+
+    The folder's lock is not enough: a queued job has none, and many file systems hide it from other hosts.
+    """
     state = RunState.read(root)
     if own_job_id and state.job_id == own_job_id:
         return
@@ -144,7 +152,10 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
 
 @contextmanager
 def refusals_kept(root: Path | None) -> Iterator[None]:
-    """What refuses a submitted run inside its job, before it has a supervisor, is for `status` too."""
+    """Record a `UserError` in the run's status file, then re-raise it.
+
+    This lets `status` show why a submitted run was rejected inside its job, before its supervisor started.
+    """
     try:
         yield
     except UserError as error:
@@ -162,7 +173,7 @@ def refusals_kept(root: Path | None) -> Iterator[None]:
 
 
 def time_left_s(job: Job | None) -> float:
-    """Until the job's time limit, as that is now; infinite where there is none, or Slurm does not say."""
+    """Return the seconds until the job's current time limit, or infinity if it is unset or unknown."""
     with suppress(UserError):
         if (job := job and find_job(job.job_id)) and job.ends_at:
             return job.ends_at - time.time()
@@ -170,6 +181,6 @@ def time_left_s(job: Job | None) -> float:
 
 
 def requeue(job: Job) -> None:
-    """Put this process's own job back into the queue, for which Slurm ends it. Raises UserError."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # scontrol inherits that, and so lives to answer
+    """Requeue this process's own Slurm job, which makes Slurm terminate it. Raises UserError."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # scontrol inherits this, so it survives to reply.
     commands.ask(["scontrol", "requeue", job.job_id])

@@ -1,11 +1,11 @@
-"""The real driver: one asyncio loop, one inbox, the wall clock.
+"""The asyncio event loop that drives the controller in wall-clock time.
 
     event -> controller.handle -> record -> dispatch -> ports -> (later) event
 
-Ports run as tasks of the same loop and report through `emit`; events are handled one after another, in the order of
-emission, each to the end. What the simulator's driver does with a heap of future events is here left to the world.
-However a run ends, what was decided is recorded, and the record replays: a controller that broke is asked no more.
-There is no branch on which world it is: `libra.core.ports.dispatch` carries out the actions in both.
+Ports (the engines, trainer and other components) run as tasks on the same loop and report through `emit`.
+Events are handled to completion, in order. Unlike the simulator, this driver needs no heap of future events,
+but both execute actions through `libra.core.ports.dispatch`. However a run ends, its decisions are recorded
+and replayable, because a controller that has raised is never called again.
 """
 
 import asyncio
@@ -23,17 +23,21 @@ from libra.core.ports import Ports, dispatch
 from libra.core.step import Step
 
 STALL_CHECK_S: Final = 5.0
-"""How often a run without events is looked at: it may be stuck, or past its time limit."""
+"""The interval at which a run without events is checked for a stall or an expired time limit."""
 CANCEL_S: Final = 60.0
-"""How long a run that has ended waits for its cancelled tasks. A user's tool may ignore its cancellation."""
+"""The shutdown timeout for cancelled tasks, since a user's tool may ignore cancellation."""
 _FROM_EPISODES: Final = (ev.ToolReturned, ev.TrajectoryFinished, ev.TrajectoryScored)
 _BURST_EVENTS: Final = 8
-"""New events handled before other tasks get a turn, so that a batch's arrivals do not hold up a call to an engine.
-The others wait for one turn only, so a busy loop cannot starve the inbox."""
+"""The number of new events handled before yielding, so that a batch's arrivals do not delay engine calls. The
+rest wait only one loop iteration, so a busy loop cannot starve the inbox.
+"""
 
 
 class ExecutorDriver:
-    """One run. `record` is called with every step, `on_step` after its actions were carried out."""
+    """The event loop that feeds one run's events to the controller and dispatches its actions.
+
+    Each controller step is passed to `record` before its actions are dispatched, and to `on_step` after.
+    """
 
     def __init__(
         self,
@@ -53,32 +57,32 @@ class ExecutorDriver:
         self._awaited: list[asyncio.Task[None]] = []
         self._end_reason: EndReason | None = None
         self._error: BaseException | None = None
-        self._deciding = False  # left true where the controller raised
+        self._deciding = False  # Stays true if the controller raises.
         self._over = False
 
     @property
     def controller(self) -> Controller:
-        """What decides, for status lines."""
+        """The run's controller, exposed for status lines."""
         return self._controller
 
     def emit(self, event: ev.Event) -> None:
-        """Queue an event. Only from the loop's own thread; never blocks."""
+        """Queue an event without blocking. Call this only from the event loop's thread."""
         self._inbox.append(event)
         self._wake.set()
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Run a port's task. An exception that it lets out ends the run: a port that broke has told nobody."""
+        """Start a background task. An uncaught exception in it fails the run, as nothing else reports it."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
         if (
             self._over
-        ):  # an engine that is still being stopped has ended a turn: nobody waits for what follows
+        ):  # An engine that is still stopping has finished a turn, but nothing needs the follow-up work.
             task.cancel()
         return task
 
     def spawn_awaited(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """`spawn`, of work whose event belongs in the record: a run that is done waits for it."""
+        """Start a background task that a finished run waits for, so that its event is recorded."""
         self._awaited = [*(task for task in self._awaited if not task.done()), self.spawn(work, name)]
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
@@ -87,19 +91,19 @@ class ExecutorDriver:
             self.fail(task.exception())
 
     def fail(self, error: BaseException | None) -> None:
-        """End the run for an error that no event stands for; `run` raises the first one."""
+        """End the run with an error that has no corresponding event. `run` raises the first such error."""
         if self._error is None:
             self._error = error
         self.stop(EndReason.FAILED)
 
     def stop(self, reason: EndReason) -> None:
-        """End the run at the next chance."""
+        """End the run as soon as possible."""
         if self._end_reason is None:
             self._end_reason = reason
         self._wake.set()
 
     async def caught_up(self) -> None:
-        """Returns when the events that are queued now have been handled."""
+        """Wait until the currently queued events have been handled."""
         last = self._inbox[-1] if self._inbox else None
         while any(event is last for event in self._inbox):
             await asyncio.sleep(0)
@@ -112,26 +116,30 @@ class ExecutorDriver:
         max_run_s: float = float("inf"),
         wind_down: Callable[[EndReason, BaseException | None], Awaitable[None]] | None = None,
     ) -> EndReason:
-        """Run to the end and return why it ended. Raises what made it fail. begins: the first event.
+        """Handle events until the run ends, and return the reason, or raise the error that failed it.
 
-        wind_down: gets the reason and the error after the last event, before the ports' tasks are cancelled.
+        Args:
+            begins: The first event.
+            wind_down: Called with the reason and error after the last event, before background tasks are
+                cancelled.
         """
         self._inbox.appendleft(begins)
         asked_again = (
-            False  # a poll, or a while without events, has led to nothing: policies may wait for either
+            # Whether a metrics poll or an idle period has produced no events. Policies may wait for either.
+            False
         )
         try:
             while self._end_reason is None:
                 try:
                     asked_again = self._handle_burst(ports) or asked_again
-                except Exception as error:  # of a policy or a port: the record ends here, in order
+                except Exception as error:  # A policy or port failed. End the record cleanly here.
                     self.fail(error)
                 self._check_end(max_run_s, asked_again)
                 if self._end_reason is None and not self._inbox:
                     asked_again = not await self._wait(max_run_s)
                 else:
                     asked_again = False
-                    await asyncio.sleep(0)  # ports and signals get their turn, also where events beget events
+                    await asyncio.sleep(0)  # Yield to ports and signal handlers even if events keep coming.
             try:
                 self._finish(self._end_reason)
             except Exception as error:  # A policy may fail on the last event too.
@@ -146,7 +154,10 @@ class ExecutorDriver:
         return self._end_reason
 
     async def run_aside(self, work: Coroutine[Any, Any, None]) -> EndReason | None:
-        """Run `work` before or after `run`. `stop` cancels it and its reason is returned; `fail` makes this raise."""
+        """Run `work` before or after the main loop, and return the stop reason if `stop` cancels it.
+
+        If `fail` is called, raise its error.
+        """
         if self._over:
             self._end_reason = None
         task = asyncio.create_task(work)
@@ -163,17 +174,17 @@ class ExecutorDriver:
         return self._end_reason if task.cancelled() else task.result()
 
     async def _wait(self, max_run_s: float) -> bool:
-        """Whether something came, and not only time passed."""
+        """Wait for an event or stop request, and return False on timeout."""
         self._wake.clear()
         with contextlib.suppress(TimeoutError):
             left_s = max(0.0, max_run_s - self._clock.now_s())
-            # Not `wait_for`, which before Python 3.12 loses a cancellation that comes together with an event.
+            # Before Python 3.12, `wait_for` loses a cancellation that coincides with an event.
             async with asyncio.timeout(min(STALL_CHECK_S, left_s)):
                 await self._wake.wait()
         return self._wake.is_set()
 
     def _handle_burst(self, ports: Ports) -> bool:
-        """Handle the first of what is there now; whether a poll was the last of it."""
+        """Handle a bounded batch of queued events, and return whether the last was a metrics poll."""
         event: ev.Event | None = None
         count = min(len(self._inbox), self._num_deferred + _BURST_EVENTS)
         self._num_deferred = len(self._inbox) - count
@@ -183,7 +194,7 @@ class ExecutorDriver:
                 break
             event = self._inbox.popleft()
             if isinstance(event, _FROM_EPISODES) and event.trajectory_id not in live:
-                continue  # It was dropped while this event waited.
+                continue  # The trajectory was dropped while this event was queued.
             step = self._handle(event)
             for action_id, action in enumerate(step.actions, step.first_action_id):
                 dispatch(ports, ActionId(action_id), action)
@@ -214,7 +225,7 @@ class ExecutorDriver:
         self._end_reason = reason
 
     def _finish(self, reason: EndReason) -> None:
-        """Record the end; a controller that broke has none, its state is that of half an event."""
+        """Handle and record `RunEnding`, unless the controller raised and left its state half updated."""
         if not self._deciding:
             self._on_step(self._handle(ev.RunEnding(reason)))
 

@@ -1,8 +1,8 @@
-"""A run that only gives up: prompts without end would be fetched, refused and dropped for ever.
+"""Detects a run that keeps dropping trajectories without making progress.
 
-A dataset is gone through again and again, so such a run never runs dry. What it meets, such as prompts that no engine
-takes, is a mistake that a person has to fix. Failed environments are left to the recovery policy's rate,
-and skips and requeues to `libra.core._progress`.
+The dataset repeats, so such a run would never end. The user must fix the cause, such as prompts that no
+engine accepts. Environment failures are left to the recovery policy's rate limit, and skips and requeues to
+`libra.core._progress`.
 """
 
 from collections import Counter
@@ -17,15 +17,19 @@ from libra.core.step import Step
 _JUDGED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
 _FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.COLLECTION_TIMEOUT, DropReason.PROMPT_TOO_LONG)
 _LIMITS_WITHOUT_A_STEP: Final = 4
-"""Short trajectories may keep finishing while no group survives."""
+"""The number of drops allowed between train steps, as a multiple of the limit on consecutive drops. This
+second limit is needed because short trajectories may keep finishing while no whole group survives.
+"""
 
 
 class GivingUp:
-    """Counts the drops since a trajectory last finished, and those for a fault since the last train step.
+    """A watchdog that detects when too many trajectories are dropped without progress.
+
+    It counts drops since a trajectory last finished, and drops caused by faults since the last train step.
 
     Args:
-        limit: The number of drops without a finished trajectory that ends the run.
-        engine_error: Returns an engine's error in the last turn that has failed.
+        limit: The number of consecutive drops that ends the run.
+        engine_error: Returns the engine error of the last failed turn.
     """
 
     def __init__(self, limit: int, engine_error: Callable[[], str] = str) -> None:
@@ -34,7 +38,7 @@ class GivingUp:
         self._since_step: Counter[tuple[DropReason, str]] = Counter()
 
     def on_step(self, step: Step) -> str:
-        """Why the run should end, empty while it need not."""
+        """Count a controller step's drops, and return why the run should be aborted, or ""."""
         if isinstance(step.event, ev.TrajectoryFinished):
             self._since_finish.clear()
         elif isinstance(step.event, ev.TrainStepFinished):
@@ -59,7 +63,11 @@ class GivingUp:
 
 
 def nothing_trained(drops: Counter[str]) -> str:
-    """Of a run whose supply ended before the first train step. drops: trajectories given up, by reason."""
+    """Return the error message for a run whose prompts ran out before the first train step.
+
+    Args:
+        drops: Dropped trajectories by reason.
+    """
     if not drops:
         return (
             "no train step was made: there were no prompts; see workload.environment and workload.max_prompts"

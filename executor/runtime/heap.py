@@ -1,7 +1,7 @@
-"""Returns the C heap's free pages to the system.
+"""Returns the C heap's free pages to the operating system.
 
-The buffers of thousands of open streams fragment the heap, and glibc by itself releases only its top. A driver's
-resident memory would then grow with every step, although the memory in use does not.
+The buffers of thousands of open streams fragment the heap, and glibc only trims its top automatically. The
+driver's resident memory would otherwise grow with every step, even though the memory in use does not.
 """
 
 import ctypes
@@ -11,6 +11,6 @@ _MALLOC_TRIM: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 
 def release_free_pages() -> None:
-    """Takes about a millisecond. Does nothing without glibc."""
+    """Return free heap pages to the OS, which takes about a millisecond. A no-op without glibc."""
     if _MALLOC_TRIM is not None:
         _MALLOC_TRIM(ctypes.c_size_t(0))

@@ -1,15 +1,15 @@
 """Shares replica load between routers in several processes, through files in one directory.
 
-    rank_<R>.json    what the process of rank R has on each replica; nobody else writes it
-    rank_<R>.lock    held while that process lives
+    rank_<R>.json    rank R's load on each replica, written only by that process
+    rank_<R>.lock    locked while that process runs
 
-Files are replaced atomically by a separate thread, so no decision waits for I/O. A second process of the same rank is
-rejected. A peer's load expires when its file has not changed for the time to live, or the file server hangs that
-long. An unreadable file is reported once and left in place, and its previous content holds until it expires.
+A separate thread replaces files atomically, so routing never waits for I/O. A second process with the same
+rank is rejected. A peer's load expires if its file is unchanged, or the file server hangs, for the TTL. An
+unreadable file is reported once and left in place, and its previous content counts until it expires.
 
-Expiry uses the reader's monotonic clock. Only a file seen for the first time is judged by its mtime, against that of
-our own file. A jump of the server's clock can therefore hide a peer for one heartbeat or keep a dead one for one time
-to live. `updated_s` is informational.
+Expiry uses the reader's monotonic clock. Only a newly seen file is aged by its mtime, relative to our own
+file's. A jump in the server's clock can therefore hide a peer for one heartbeat, or keep a dead peer for one
+TTL. `updated_s` is informational.
 """
 
 import asyncio
@@ -43,19 +43,28 @@ from libra.system.locks import take_lock
 VERSION: Final = 1
 _NAME: Final = re.compile(r"rank_(0|[1-9][0-9]*)\.json")
 MAX_BYTES: Final = 1_000_000
-"""Of a file: room for ten thousand replicas."""
+"""The maximum size of a load file, enough for ten thousand replicas."""
 MAX_COUNT: Final = 100_000
-"""Of one process on one replica. An engine runs some hundreds at a time; an index of loads has a level for each."""
+"""The maximum load that a process may report per replica. An engine runs a few hundred requests at once, and
+the load index has one level per count.
+"""
 _CLOSE_S: Final = 2.0
-"""How long the end of a run waits for a file server that does not answer; then the file is left to expire."""
+"""The shutdown timeout for an unresponsive file server, after which the file is left to expire."""
 
 Counts: TypeAlias = dict[ReplicaId, tuple[int, int]]
-"""Resident trajectories and turns in flight by replica; a replica without either is not in it."""
+"""For each replica, the number of trajectories assigned to it and of turns in flight. Replicas with neither
+are omitted.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What a file says. `beat` rises with each writing of the same `writer`, one life of one process."""
+    """The parsed content of a router's load file.
+
+    Attributes:
+        writer: A unique ID of the writing process instance.
+        beat: A counter that increases with each write.
+    """
 
     writer: str
     beat: int
@@ -70,18 +79,23 @@ class _Seen:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """peers: sums over the others that live, None where they were not asked. news: lines for a person."""
+    """The result of one load exchange with other routers.
+
+    Attributes:
+        peers: The total load of all unexpired peers, or None if not read.
+        news: Messages for the user.
+    """
 
     peers: Counts | None
     news: tuple[str, ...]
 
 
 class UnusableError(Exception):
-    """What is wrong with a file."""
+    """Raised when a peer's load file is damaged or has an unsupported version."""
 
 
 class LoadFiles:
-    """This process's file and its sight of the others'. For any thread; one operation at a time."""
+    """A thread-safe writer of this router's load file and reader of its peers' files."""
 
     def __init__(self, folder: Path, rank: int, *, ttl_s: float, clock: SystemClock) -> None:
         self.ttl_s = ttl_s
@@ -99,7 +113,7 @@ class LoadFiles:
         self.num_unusable = 0
 
     def exchange(self, counts: Counts, *, read: bool) -> Reading:
-        """Write the own load and, if asked to, read the others'. A failing disk is news, no error."""
+        """Write this router's load and, if `read`, read its peers'. Disk errors are returned as messages."""
         with self._lock:
             news: list[str] = []
             if self._closed:
@@ -113,7 +127,7 @@ class LoadFiles:
             return Reading(peers, tuple(news))
 
     def close(self) -> None:
-        """Take the file away; nothing is written any more. Harmless a second time."""
+        """Delete this router's load file and stop writing it. Safe to call twice."""
         free = self._lock.acquire(timeout=_CLOSE_S)
         self._closed = True
         if free:
@@ -121,7 +135,7 @@ class LoadFiles:
             self._lock.release()
 
     def remove(self) -> None:
-        """Remove what this rank has written, also in an earlier life."""
+        """Delete this rank's load files, including those left by an earlier process."""
         for path in (self._path, self._partial):
             with suppress(OSError):
                 path.unlink()
@@ -166,7 +180,7 @@ class LoadFiles:
         try:
             content, mtime_ns = _content(self._folder / name)
             told = parse(content, int(name.removeprefix("rank_").removesuffix(".json")))
-        except FileNotFoundError:  # its writer has just ended
+        except FileNotFoundError:  # Its writer has just exited.
             self._seen.pop(name, None)
             return
         except (OSError, UnusableError) as error:
@@ -189,7 +203,7 @@ class LoadFiles:
 
 
 def parse(content: bytes, rank: int) -> Told:
-    """A file of the process of this rank. Raises UnusableError."""
+    """Parse and validate the load file of `rank`. Raises UnusableError."""
     try:
         fields: Any = json.loads(content)
     except (ValueError, RecursionError) as error:
@@ -221,7 +235,10 @@ _NO_FILE: Final = "is damaged (no file, or too long)"
 
 
 def _without_waiting(path: str, flags: int) -> int:
-    """Opener for `open`. It refuses directories itself, since `open` would leave their descriptor behind."""
+    """Open a regular file without blocking, as an `opener` for `open`.
+
+    Directories are rejected here, because `open` would leak their descriptor.
+    """
     descriptor = os.open(path, flags | os.O_NONBLOCK)
     if stat.S_ISREG(os.fstat(descriptor).st_mode):
         return descriptor
@@ -230,7 +247,7 @@ def _without_waiting(path: str, flags: int) -> int:
 
 
 def _content(path: Path) -> tuple[bytes, int]:
-    """And mtime in ns, of the same file. Never waits for a writer, as a pipe of that name would have it."""
+    """Return a file's content and mtime in ns from one open, without blocking on a named pipe."""
     with open(path, "rb", opener=_without_waiting) as file:
         known = os.fstat(file.fileno())
         if known.st_size > MAX_BYTES:
@@ -240,7 +257,7 @@ def _content(path: Path) -> tuple[bytes, int]:
 
 @contextmanager
 def open_load_files(folder: Path, rank: int, ttl_s: float) -> Iterator[LoadFiles]:
-    """The place of a process among those that share their load. Raises UserError."""
+    """Lock `rank` in the shared load directory and yield its `LoadFiles`. Raises UserError."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         lock = take_lock(folder / f"rank_{rank}.lock")
@@ -265,14 +282,14 @@ def open_load_files(folder: Path, rank: int, ttl_s: float) -> Iterator[LoadFiles
 
 
 LOOK_S: Final = 1.0
-"""Between two looks at the own load; one that has changed is written, so at most one writing a second."""
+"""The interval between checks of this router's load for changes, which limits writes to one per second."""
 
 Aside: TypeAlias = Callable[[Callable[[], Reading]], Awaitable[Reading]]
-"""Runs a function where it keeps nobody waiting, such as `asyncio.to_thread`."""
+"""A callable that runs a function off the event loop, such as `asyncio.to_thread`."""
 
 
 class SharedLoad:
-    """The task that exchanges load with other routers. Memory: counts by replica."""
+    """A background task that exchanges load with other routers, keeping only per-replica counts."""
 
     def __init__(
         self,
@@ -289,7 +306,7 @@ class SharedLoad:
         self._told: Counts = {}
 
     async def run(self) -> None:
-        """Until it is cancelled: write and read at each heartbeat, and write when the own load has changed."""
+        """Exchange load on every heartbeat, and also write it whenever it changes, until cancelled."""
         now_s = asyncio.get_running_loop().time
         due_s = now_s()
         written: Counts | None = None
@@ -333,13 +350,13 @@ class SharedLoad:
 
 
 def settings_of(resolved: Resolved) -> SharedLoadSettings | None:
-    """Of the router that was chosen; None where it shares nothing. Raises UserError."""
+    """Return the router's load-sharing settings, or None if sharing is off. Raises UserError."""
     return shared_load_settings(resolved.policies["routing"].config)
 
 
 @contextmanager
 def load_files_of(resolved: Resolved, folder: RunFolder, rank: int) -> Iterator[LoadFiles | None]:
-    """This process's place in the directory that its router names; None where it names none. Raises UserError."""
+    """Yield this rank's `LoadFiles`, or None if the router does not share load. Raises UserError."""
     settings = settings_of(resolved)
     if settings is None:
         yield None

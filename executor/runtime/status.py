@@ -1,6 +1,7 @@
-"""What a person sees while it runs: a line on learning for each train step, and a line on queues and engines.
+"""Console output of a run: a metrics line per train step, and a status line on queues and engines.
 
-A terminal rewrites the second in place. Elsewhere it appears only after a silence, and in `status`.
+On a terminal, the status line is rewritten in place. Otherwise it appears only after a period without output,
+and in `status`.
 """
 
 import dataclasses
@@ -24,16 +25,21 @@ from libra.record.derived._learning import describe_step, duration, is_cut_off
 
 _PERIOD_S: Final = 1.0
 _PACED_STEPS: Final = 20
-"""The time left is estimated from this many recent steps."""
+"""The number of recent steps used to estimate the remaining time."""
 
 
 class Status:
-    """Prints to `out` (stderr by default). `total_steps`: of the run.
+    """A printer of a run's progress and warnings, to stderr by default.
 
-    on_trouble: hears what is given to `say`, and on_line every line that stays.
-    left_out_nodes: returns the names of the nodes that run no containers at present.
-    first_turn_s: when the first turn was submitted.
-    has_reference: KL is measured. has_fixed_lengths: answers end at their limit on purpose.
+    Args:
+        has_reference: Whether KL is measured.
+        has_fixed_lengths: Whether responses are meant to hit their length limit.
+
+    Attributes:
+        on_trouble: Called with each message passed to `say`.
+        on_line: Called with every permanent line.
+        left_out_nodes: Returns the nodes currently excluded from running containers.
+        first_turn_s: When the first turn was submitted.
     """
 
     def __init__(
@@ -64,7 +70,7 @@ class Status:
         self._window_s = 10.0
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Update the counters and the terminal's status line after a controller step."""
         event = step.event
         if self.first_turn_s is None and any(isinstance(action, SubmitTurn) for action in step.actions):
             self.first_turn_s = step.now_s
@@ -79,8 +85,9 @@ class Status:
             self._rewrite(self.line(step.now_s))
 
     def on_train_step(self, log: StepLog, row: Mapping[str, Any] | None = None) -> None:
-        """A train step is done. row: as `steps.jsonl` has it."""
-        if self._view.trainer.colocated:  # no tokens come during a step, so the rate is that of a whole cycle
+        """Print a finished train step's metrics and warnings. `row` is its row of `steps.jsonl`."""
+        # No tokens arrive during a colocated train step, so average over a whole cycle.
+        if self._view.trainer.colocated:
             self._window_s = max(1e-9, log.finished_s - (self._last.finished_s if self._last else 0.0))
         self._last = log
         self._step_ends_s.append(log.finished_s)
@@ -95,7 +102,7 @@ class Status:
             if self._num_cut_off in (1, 10, 100, 1000):
                 count = f" ({self._num_cut_off:,} such steps so far)" * (self._num_cut_off > 1)
                 self.show(f"warning: every answer of step {log.version} was cut off{count}; {CUT_OFF_REMEDY}")
-            if log.endings.keys() <= {Ending.TOKENS}:  # That says it all.
+            if log.endings.keys() <= {Ending.TOKENS}:  # The warning about cut-off responses covers this.
                 return
         if warning := limits_warning(log.endings):
             self._num_at_limits += 1
@@ -103,7 +110,10 @@ class Status:
                 self.show(f"warning: step {log.version}: {warning}")
 
     def _step_s(self) -> float:
-        """Return the recent time between steps. The first step also fills the pipeline, so it counts only alone."""
+        """Return the mean recent step time.
+
+        The first step also fills the pipeline, so it counts only if it is the only step.
+        """
         ends = self._step_ends_s
         return (ends[-1] - ends[0]) / (len(ends) - 1) if len(ends) > 1 else ends[0]
 
@@ -114,26 +124,26 @@ class Status:
         return f"{duration(num_left * step_s - min(step_s, now_s - self._last.finished_s))} left"
 
     def say(self, text: str) -> None:
-        """Something went wrong: a line that stays."""
+        """Print a warning or error as a permanent line, and notify `on_trouble`."""
         self.on_trouble(text)
         self.show(text)
 
     def show(self, text: str) -> None:
-        """Print a line that stays."""
+        """Print a permanent line, which the status line will not overwrite."""
         self.on_line(text)
         self._clear()
         print(text, file=self._out, flush=True)
         _progress.printed()
 
     def line(self, now_s: float) -> str:
-        """The status as of `now_s`."""
+        """Return the status line: step, reward, throughput, queue lengths and engine loads."""
         view, last = self._view, self._last
         self._window = [(t, n) for t, n in self._window if t > now_s - self._window_s]
         span = min(max(now_s, 1e-9), self._window_s)
         rate = sum(n for _, n in self._window) / span
         version = max(
             view.trainer.version, last.version if last else 0
-        )  # the view hears of it a moment later
+        )  # The view is updated slightly later.
         step = f"step {version}/{self._total_steps}"
         learnt = f" | reward {last.reward_mean:.3f}" if last else ""
         learnt += f" | {left}" if (left := self._time_left(now_s)) else ""
@@ -144,13 +154,13 @@ class Status:
         loads = " ".join(
             f"{r.replica_id}:{r.num_turns}{'' if r.status == 'ready' else '(' + r.status + ')'}"
             for r in view.replicas.values()
-            if r.wanted or r.status not in GONE  # those that a plan has done away with are of no interest
+            if r.wanted or r.status not in GONE  # Omit replicas that a plan has removed.
         )
         nodes = f" | nodes left out: {names}" if (names := ", ".join(self.left_out_nodes())) else ""
         return f"{now_s:7.1f} s | {step}{learnt} | {rate:,.0f} tokens/s | {places}{nodes} | engines {loads}"
 
     def waiting_for(self) -> str:
-        """Name what the next train step is waiting for."""
+        """Return a description of what the run is waiting for."""
         trainer = self._view.trainer
         if trainer.stepping and self._last is not None and self._last.version > trainer.version:
             return f"the checkpoint of step {self._last.version}"
@@ -163,7 +173,7 @@ class Status:
         return f"the rollouts of step {trainer.version + 1}"
 
     def close(self) -> None:
-        """Leave the terminal clean."""
+        """Erase the status line from the terminal."""
         self.is_closed = True
         self._clear()
 

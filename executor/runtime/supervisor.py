@@ -1,17 +1,17 @@
-"""Attempt after attempt at one run, in one process: what follows a failure, a signal, or a request to stop.
+"""Runs successive attempts at a training run in one process, handling failures and stop requests.
 
-    what happens                     what follows
-    an engine or its node is lost    nothing here: policies place its turns anew and restart it
-    a trainer rank is lost           another attempt from the last checkpoint, `max_trainer_restarts` times in a row
-    the trainer runs out of memory   another attempt with the leanest plan; if that ran out too, the run fails
-    nodes are lost, and no spare     the run is cut off, which asks for another allocation
-    the disk is full                 the run fails, and its newest checkpoint is whole
-    SIGUSR1 (the time limit nears)   the train step under way ends, a checkpoint is written, the run is cut off
-    `executor.max_run_s`             the same, without asking for another allocation
-    `executor stop`                  the same, and the run is stopped
-    SIGINT, SIGTERM, `stop --now`    the record is closed, the run is stopped; a second signal waits for nothing
+    Event                           Response
+    An engine or its node is lost   None here. Policies reroute its turns and restart it.
+    A trainer rank is lost          Retry from the last checkpoint, up to `max_trainer_restarts` in a row.
+    The trainer runs out of memory  Retry with the leanest memory plan. Fail if that runs out too.
+    Nodes are lost, with no spare   Exit as cut off, and request another allocation.
+    The disk is full                Fail, leaving the newest checkpoint intact.
+    SIGUSR1 (time limit is near)    Finish the train step, checkpoint, and exit as cut off.
+    `executor.max_run_s`            The same, without requesting another allocation.
+    `executor stop`                 The same, but exit as stopped.
+    SIGINT, SIGTERM, `stop --now`   Close the record and stop. A second signal skips all waiting.
 
-An attempt restarts the engines too: they serve weights that are newer than the checkpoint, and so no longer exist.
+A retry restarts the engines too, because their weights are newer than the checkpoint and have been discarded.
 """
 
 import asyncio
@@ -39,13 +39,15 @@ from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
 
 Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]
-"""`executor.runtime.attempt.execute` with all but `on_world` filled in."""
+"""`executor.runtime.attempt.execute` with every argument bound except `on_world`."""
 
 BEAT_S: Final = 2.0
 _REQUEUE_S: Final = 60.0
-"""Kept of an allocation to close the record, stop all programs and requeue."""
+"""The allocation time reserved for closing the record, stopping all processes and requeuing."""
 _LEAST_REQUEUE_S: Final = 15.0
-"""A short job's margin is below two minutes. Half of it is kept, but at least this."""
+"""The minimum time reserved for requeuing. If a short job's checkpoint margin is under two minutes, half of
+the margin is reserved, but never less than this.
+"""
 _STALLED: Final = (
     "nothing is in flight and no policy schedules the remaining work; are all engines lost? See the logs"
 )
@@ -54,8 +56,14 @@ _PHASES: Final[dict[Exit, Phase]] = {Exit.DONE: "done", Exit.STOPPED: "stopped",
 
 @dataclass(frozen=True)
 class Ending:
-    """why: for a person, empty where all is done. outcome: of the last attempt, None where that did not begin.
-    wants_allocation: it would go on in a new one. error: `why` with its parts, where it has any."""
+    """A run's exit status and the explanation for it.
+
+    Attributes:
+        why: A message for the user, empty on success.
+        outcome: The last attempt's result, or None if it never started.
+        wants_allocation: Whether the run could resume in a new allocation.
+        error: The structured form of `why`, if any.
+    """
 
     status: Exit
     why: str = ""
@@ -65,7 +73,7 @@ class Ending:
 
 
 def ending_of(outcome: Outcome) -> Ending:
-    """What an attempt's end means by itself. Raises its error where that is a defect of the program."""
+    """Map an attempt's outcome to an exit status, re-raising errors that indicate a bug in Libra."""
     error = outcome.error
     if isinstance(error, InvariantViolation):
         return Ending(Exit.FAILED, str(breach(error)), outcome)
@@ -73,7 +81,7 @@ def ending_of(outcome: Outcome) -> Ending:
         raise error
     if (
         outcome.reason is EndReason.INTERRUPTED
-    ):  # Slurm signals all steps at once, so they may have failed meanwhile
+    ):  # Slurm signals all job steps at once, so an error may just be a result of the interrupt.
         return Ending(Exit.STOPPED, f"interrupted; {GOES_ON}", outcome)
     if isinstance(error, UserError):
         return Ending(Exit.FAILED, str(error), outcome, error=error)
@@ -85,9 +93,12 @@ def ending_of(outcome: Outcome) -> Ending:
 
 
 class Supervisor:
-    """See the module. root: the run's folder. began_at: when `num_gpus` GPUs became this run's, in epoch seconds.
+    """Restarts a training run after recoverable failures, handles signals and writes its heartbeat.
 
-    time_left_s: of the allocation; may block.
+    Args:
+        root: The run folder.
+        began_at: The Unix time at which the `num_gpus` GPUs were allocated.
+        time_left_s: Returns the allocation's remaining time, and may block.
     """
 
     def __init__(
@@ -116,7 +127,7 @@ class Supervisor:
         self._furthest_step = self._num_restarts = 0
 
     def report(self, trouble: str) -> None:
-        """Say it, and keep it for `status`; not when all is being ended anyway."""
+        """Print a problem and record it for `status`, unless the run is being interrupted."""
         if not self._interrupted:
             self._say(trouble)
             self._keep(trouble)
@@ -128,18 +139,20 @@ class Supervisor:
         state: RunState,
         save_memory: Callable[[], str] | None = None,
     ) -> Ending:
-        """Make attempts until nothing more can be done in this process. The caller holds the folder's lock.
+        """Run attempts until the run finishes, is stopped or cannot be retried in this process.
+
+        The caller must have locked the run folder.
 
         Args:
-            save_memory: Gives later attempts the leanest memory plan, and returns a line that says so. It raises
-                UserError, with the keys to change, if there is no leaner plan.
+            save_memory: Switches later attempts to the leanest memory plan and returns a message about it. If
+                there is no leaner plan, it raises UserError with the keys to change.
         """
         self.state, self._save_memory = state, save_memory
         with _progress.reporting(self._show, logs=self._root / "logs") as self._reporter:
             return await self._run(attempt, launcher, state)
 
     def _show(self, text: str) -> None:
-        """Print a line of progress, past the status line where there is one."""
+        """Print a progress line without garbling the status line."""
         world = self._world
         (self._say if world is None else world.status.show)(text)
 
@@ -163,7 +176,7 @@ class Supervisor:
         return ending
 
     async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:
-        """One attempt; None where another is to follow."""
+        """Run one attempt, and return the run's exit status, or None to retry."""
         num_alive = len(launcher.nodes)
         ending, error = await self._until_over(attempt)
         outcome = ending.outcome
@@ -179,7 +192,7 @@ class Supervisor:
             return Ending(Exit.CUT_OFF, str(error), outcome, wants_allocation=True)
         if len(launcher.nodes) < num_alive and _may_be_a_node(outcome):
             self.report(ending.why)
-            return None  # bounded, as nodes become fewer
+            return None  # Retries are bounded, because each has fewer nodes.
         if self._save_memory is not None and _ran_out_of_memory(error):
             return self._with_less_memory(ending, self._save_memory)
         if outcome is None or not isinstance(error, TrainerLost) or self._num_restarts >= self._max_restarts:
@@ -189,12 +202,12 @@ class Supervisor:
         return None
 
     def _with_less_memory(self, ending: Ending, save_memory: Callable[[], str]) -> Ending | None:
-        """Prepare an attempt with the leanest plan and return None, or end the run if there is no leaner one."""
+        """Switch to the leanest memory plan and return None to retry, or fail if there is no leaner plan."""
         self.report(ending.why)
         try:
             self.report(save_memory())
         except UserError as error:
-            # `status` should show the keys to change, and not torch's words.
+            # `status` should show the keys to change, not torch's message.
             self.state.first_error = str(error)
             return Ending(Exit.FAILED, str(error), ending.outcome, error=error)
         return None
@@ -229,7 +242,7 @@ class Supervisor:
         if self._launch_s is None:
             self._launch_s, self._start_s = time.time() - self._began_at - world.start_s, world.start_s
 
-    # -- being asked to end -------------------------------------------------------------------------------
+    # Signals and stop requests
 
     def _take_signals(self) -> None:
         loop = asyncio.get_running_loop()
@@ -251,19 +264,19 @@ class Supervisor:
             self._world.save_and_stop(reason)
             self._world.driver.spawn(self._in_time(self._world, reason), "watch of the time limit")
         elif self._asked is None and self._attempt is not None:
-            self._attempt.cancel()  # nothing has been learnt yet
-        if self._asked is not EndReason.INTERRUPTED:  # a person's wish wins over the time limit's requeue
+            self._attempt.cancel()  # Nothing has been trained yet.
+        if self._asked is not EndReason.INTERRUPTED:  # A user's stop overrides the time limit's requeue.
             self._asked = reason
 
     async def _in_time(self, world: RealWorld, reason: EndReason) -> None:
-        """Slurm does not requeue a job that it ends at its limit, so that is not waited for."""
+        """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs."""
         kept_s = min(_REQUEUE_S, max(_LEAST_REQUEUE_S, await asyncio.to_thread(self._time_left_s) / 2))
         while (spare_s := await asyncio.to_thread(self._time_left_s) - kept_s) > 0:
             await asyncio.sleep(min(spare_s, _REQUEUE_S))
         self.report("no time is left for the train step and a checkpoint; raise slurm.checkpoint_margin_s")
         world.driver.stop(reason)
 
-    # -- heartbeat ----------------------------------------------------------------------------------------
+    # Heartbeat
 
     async def _beat(self) -> None:
         while True:
@@ -291,7 +304,7 @@ class Supervisor:
             return
         state.step, state.progress = world.version, world.status.line(world.clock.now_s()).strip()
         state.prediction = world.prediction.lines
-        if state.step > self._furthest_step:  # what went wrong before was survived
+        if state.step > self._furthest_step:  # The run has recovered from any earlier errors.
             self._furthest_step, self._num_restarts, state.first_error = state.step, 0, ""
         first_turn_s = world.status.first_turn_s
         if state.launch_overhead_s is None and first_turn_s is not None and self._launch_s is not None:
@@ -299,7 +312,10 @@ class Supervisor:
             state.first_turn_after_s = state.launch_overhead_s + self._start_s
 
     def _note_waits(self) -> None:
-        """The reporter's thread may not read the controller's state, so it is left a line to print."""
+        """Copy what the run is waiting for into the status and the progress reporter.
+
+        The reporter's thread must not read the controller's state itself.
+        """
         state, world, reporter = self.state, self._world, self._reporter
         if reporter is None:
             return
@@ -318,7 +334,7 @@ class Supervisor:
         self._charged_until = now
         with contextlib.suppress(
             OSError
-        ):  # no reason to end a run; what it cannot do without fails by itself
+        ):  # A failed status write is not fatal. Essential writes raise their own errors.
             self.state.write(self._root)
 
 
@@ -329,11 +345,11 @@ def _disk_full(root: Path, error: OSError) -> str:
 
 
 def _ran_out_of_memory(error: BaseException | None) -> bool:
-    """Return whether the trainer failed to allocate memory. A reward model's or an engine's error does not count."""
+    """Return whether the trainer, as opposed to a reward model or an engine, ran out of memory."""
     is_the_trainers = isinstance(error, TrainerLost) or str(error).startswith("trainer: ")
     return is_the_trainers and says_out_of_memory(str(error))
 
 
 def _may_be_a_node(outcome: Outcome | None) -> bool:
-    """Whether the loss of a node would end an attempt so."""
+    """Return whether a node failure could explain this outcome."""
     return outcome is None or outcome.reason is EndReason.STALLED or isinstance(outcome.error, UserError)

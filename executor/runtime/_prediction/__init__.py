@@ -1,1 +1,1 @@
-"""A run's measured times beside the predicted ones."""
+"""Compares a run's measured times with the cost model's predictions."""

@@ -1,4 +1,4 @@
-"""Names the stages that have become slow: against their prediction, other replicas, or their own first steps."""
+"""Detects pipeline stages that are slower than predicted, than other replicas, or than at first."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -9,17 +9,21 @@ from executor.runtime._prediction.prices import CLOSE, Tolerance
 from executor.runtime._prediction.stages import GENERATION, SYNC, TRAINER, Stage
 
 _STEPS: Final = 3
-"""A stage is named once it was slow in so many steps in a row, which a compilation or one long call is not."""
+"""The consecutive slow steps before a stage is reported, which rules out a compilation or one long call."""
 _LEAST_FIRST, _MOST_FIRST = 2, 10
-"""The first steps of a stage, to which its later ones are compared."""
+"""The minimum and maximum number of early steps that form a stage's baseline."""
 _ABSENT_STEPS: Final = 10
-"""A stage that has not run for so many steps, such as a retired replica, is slow no more."""
+"""The number of steps after which an inactive stage, such as a retired replica, stops counting as slow."""
 _SHARE: Final = 0.1
-"""A delay of less than this share of a step is not worth a line."""
+"""The smallest delay worth reporting, as a fraction of the step time."""
 
 
 class Departures:
-    """current: a sentence for each stage that is slow now, by its name."""
+    """A detector of persistently slow pipeline stages.
+
+    Attributes:
+        current: A description of each slow stage, by name.
+    """
 
     def __init__(self) -> None:
         self.current: dict[str, str] = {}
@@ -28,8 +32,9 @@ class Departures:
         self._num_absent: dict[str, int] = {}
 
     def update(self, stages: Mapping[str, Stage], step_s: float) -> None:
-        """Take in the stages of a step that took `step_s`."""
-        stages = {name: stage for name, stage in stages.items() if stage.work}  # A skipped batch may be free.
+        """Update the set of slow stages from a train step that took `step_s`."""
+        # A skipped batch may have a predicted time of zero.
+        stages = {name: stage for name, stage in stages.items() if stage.work}
         self._num_absent = {
             name: 0 if name in stages else self._num_absent.get(name, 0) + 1 for name in self.current
         }
@@ -47,7 +52,10 @@ class Departures:
                 self.current.pop(name, None)
 
     def sentences(self, replicas: set[str]) -> dict[str, str]:
-        """Return what to say, by subject. If all of several replicas are slow, none of them is the cause."""
+        """Return a message per slow stage, merging the replicas' messages if all of them are slow.
+
+        In that case, no single replica is the cause.
+        """
         found = {name: f"{name} {reason}" for name, reason in self.current.items()}
         if len(replicas) > 1 and replicas <= found.keys():
             others = {name: text for name, text in found.items() if name not in replicas}

@@ -1,4 +1,4 @@
-"""What the simulator's cost models charge for the work that a run has really done."""
+"""Predicts the duration of a run's actual work with the simulator's cost models."""
 
 import math
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ _MOST_TRAJECTORIES: Final = 2000
 
 
 class Tolerance(NamedTuple):
-    """A stage has left its prediction if it takes `factor` times as long, and `least_s` longer."""
+    """The thresholds for a slow stage: `factor` times the predicted time, and also `least_s` longer."""
 
     factor: float
     least_s: float
@@ -33,12 +33,12 @@ class Tolerance(NamedTuple):
 
 CLOSE: Final = Tolerance(2.0, 0.1)
 ROUGH: Final = Tolerance(10.0, 1.0)
-"""For the built-in costs of a CPU, and for the times of tools and rewards that the job does not give."""
+"""The loose tolerance for built-in CPU costs, and for tool and reward times that the config omits."""
 _UNKNOWN: Final = Tolerance(math.inf, math.inf)
 
 
 class TrainedGroup(NamedTuple):
-    """lengths, rewards: of each of its trajectories."""
+    """A GRPO group's prompt length, and the length and reward of each of its trajectories."""
 
     prompt_tokens: int
     lengths: Sequence[int]
@@ -46,7 +46,10 @@ class TrainedGroup(NamedTuple):
 
 
 class Prices:
-    """Methods raise UserError for what the models cannot price."""
+    """A predictor of the duration of turns, tool calls, train steps and weight syncs.
+
+    Methods raise UserError for work that the cost models do not support.
+    """
 
     def __init__(self, resolved: Resolved) -> None:
         experiment = self._experiment = resolved.experiment
@@ -75,7 +78,8 @@ class Prices:
         tools: dict[str, list[float]] = {}
         rewards: list[float] = []
         while len(rewards) < _MOST_TRAJECTORIES and (chunk := source.next_chunk()) is not None:
-            ends = set((chunk.first_turn[1:] - 1).tolist())  # The last turn's tool is the reward.
+            # The last turn's tool latency is the reward time.
+            ends = set((chunk.first_turn[1:] - 1).tolist())
             for turn, (tool, seconds) in enumerate(
                 zip(chunk.tool.tolist(), chunk.tool_latency_s.tolist(), strict=True)
             ):
@@ -84,20 +88,25 @@ class Prices:
         self.reward_s = fmean(rewards or [0.0])
 
     def tool(self, name: str) -> tuple[float, Tolerance]:
-        """Return the time of a call. A tool that the simulated workload lacks gets the mean of those that it has."""
+        """Return a tool call's predicted time and tolerance.
+
+        A tool missing from the simulated workload gets the mean of the other tools.
+        """
         if name in self._tools_s:
             return self._tools_s[name], self.reward_tolerance
         return fmean(self._tools_s.values() or [0.0]), ROUGH
 
     def turn_s(self, tp: int, turn: ev.TurnFinished | ev.TurnFailed, num_beside: float) -> float:
-        """Return the time of a turn after its queue, and what its prefill delays the others on its replica.
+        """Predict a turn's time without queueing, plus the delay its prefill causes other turns.
 
-        num_beside: the mean number of turns that the replica had meanwhile, this one included.
+        Args:
+            num_beside: The replica's mean number of concurrent turns, including this turn.
         """
         cost, engine = self._replica(tp), self._experiment.heterogeneous_rollout.engine
         context = turn.prompt_tokens + turn.output_tokens // 2
         num_running = max(1, min(round(num_beside), cost.attention_ranks * engine.max_num_seqs))
-        batch = max(1, min(num_running, cost.kv_capacity_tokens // context))  # The others take turns.
+        # Turns that exceed the KV cache run in rotation.
+        batch = max(1, min(num_running, cost.kv_capacity_tokens // context))
         if cost.draft_steps:
             token_s = cost.draft_steps[min(batch, len(cost.draft_steps) - 1)].token_s(batch * context)
         else:
@@ -121,7 +130,11 @@ class Prices:
         streamed: bool,
         last: bool,
     ) -> float:
-        """Return the time of a step, or of a part of a streamed one. num_ranks: those that compute it, 0 for all."""
+        """Predict the time of a train step, or of one part of a streamed step.
+
+        Args:
+            num_ranks: The number of participating ranks, or 0 for all.
+        """
         experiment = self._experiment
         model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
@@ -137,13 +150,13 @@ class Prices:
         return groups_s(cost, computed, num_ranks, shares=shares, streamed=streamed, last=last) + offload_s
 
     def publish_s(self, layout: tuple[int, ...]) -> float:
-        """Return the time in which the trainer makes its weights loadable."""
+        """Predict the time that the trainer takes to publish its weights for the engines."""
         if self._colocation:
             return self._colocation.publish_s()
         return self._sync.publish_s(self._layout.with_numbers(layout).num_gpus)
 
     def load_s(self, tp: int, *, wakes: bool) -> float:
-        """Return the time in which a replica takes new weights, in a pause or as it wakes."""
+        """Predict the time that a replica takes to load new weights, while paused or on waking."""
         if wakes and self._colocation:
             return self._colocation.wake_s(tp)
         return self._sync.load_s(tp, self._layout if self._experiment.cost.sync.mode == "direct" else None)

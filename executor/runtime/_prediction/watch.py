@@ -1,4 +1,7 @@
-"""Shows a run's stages beside their prediction. The driver only collects, and a thread does all the arithmetic."""
+"""Reports the measured and predicted time of each pipeline stage.
+
+The event loop only collects data, and a separate thread does the computation.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -18,23 +21,31 @@ _PERIOD_STEPS: Final = 10
 
 
 class PredictionWatch:
-    """show: gets the lines for the log. lines: the last step's times and what is slow, for `status`."""
+    """A monitor that compares each train step's timings with predictions, in a background thread.
+
+    Args:
+        show: Receives the lines to log.
+
+    Attributes:
+        lines: The last step's timings and slow stages, for `status`.
+    """
 
     def __init__(self, resolved: Resolved, show: Callable[[str], None]) -> None:
         self.lines: list[str] = []
         self._show = show
         self._steps: list[Step] = []
         self._thread = ThreadPoolExecutor(1, "prediction")
-        self._comparison = self._thread.submit(Comparison, resolved)  # while engines and trainer start
+        # Overlaps with engine and trainer startup.
+        self._comparison = self._thread.submit(Comparison, resolved)
         self._last: asyncio.Future[tuple[list[str], list[str]]] | None = None
         self._has_failed = False
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Buffer a controller step for the next comparison."""
         self._steps.append(step)
 
     def on_train_step(self, trained: TrainStep) -> None:
-        """Start comparing the time since the step before."""
+        """Start comparing measured and predicted times for the period since the previous train step."""
         steps, self._steps = self._steps, []
         if not self._has_failed:
             loop = asyncio.get_running_loop()
@@ -44,7 +55,7 @@ class PredictionWatch:
             self._last.add_done_callback(self._tell)
 
     async def close(self) -> None:
-        """Wait for the last step's lines."""
+        """Wait for the last comparison, then shut down the thread."""
         if self._last is not None:
             await asyncio.wait({self._last})
         self._thread.shutdown(wait=False)
@@ -53,7 +64,7 @@ class PredictionWatch:
         news: list[str] = []
         if (error := done.exception()) is None:
             self.lines, news = done.result()
-        elif not self._has_failed:  # The run trains on without.
+        elif not self._has_failed:  # Training continues without predictions.
             self._has_failed = True
             self.lines = news = [f"no prediction: {error if isinstance(error, UserError) else repr(error)}"]
         for line in news:
@@ -61,7 +72,10 @@ class PredictionWatch:
 
 
 class Comparison:
-    """Follows one attempt. Raises UserError for a job that the cost models cannot price."""
+    """A step-by-step comparison of measured and predicted times over one run attempt.
+
+    Raises UserError if the cost models do not support the job.
+    """
 
     def __init__(self, resolved: Resolved) -> None:
         self._timer, self._departures = StageTimer(Prices(resolved)), Departures()
@@ -69,7 +83,7 @@ class Comparison:
         self._named: set[str] = set()
 
     def after(self, steps: Iterable[Step], trained: TrainStep) -> tuple[list[str], list[str]]:
-        """Return the lines that hold now, and those of them that belong in the log."""
+        """Process a train step, and return the current timing report and the lines of it to log."""
         stages = self._timer.stages_of(steps, trained)
         self._departures.update(stages, trained.finished_s - self._ended_s)
         self._num_steps, self._ended_s = self._num_steps + 1, trained.finished_s
@@ -83,7 +97,7 @@ class Comparison:
 
 
 def _times(stages: Sequence[Stage]) -> str:
-    """Return the time that a trajectory or the step has spent in each kind of stage."""
+    """Format the measured and predicted time of each kind of stage, per trajectory or per step."""
     parts: list[str] = []
     for kind in KINDS:
         own = [stage for stage in stages if stage.kind == kind]
@@ -95,7 +109,7 @@ def _times(stages: Sequence[Stage]) -> str:
 
 
 def groups_of(episodes: Sequence[Episode]) -> dict[int, TrainedGroup]:
-    """Return what the price of training on these episodes depends on."""
+    """Return each group's token counts and rewards, from which training time is predicted."""
     members: dict[int, list[Episode]] = {}
     for episode in episodes:
         members.setdefault(episode.group_id, []).append(episode)

@@ -1,1 +1,1 @@
-"""What a run gives its user: held-out evaluation, sample dumps, dashboards and the final model."""
+"""A run's outputs: held-out evaluation, sample dumps, dashboards and the final model."""

@@ -1,7 +1,7 @@
-"""Follows the engines' counters of drafts from step to step, and estimates whether speculation pays.
+"""Tracks draft acceptance in speculative decoding, and estimates the resulting speedup.
 
-The acceptance is measured. The speed-up combines it with the priced steps at the batch sizes that were polled,
-because a run never sees the same rollouts without drafts.
+Acceptance is measured. The speedup also uses predicted engine step times at the polled batch sizes, because a
+run never generates the same rollouts without speculation.
 """
 
 from collections import Counter
@@ -17,7 +17,11 @@ _NOTHING = EngineMetrics(0, 0, 0.0, 0, 0, 0, 0, 0)
 
 
 class AcceptanceWatch:
-    """warn: receives a line whenever speculation has stopped paying, at most once for each tenth that it loses."""
+    """A monitor of the acceptance and estimated speedup of speculative decoding.
+
+    Args:
+        warn: Called when the speedup falls below 1, and again after each further drop of 0.1.
+    """
 
     def __init__(self, experiment: ExperimentConfig, warn: Callable[[str], None]) -> None:
         self._speculation, self._warn = experiment.heterogeneous_rollout.engine.speculation, warn
@@ -31,7 +35,11 @@ class AcceptanceWatch:
         self._warns_below = 1.0
 
     def on_metrics(self, replica_id: int, engine: object, tp: int, now: EngineMetrics) -> None:
-        """Take a poll. engine: tells a restarted replica, whose counters begin again, from the one before."""
+        """Accumulate the change in a replica's draft counters since its last poll.
+
+        Args:
+            engine: Identifies the engine instance, because a restart resets the counters.
+        """
         if not self._speculation.enabled:
             return
         owner, before = self._polled.get(replica_id, (None, _NOTHING))
@@ -50,12 +58,13 @@ class AcceptanceWatch:
         drafts, drafted = now.num_drafts - before.num_drafts, now.drafted_tokens - before.drafted_tokens
         earlier = dict(enumerate(before.accepted_by_position))
         for position, accepted in enumerate(now.accepted_by_position):
-            # vLLM does not count the drafts that reach a position. Between two polls, they have about one length.
+            # vLLM does not count the drafts that reach each position. Drafts between two polls have about
+            # equal length.
             sums["drafted", position] += min(drafts, max(0, drafted - position * drafts))
             sums["accepted", position] += accepted - earlier.get(position, 0)
 
     def take(self, version: int) -> dict[str, Any]:
-        """Return the fields for a row of `steps.jsonl`, which cover the polls since the previous row."""
+        """Return the speculation metrics since the previous call, as fields for `steps.jsonl`."""
         sums, self._sums = self._sums, Counter()
         if sums["steps"] <= 0:
             return {}
@@ -77,7 +86,7 @@ class AcceptanceWatch:
         return row
 
     def summary(self) -> list[str]:
-        """Return a closing line on this attempt's first and last step."""
+        """Return a summary line with the speculation metrics of this attempt's first and last steps."""
         ends = dict(self._rows[:1] + self._rows[-1:])
         parts = [
             f"{row['tokens_per_engine_step']:.2f} tokens per engine step at step {version} (an estimated "

@@ -1,7 +1,7 @@
 """Keeps the weights with the highest evaluation reward, as the Hugging Face folder `checkpoints/best-STEP/`.
 
-The trainer has moved on when an evaluation ends. So each version that may be evaluated is exported when it is
-published, and the result decides whether that folder stays.
+The trainer has newer weights by the time an evaluation ends. Each version that may be evaluated is therefore
+exported when it is published, and kept or deleted once its result is known.
 """
 
 import json
@@ -21,7 +21,12 @@ _EVALUATION: Final = "evaluation.json"
 
 
 class BestModel:
-    """folder: that of the run's checkpoints. curve: of this attempt's evaluations; each has a best of its own."""
+    """Keeps an export of the model with the highest evaluation reward.
+
+    Args:
+        folder: The run's checkpoint folder.
+        curve: The number of the current series of comparable evaluations. Each series has its own best model.
+    """
 
     def __init__(self, folder: Path, trainer: TrainerClient, tokens: ChatTokens, curve: int) -> None:
         self._folder, self._trainer, self._tokens = folder, trainer, tokens
@@ -31,13 +36,13 @@ class BestModel:
         self.close()  # A killed attempt may have left other weights under the same step.
 
     async def offer(self, version: int) -> None:
-        """Export the trainer's weights, which are `version`, unless they are the untrained ones. Raises UserError."""
+        """Export the trainer's current weights as candidate `version`, unless untrained. Raises UserError."""
         if version > 0 and version not in self._offered:
             await self._trainer.publish(version, "final", self._staging)
             self._offered.add(version)
 
     def on_evaluated(self, row: Mapping[str, Any]) -> None:
-        """Keep the weights of this row of `eval.jsonl` if they beat the best so far. Raises OSError."""
+        """Keep the weights evaluated in an `eval.jsonl` row if they beat the best so far. Raises OSError."""
         version, kept = row["version"], self._kept()
         if version in self._offered and all(_beats(row, each) for each in kept.values()):
             written = weights_folder(self._staging, version)
@@ -45,7 +50,7 @@ class BestModel:
             write_template_defaults(written, self._tokens.template_options)
             (written / _EVALUATION).write_text(json.dumps(row) + "\n", encoding="utf-8")
             target = self._folder / f"best-{version:06d}{self._suffix}"
-            if target.exists():  # A resume has made that step again.
+            if target.exists():  # A resumed run has repeated this step.
                 remove_in_background(target)
             written.rename(target)
             self._offered.remove(version)
@@ -56,7 +61,7 @@ class BestModel:
             remove_in_background(weights_folder(self._staging, passed))
 
     def summary(self) -> list[str]:
-        """Return the closing line."""
+        """Return a summary line with the best model's step, reward and path."""
         return [
             f"best model (step {row['version']}, evaluation reward {row['reward_mean']:.3f}"
             + (f", in which {failures}" if (failures := failures_of(row)) else "")
@@ -70,7 +75,7 @@ class BestModel:
             remove_in_background(self._staging)
 
     def _kept(self) -> dict[Path, dict[str, Any]]:
-        """Return this curve's best with its evaluation. A user's copy, such as `best-000010.bak`, is not one."""
+        """Return the current best model's path and evaluation, ignoring copies like `best-000010.bak`."""
         return {
             path: row
             for path in self._folder.glob("best-*")
@@ -80,9 +85,10 @@ class BestModel:
 
 
 def _beats(row: Mapping[str, Any], best: Mapping[str, Any]) -> bool:
-    """Compare two evaluations, with the failed episodes of both at the newer one's `unsolved_reward`.
+    """Return whether evaluation `row` beats `best`, scoring all failures at `row`'s `unsolved_reward`.
 
-    The older one may have valued them higher, before a lower reward was known. Versions up to 0.7 left them out.
+    `best` may have scored its failed episodes higher, before a lower reward was seen. Releases up to 0.7
+    omitted them.
     """
     mean, num_failed = best["reward_mean"], best.get("num_failed", 0)
     if num_failed:

@@ -1,4 +1,4 @@
-"""Warns of a reward function that gives all completions of a prompt the same score, and so teaches nothing."""
+"""Detects reward functions that score all completions of a prompt equally, giving no learning signal."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ _ENOUGH_GROUPS: Final = 16
 
 
 class ConstantRewards:
-    """Follows each function until it has varied within a group, or was reported."""
+    """A detector of reward functions that never vary within a group. Each is reported at most once."""
 
     def __init__(self, rewards: WeightedRewards | None) -> None:
         self._watched = rewards.weighted if rewards else []
@@ -19,7 +19,11 @@ class ConstantRewards:
         self._num_groups: Counter[str] = Counter()
 
     def warnings(self, episodes: Sequence[Episode], *, is_last: bool) -> list[str]:
-        """Take a step's episodes, and return lines for the user. is_last: no more evidence will come."""
+        """Process a train step's episodes, and return a warning for each reward that has not varied.
+
+        Args:
+            is_last: Whether this is the last step, so that few groups must suffice.
+        """
         lines: list[str] = []
         for label in list(self._watched):
             groups: dict[int, list[float]] = {}

@@ -1,7 +1,7 @@
-"""Warns if the samples of a group are copies of each other more often than their probabilities allow.
+"""Detects groups whose samples are identical more often than their probabilities explain.
 
-An independent sample repeats an earlier one of its group with the sum of those samples' probabilities, which the
-engines have reported. The number of repeats is compared with the sum of these chances, by a Chernoff bound.
+The chance that an independent sample repeats an earlier sample of its group is the sum of those samples'
+engine-reported probabilities. A Chernoff bound compares the observed and expected numbers of repeats.
 """
 
 import math
@@ -11,22 +11,22 @@ from typing import Final
 from executor.tasks.episodes import Episode
 
 _PREFIX_TOKENS: Final = 32
-"""Samples from one random stream drift apart through rounding, so only their beginnings are compared."""
+"""The prefix length to compare. Samples from the same random stream later diverge through rounding."""
 _SLACK: Final = 2.0
-"""The probabilities of a group's samples differ by rounding, and by the version of the weights."""
+"""A safety factor on the expected repeats, because probabilities vary with rounding and weight version."""
 _FALSE_ALARM: Final = 1e-9
 _FEWEST: Final = 3
 
 
 class CopiedSamples:
-    """Follows the first turns of the trained samples, until it has warned."""
+    """A detector of improbably many duplicate first turns within GRPO groups. It warns only once."""
 
     def __init__(self, *, is_watching: bool = True) -> None:
         self._is_watching = is_watching
         self._num_copies, self._expected = 0, 0.0
 
     def warnings(self, episodes: Sequence[Episode]) -> list[str]:
-        """Take a step's episodes, and return a line for the user, or none."""
+        """Count the duplicates in a train step's episodes, and return a warning if there are too many."""
         if not self._is_watching:
             return []
         groups: dict[tuple[int, int], dict[tuple[int, ...], float]] = {}

@@ -1,7 +1,7 @@
-"""Compare the written model with the trained policy and the model that training started from.
+"""Verifies the exported model against the trained policy and the initial model.
 
-The gain is the change of the sampled tokens' log-probs from the start to the policy. The share that the written model
-keeps is the slope of its own change against that one.
+The *gain* is the change in the sampled tokens' log-probs from the initial model to the policy. The fraction
+that the export retains is the slope of its own change against the gain.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,13 +24,19 @@ _OUTPUT_TOKENS: Final = 128
 _PADDED_TOKENS: Final = 4096
 _SCORED_TOKENS: Final = 1024
 _LEAST_GAIN: Final = 1e-4
-"""A smaller root mean square of the gain is lost in float32's rounding."""
+"""The smallest RMS log-prob change that is distinguishable from float32 rounding."""
 _LARGEST_STDERR: Final = 0.03
-"""Of a share that rests on the trainer's own log-probs. Beyond it, the share says more about their noise."""
+"""The largest acceptable standard error of `gain_kept`, the fraction of training's effect that the export
+retains, if it is estimated from the trainer's own log-probs. Above this, the estimate mostly reflects their
+noise.
+"""
 
 
 def keep_samples(root: Path, episodes: Sequence[Episode]) -> None:
-    """Store excerpts of a step's trajectories, so that a run that resumes after its last step has them too."""
+    """Save excerpts of a train step's trajectories, for verifying the final model later.
+
+    They go to disk, so that a run that resumes after its last step has them too.
+    """
     samples: list[Sample] = []
     for episode in episodes[:: max(1, len(episodes) // _ROWS)]:
         if (sample := _excerpt(episode.tokens, episode.generated)) is None:
@@ -49,7 +55,7 @@ def keep_samples(root: Path, episodes: Sequence[Episode]) -> None:
 
 
 def _excerpt(tokens: list[int], generated: list[bool]) -> Sample | None:
-    """Return both ends of the prompt and the beginning of the output. All models score the same excerpt."""
+    """Return both ends of the prompt and the start of the output, for every model to score."""
     if True not in generated:
         return None
     start = generated.index(True)
@@ -62,17 +68,21 @@ def _excerpt(tokens: list[int], generated: list[bool]) -> Sample | None:
 
 
 def kept_samples(root: Path) -> tuple[Sample, ...]:
-    """Return what `keep_samples` stored last; nothing for a run whose steps an earlier release made."""
+    """Load the excerpts last saved by `keep_samples`. Runs trained by earlier releases have none."""
     path = root / _SAMPLES_FILE
     return TrainBatch.from_bytes(path.read_bytes()).samples if path.is_file() else ()
 
 
 @dataclass(frozen=True, slots=True)
 class FinalCheck:
-    """The result of the check. skipped: why there is none. error: why the model is not the trained one.
+    """The result of comparing the exported model's log-probs with the trainer's.
 
-    gain: the root mean square of a token's change in log-prob. gain_kept: None if the gain is too small to measure.
-    logprob_diff_mean: between the trainer and the written model, or its adapter if that is larger.
+    Attributes:
+        gain: The RMS change in token log-probs due to training.
+        gain_kept: The fraction of that change that the export retains, or None if too small to measure.
+        logprob_diff_mean: The mean difference between the trainer and the export, or its adapter if larger.
+        skipped: Why the check did not run.
+        error: Why the export is not the trained model.
     """
 
     num_tokens: int = 0
@@ -85,7 +95,7 @@ class FinalCheck:
 
     @classmethod
     def of(cls, scores: Mapping[str, Any], dtype: str) -> "FinalCheck":
-        """Judge the answer of `TrainerClient.score_written`. dtype: the trainer's."""
+        """Build the check result from `TrainerClient.score_written`'s log-probs and the trainer's dtype."""
         if "final" not in scores:
             return cls(skipped=scores.get("skipped", ""), error=scores.get("error", ""))
         trainer, start, final = (np.array(scores[name]) for name in ("trainer", "start", "final"))
@@ -98,7 +108,8 @@ class FinalCheck:
                 error=f"its log-probs differ from the trainer's by {gap:.2g} on average, {explained}",
             )
         gained, kept = policy - start, final - start
-        # A merge adds noise to the written model, and the trainer's type to its log-probs. The other one is exact.
+        # Merging an adapter adds noise to the export's log-probs. Without an adapter, the trainer's dtype
+        # adds noise to its own. In each case, the other side is exact.
         exact = gained if "adapter" in scores else kept
         gain, whole = float(np.sqrt(np.mean(exact**2))), float(exact @ gained)
         if gain < _LEAST_GAIN or whole <= 0:
@@ -110,14 +121,17 @@ class FinalCheck:
         return cls(len(final), gain, share, stderr, gap)
 
     def loses_gain(self, num_stderrs: float = 0.0) -> bool:
-        """Return whether the share is below the least, by more than so many standard errors."""
+        """Return whether the exported model retains too little of training's log-prob change.
+
+        This means that `gain_kept` is below `LEAST_KEPT` by more than `num_stderrs` standard errors.
+        """
         return (
             self.gain_kept is not None
             and self.gain_kept + num_stderrs * (self.gain_kept_stderr or 0) < LEAST_KEPT
         )
 
     def described(self) -> str:
-        """Return what was measured, as the end of a sentence about the model."""
+        """Format the measurements as a clause for a message about the exported model."""
         if self.gain_kept is None:
             share = "the gain is too small to measure"
         else:

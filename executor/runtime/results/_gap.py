@@ -1,7 +1,8 @@
-"""Watch the gap between the engines' and the trainer's log-probs of the sampled tokens, from step to step.
+"""Monitors the mismatch between the engines' and the trainer's log-probs of sampled tokens.
 
-Rounding leaves a gap that stays level, and staleness one that follows the lag and the learning rate. A run's first
-steps measure both. Engines that compute another model leave a gap that is large at once, or grows with training.
+Rounding causes a constant gap, and staleness a gap that scales with the lag and learning rate. A run's first
+steps calibrate both. If the engines compute a different model, the gap is large from the start or grows with
+training.
 """
 
 import math
@@ -9,26 +10,30 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 _ROUNDING: Final = {"float32": (1e-3, 1e-3), "bfloat16": (0.01, 0.1), "fp8": (0.05, 0.3)}
-"""The mean gap that rounding always explains, and the most that it may. The first step decides between them."""
+"""The lower and upper bounds on the mean log-prob gap attributed to rounding, by dtype. The first step sets
+the value between them.
+"""
 _MARGIN: Final = 3.0
 _MEASURED_STALENESS: Final = 3.0
-"""The first steps measure what staleness adds, until their mean staleness sums to this."""
+"""The length of the calibration period. A run's first steps measure how much staleness adds to the log-prob
+gap, until their mean staleness values sum to this.
+"""
 
 
 class GapWatch:
-    """Warns of a gap that neither precision nor staleness explains, and again whenever it has doubled.
+    """A detector of engine-trainer log-prob gaps that neither precision nor staleness explains.
 
-    dtype: the coarser of the trainer's and the engines'.
+    It warns again whenever the gap doubles. `dtype` is the coarser of the trainer's and engines' dtypes.
     """
 
     def __init__(self, dtype: str, *, lora: bool, experts: bool) -> None:
         self._dtype, self._lora, self._experts = dtype, lora, experts
         self._first: tuple[float, float] | None = None  # The gap and the entropy of the first step.
-        self._staleness = self._lag = self._added = 0.0  # Sums over the steps that measure staleness.
+        self._staleness = self._lag = self._added = 0.0  # Sums over the staleness calibration steps.
         self._highest_lr = self._warned = 0.0
 
     def warning(self, version: int, staleness: float, figures: Mapping[str, Any]) -> str:
-        """Take a train step's metrics, and return a line for the user, or ""."""
+        """Process a train step's metrics, and return a warning if its log-prob gap is too large, or ""."""
         gap, entropy = figures.get("logprob_diff_mean", math.nan), figures.get("entropy", 0.0)
         if not figures.get("num_tokens") or math.isnan(gap + staleness):
             return ""
@@ -36,7 +41,7 @@ class GapWatch:
         self._highest_lr = max(self._highest_lr, figures["lr"])
         first_gap, first_entropy = self._first = self._first or (gap, entropy)
         least, most = _ROUNDING[self._dtype]
-        # Rounding matters more to an uncertain policy.
+        # Rounding has a larger effect at higher entropy.
         rounding = _MARGIN * first_gap * max(1.0, entropy / (first_entropy or math.inf))
         if lag and self._staleness < _MEASURED_STALENESS:
             self._staleness, self._lag = self._staleness + staleness, self._lag + lag

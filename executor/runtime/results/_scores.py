@@ -1,4 +1,4 @@
-"""Computes an evaluation's mean reward over all of its tasks, and that of each data source."""
+"""Computes an evaluation's mean reward, overall and per data source."""
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -11,10 +11,10 @@ from libra.record._summary.sources import UNNAMED
 
 
 def scores_of(episodes: Sequence[Episode], lowest_reward: float) -> dict[str, Any]:
-    """Return the fields of an `eval.jsonl` row that state its result.
+    """Return an evaluation's reward statistics, as fields for `eval.jsonl`.
 
-    An episode that failed counts as unsolved. It gets `lowest_reward`, or the lowest reward of any other episode if
-    that is less, so that failing never beats a wrong answer. Prompts that were too long to play do not count.
+    A failed episode counts as unsolved. It gets `lowest_reward`, or the lowest reward of any other episode if
+    that is less, so that failing never beats a wrong answer. Overlong prompts are excluded.
     """
     played = [episode for episode in episodes if episode.finished or episode.error]
     unsolved = min([lowest_reward, *(episode.reward for episode in played if episode.finished)])
@@ -35,7 +35,7 @@ def _scores(episodes: Sequence[Episode], unsolved_reward: float) -> dict[str, An
     tasks = means_by(lambda episode: episode.group_id)
     questions = means_by(
         lambda episode: id(episode.task)
-    )  # Repeated rows share a task, and are one question.
+    )  # Repeated rows share a task object, and count as one question.
     return {
         "reward_mean": fmean(tasks),
         "reward_stderr": stdev(questions) / len(questions) ** 0.5 if len(questions) > 1 else 0.0,

@@ -1,7 +1,7 @@
-"""Sends metrics to TensorBoard and Weights & Biases. Each library is imported only if it is switched on.
+"""Sends metrics to TensorBoard and Weights & Biases, importing each library only if enabled.
 
-Every attempt starts with empty dashboards, which `RunLog` fills with the history up to the checkpoint. Steps that
-a killed attempt lost therefore never show.
+Every attempt starts with empty dashboards, which `RunLog` fills with the history up to the checkpoint. Steps
+lost by a killed attempt therefore never appear.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ _UPLOAD_S: Final = 300.0
 
 
 class Dashboard(Protocol):
-    """A receiver of metrics."""
+    """The interface of a metrics logger, such as TensorBoard or W&B."""
 
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
         """Add the metrics of one step."""
@@ -32,7 +32,7 @@ class Dashboard(Protocol):
 
 
 class TensorBoard:
-    """Writes an event file and flushes it on every step. `SummaryWriter` would buffer, and lose steps to a kill."""
+    """A TensorBoard logger that flushes every step. `SummaryWriter` buffers, losing steps if killed."""
 
     def __init__(self, folder: Path) -> None:
         with without_torch():
@@ -58,13 +58,13 @@ class TensorBoard:
 
 
 class Wandb:
-    """One W&B run per attempt, grouped under the run's name. Starting and closing block."""
+    """A logger with one W&B run per attempt, grouped by run name. The constructor and `close` block."""
 
     def __init__(self, config: WandbConfig, root: Path, experiment: Mapping[str, Any]) -> None:
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         wandb = importlib.import_module("wandb")
         name = config.name or root.resolve().name
-        # The driver's machine says little about the run, and W&B must leave the status line alone.
+        # The driver's system stats say little about the run, and W&B must not disturb the status line.
         settings = wandb.Settings(
             console="off", quiet=True, x_disable_stats=True, x_disable_meta=True, x_disable_machine_info=True
         )
@@ -78,7 +78,7 @@ class Wandb:
                 dir=str(root),
                 config=dict(experiment),
                 settings=settings,
-                reinit="create_new",  # a fleet has several runs in one process
+                reinit="create_new",  # A fleet has several runs in one process.
             )
         except (wandb.Error, ValueError) as error:
             reason = str(error).strip().partition("\n")[0]
@@ -98,7 +98,7 @@ class Wandb:
 
 
 def check_dashboards(config: LoggingConfig) -> None:
-    """Raise UserError if a dashboard is switched on and its library is missing."""
+    """Raise UserError if an enabled dashboard's library is missing."""
     wanted = (("tensorboard", "tensorboardX", config.tensorboard), ("wandb", "wandb", config.wandb.project))
     for key, package, is_on in wanted:
         # A log folder named `wandb` in the current directory is found too, but has no origin.
@@ -112,7 +112,7 @@ def check_dashboards(config: LoggingConfig) -> None:
 async def open_dashboards(
     config: LoggingConfig, root: Path, experiment: Mapping[str, Any]
 ) -> AsyncIterator[list[Dashboard]]:
-    """Open those that are switched on, in the run folder `root`. Raises UserError."""
+    """Open the enabled dashboards in the run folder `root`, and close them on exit. Raises UserError."""
     check_dashboards(config)
     dashboards: list[Dashboard] = []
     async with AsyncExitStack() as stack:
@@ -126,7 +126,7 @@ async def open_dashboards(
 
 
 async def _close(run: Wandb, root: Path) -> None:
-    """W&B retries its last upload without end when the network is down."""
+    """Finish the W&B run with a timeout, because W&B retries forever if the network is down."""
     try:
         await asyncio.wait_for(in_daemon_thread(run.close), _UPLOAD_S)
     except TimeoutError:

@@ -1,9 +1,9 @@
-"""Decides when to evaluate, and spreads an evaluation over the engines that serve its weight version.
+"""Schedules evaluations, and distributes each over the engines that serve its weight version.
 
-An engine joins when it has loaded that version and keeps those weights until the evaluation is over, so a result
-never mixes versions. The episodes of a lost engine start again on the others. If none is left, the evaluation is
-abandoned and the next version that an engine loads is evaluated instead. An episode whose environment or turn fails
-is played again, and in the end counts as unsolved.
+An engine joins once it has loaded that version, and keeps it until the evaluation ends, so results never mix
+versions. A lost engine's episodes restart on the others. If none remains, the evaluation is abandoned, and
+the next version loaded is evaluated instead. An episode whose environment or turn fails is retried, and
+eventually counts as unsolved.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ _NO_ENGINE: Final = "no engine with these weights is left"
 
 
 class _Evaluation:
-    """One evaluation in progress. holders: one task per engine that takes part."""
+    """The state of a running evaluation. `holders` has one task per participating engine."""
 
     def __init__(self, version: int, num_episodes: int) -> None:
         self.version = version
@@ -41,9 +41,15 @@ class _Evaluation:
 
 
 class Evaluator:
-    """last_version: the newest one evaluated, or None. concurrency: episodes at a time on each engine.
+    """Runs periodic held-out evaluations on the rollout engines.
 
-    on_result: receives the version, its episodes and the seconds taken. last_problem: why one was last abandoned.
+    Args:
+        on_result: Called with the version, its episodes and the duration in seconds.
+        concurrency: The number of concurrent episodes per engine.
+
+    Attributes:
+        last_version: The newest evaluated weight version, or None.
+        last_problem: Why an evaluation was last abandoned.
     """
 
     def __init__(
@@ -70,29 +76,32 @@ class Evaluator:
         self._running_s = self._holding_s = 0.0
 
     def note_wanted(self) -> None:
-        """The run cannot go on until the evaluation in progress, if there is one, is over."""
+        """Record that the current evaluation, if any, has started to block training."""
         if self._current is not None and self._current.wanted_at is None:
             self._current.wanted_at = asyncio.get_running_loop().time()
 
     def figures(self) -> dict[str, float]:
-        """Return the metrics of the evaluations that have ended since `start` returned."""
+        """Return the time spent evaluating, and blocking training, since `start` returned."""
         return {"evaluation_s": self._running_s, "evaluation_hold_s": self._holding_s}
 
     async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
-        """Evaluate the weights that the attempt starts with if that is due, and follow weight loads from now on."""
+        """Evaluate the initial weights if due, and let later weight loads trigger evaluations."""
         self._follows_loads = True
         if self.is_due(version):
             await self._evaluate(replicas, version)
-        self._running_s = self._holding_s = 0.0  # The run's clock begins now.
+        self._running_s = self._holding_s = 0.0  # The run's clock starts here.
 
     def on_loaded(self, replica_id: ReplicaId, version: int) -> None:
-        """Call this before the controller learns of the load, so that nothing it orders reaches the engine first."""
+        """Add a replica that has just loaded `version` to that version's evaluation, if one is due.
+
+        Call this before notifying the controller, so that none of its actions reaches the engine first.
+        """
         current = self._current
         if self._follows_loads and (current.version == version if current else self.is_due(version)):
             self._join(replica_id, version)
 
     async def finish(self, replicas: Sequence[ReplicaId], version: int) -> bool:
-        """Load and evaluate the last published version after the controller has ended. Return whether it worked."""
+        """Load and evaluate the final weights after the training loop, and return whether that succeeded."""
         self._follows_loads = False
         await self.wait()
         if self.last_version != version:
@@ -105,19 +114,19 @@ class Evaluator:
         await self.wait()
 
     async def wait(self) -> None:
-        """Return when no evaluation is in progress."""
+        """Wait until no evaluation is in progress."""
         while self._current is not None:
             await asyncio.wait(self._current.holders)
 
     def stop(self) -> None:
-        """Abandon the evaluation in progress and follow no more loads."""
+        """Abandon the current evaluation, and stop starting new evaluations on weight loads."""
         self._follows_loads = False
         if self._current is not None:
             self._current.problem = ""
             self._current.over.set()
 
     def is_due(self, version: int) -> bool:
-        """Whether this version would be evaluated if an engine loaded it now."""
+        """Return whether this weight version is due for evaluation."""
         if self.last_version is None:
             return True
         return self._interval > 0 and version // self._interval > self.last_version // self._interval
@@ -163,7 +172,7 @@ class Evaluator:
                 episode = await self._player.play(index, replica.client, replica.attempts)
                 evaluation.failures[index] += bool(episode.error)
                 if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
-                    # If this task is cancelled meanwhile, another plays the last episode again.
+                    # If this task is cancelled while scoring, another task reruns the last episode.
                     if len(played) + 1 == self._player.num_episodes:
                         await self._player.score_groups([*played.values(), episode], evaluation.version)
                     played[index] = episode
@@ -172,7 +181,7 @@ class Evaluator:
                     evaluation.waiting.put_nowait(index)
             if len(played) == self._player.num_episodes:
                 self._complete(evaluation)
-            await asyncio.sleep(0)  # An episode that fails at its start has awaited nothing.
+            await asyncio.sleep(0)  # Yield, because an episode that fails immediately has awaited nothing.
 
     def _complete(self, evaluation: _Evaluation) -> None:
         evaluation.over.set()
@@ -183,7 +192,8 @@ class Evaluator:
             if errors
             else ""
         )
-        # If the machine failed every episode, nothing was measured, and the evaluation can be repeated.
+        # If every episode hit an infrastructure fault, nothing was measured, and the evaluation can be
+        # retried.
         if all(not episode.finished and is_machine_fault(episode.fault_kind) for episode in episodes):
             evaluation.problem = failed or "no prompt fits into heterogeneous_rollout.max_model_len"
             return

@@ -1,4 +1,4 @@
-"""Writes and checks `final/`, the Hugging Face folder of a completed run. A folder of that name is complete."""
+"""Exports and verifies `final/`, a completed run's Hugging Face folder, which appears atomically."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from libra.core.errors import UserError
 
 FINAL: Final = "final"
 STEP_FILE: Final = "STEP"
-"""Holds the number of the step. An extended run keeps its earlier `final/` until it completes again."""
+"""The file with the exported step number. An extended run keeps its old `final/` until it completes again."""
 _CHECK_FILE: Final = "check_results.json"
 _WEIGHTS: Final = {
     "trained": "the trained weights",
@@ -34,11 +34,15 @@ async def write_final_model(
     tokens: ChatTokens | None = None,
     dtype: str = "bfloat16",
 ) -> list[str]:
-    """Export the trainer's weights, which are `version`, into the run folder `root`. Raises UserError.
+    """Export the trainer's weights to `root/final`, verify them, and return messages about the check.
 
-    lora: the trainer has an adapter, which is merged into the model and also kept in `adapter/`.
-    tokens: the run's, whose stop tokens and template variables the model then carries. dtype: the trainer's.
-    Returns lines about the check.
+    Raises UserError if writing or verification fails.
+
+    Args:
+        version: The trainer's current weight version.
+        lora: Whether there is an adapter, which is merged and also saved in `adapter/`.
+        tokens: Supplies the stop tokens and template variables to store with the model.
+        dtype: The trainer's dtype.
     """
     final, staging = root / FINAL, root / f".{FINAL}.partial"
     written, lines = weights_folder(staging, version), list[str]()
@@ -53,7 +57,7 @@ async def write_final_model(
             await _write_and_check(trainer, version, root, staging, "final_float32", dtype),
             "merged",
         )
-    # Under bfloat16, the share of a model without an adapter rests on noisy log-probs, and only warns.
+    # In bfloat16 without an adapter, `gain_kept` relies on noisy log-probs, so a low value only warns.
     error = check.error or (check.described() if (lora or dtype == "float32") and check.loses_gain(3) else "")
     target = root / REJECTED if error else final
     try:

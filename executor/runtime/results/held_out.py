@@ -1,4 +1,4 @@
-"""Builds the held-out tasks: a second instance of the run's environment, on other data."""
+"""Loads the held-out tasks, using a second instance of the run's environment with different data."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,7 +21,12 @@ _BLOCK: Final = ("executor", "evaluation")
 
 @dataclass(frozen=True)
 class HeldOut:
-    """The tasks to evaluate on. source: where they come from. num_overlapping: how many are training tasks too."""
+    """The evaluation tasks and their environment.
+
+    Attributes:
+        source: A description of the tasks' origin.
+        num_overlapping: How many are also training tasks.
+    """
 
     environment: Environment
     tasks: Sequence[Task]
@@ -31,7 +36,7 @@ class HeldOut:
 
     @property
     def config(self) -> Any:
-        """The settings that the environment was made from, if they are known."""
+        """The evaluation environment's config, or None if unknown."""
         return self._config
 
     @property
@@ -43,7 +48,12 @@ class HeldOut:
 
 @dataclass(frozen=True)
 class Splits:
-    """held_out: None if the run does not evaluate. notes: what is trained and evaluated on, for the user."""
+    """A run's held-out tasks, with notes on its data splits.
+
+    Attributes:
+        held_out: None if evaluation is off.
+        notes: Messages for the user about the training and evaluation data.
+    """
 
     held_out: HeldOut | None = None
     notes: tuple[str, ...] = ()
@@ -51,11 +61,14 @@ class Splits:
     _without_repeats: "Splits | None" = field(default=None, compare=False, repr=False)
 
     def without_repeats(self) -> "Splits":
-        """Return the splits of a run that began when each question was evaluated only once."""
+        """Return the splits with duplicate evaluation questions removed.
+
+        This is for resuming runs begun by earlier releases, which evaluated each question only once.
+        """
         return self._without_repeats or self
 
     def in_version_1(self) -> "Splits":
-        """Return the splits of a run folder of version 1, whose `max_tasks` takes the first tasks."""
+        """Return the splits for a run folder in format version 1, in which `max_tasks` takes the first tasks."""
         splits = self.without_repeats()
         return splits._in_version_1 or splits
 
@@ -63,7 +76,7 @@ class Splits:
 def load_splits(
     settings: Mapping[str, Any], document: Document, training: Environment, config: EvaluationConfig
 ) -> Splits:
-    """Load the held-out tasks for `training`, which was made from `settings`. Raises UserError."""
+    """Load the held-out tasks for the `training` environment, built from `settings`. Raises UserError."""
     entry = find_environment(settings, document)
     path = getattr(entry.config, "data_path", "")
     notes = split_notes(Path(path)) if path and entry.kind in BUILT_IN else []
@@ -91,7 +104,7 @@ def load_splits(
 
 
 def _limited(whole: HeldOut, trained: set[str], notes: list[str], config: EvaluationConfig) -> Splits:
-    """Evaluate on at most `max_tasks` of the tasks."""
+    """Return splits with a random sample of at most `max_tasks` held-out tasks."""
     total, count = len(whole.tasks), config.max_tasks
     if not 0 < count < total:
         return _splits(whole, whole.tasks, trained, notes, "")
@@ -106,7 +119,7 @@ def _limited(whole: HeldOut, trained: set[str], notes: list[str], config: Evalua
 
 
 def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: list[str], cut: str) -> Splits:
-    """Evaluate on these of the tasks. cut: how they were chosen."""
+    """Return splits that evaluate on `tasks`. `cut` tells the user how they were selected."""
     num_overlapping = sum(_prompt_key(task) in trained for task in tasks)
     notes = [*notes, f"evaluating on {len(tasks):,} tasks of {whole.source}{cut}"]
     if num_overlapping:
@@ -119,7 +132,7 @@ def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: lis
 def _load(
     entry: EnvironmentEntry, document: Document, training: Environment, config: EvaluationConfig
 ) -> tuple[HeldOut, set[str]]:
-    """Return all held-out tasks, and the keys of those that are training tasks too."""
+    """Return all held-out tasks, and the normalized prompts of those that are also training tasks."""
     changes = _held_out_settings(entry, document, config)
     try:
         entry = replace(entry, config=replace(entry.config, **changes))
@@ -137,7 +150,7 @@ def _load(
 def _held_out_settings(
     entry: EnvironmentEntry, document: Document, config: EvaluationConfig
 ) -> dict[str, Any]:
-    """Return the fields of the environment's config that select held-out tasks."""
+    """Return the environment config overrides that select the held-out tasks."""
     own = entry.config
     if config.data_path:
         if not hasattr(own, "data_path"):
@@ -146,7 +159,7 @@ def _held_out_settings(
             )
         path = document.folder_of((*_BLOCK, "data_path")) / config.data_path
         if entry.kind in BUILT_IN:
-            data_files(path)  # The environment would blame its own key for a missing file.
+            data_files(path)  # The environment would report a missing file under its own config key.
             path = held_out_path(path) or path
         return {"data_path": str(path)}
     if hasattr(own, "split"):
@@ -166,7 +179,10 @@ def _held_out_settings(
 def _with_overrides(
     settings: Mapping[str, Any], document: Document, config: EvaluationConfig
 ) -> EnvironmentEntry:
-    """Apply `config.environment`. Its keys keep their own origins, for error messages and relative paths."""
+    """Return the environment entry with the overrides in `config.environment` applied.
+
+    Overridden keys keep their source locations, for error messages and relative paths.
+    """
     block = (*_BLOCK, "environment")
     origins = {(*PLACE, key): document.origin((*block, key)) for key in config.environment}
     return find_environment(
@@ -183,5 +199,5 @@ def _merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
 
 
 def _prompt_key(task: Task) -> str:
-    """A huge text stands for itself, because splitting it would take gigabytes."""
+    """Normalize a prompt's case and whitespace, unless it is so large that splitting takes gigabytes."""
     return task.text if len(task.text) > most_characters(0) else " ".join(task.text.casefold().split())

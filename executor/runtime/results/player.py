@@ -1,4 +1,4 @@
-"""Plays held-out episodes directly on an engine, with the episode logic that training uses."""
+"""Runs held-out episodes directly on an engine, with the same episode logic as training."""
 
 import asyncio
 import contextlib
@@ -31,11 +31,14 @@ from libra.core.streams import stream
 
 
 class EpisodePlayer:
-    """Episode `i` has the same task and the same seeds in every evaluation, and none of the seeds of training."""
+    """A runner of evaluation episodes.
+
+    Episode `i` has the same task and seeds in every evaluation, and shares no seeds with training.
+    """
 
     schedule = Schedule()
     has_own_streams = True
-    """False in a run folder of version 1."""
+    """Whether evaluation has random streams separate from training's. False for version 1 run folders."""
 
     def __init__(
         self,
@@ -53,17 +56,18 @@ class EpisodePlayer:
         self._max_model_len = max_model_len
         rules = held_out.environment.turn_rules
         sampling = config.evaluation.sampling(config.sampling).bounded(rules.max_tokens, rules.stop)
-        self._sampling = replace(sampling, seeded=True)  # evaluations are compared with each other
+        self._sampling = replace(sampling, seeded=True)  # Seeded, so that evaluations are comparable.
         self.num_episodes = len(held_out.tasks) * config.evaluation.n_samples
 
     def limit(self, max_open: int) -> None:
-        """Keep at most this many episodes open, counting those that are being closed."""
+        """Limit the number of open episodes to `max_open`, including those being closed."""
         self._slots = asyncio.Semaphore(max_open)
 
     async def play(self, index: int, client: EngineClient, attempts: Attempts | None = None) -> Episode:
-        """Play one episode. It is returned unfinished if it fails or its prompt is too long.
+        """Run one evaluation episode. It is returned unfinished if it fails or its prompt is too long.
 
-        attempts: those of the client's replica, if it has one.
+        Args:
+            attempts: The request tracker of the client's replica, if any.
         """
         attempts = attempts or Attempts(client, self._config.engines, client.health)
         episode, port = self._new(index)
@@ -90,13 +94,16 @@ class EpisodePlayer:
             if self._config.engines.tool_call_parser and (parse := port.parse_request(trajectory_id, result)):
                 with contextlib.suppress(
                     RequestRefused, FeatureMissing
-                ):  # The call is then read from the text.
+                ):  # On failure, the tool call is parsed from the text.
                     result = replace(result, call=await client.parse_call(parse))
             port.on_turn_end(trajectory_id, episode.turn, result)
             await port.respond(trajectory_id, episode.turn)
 
     async def _attempt(self, prompt: TurnPrompt, client: EngineClient, attempts: Attempts) -> GenerateResult:
-        """Return the rest of a turn, or the part before a time limit or a broken stream. Raises EngineError."""
+        """Generate the rest of a turn, returning partial output on a timeout or broken stream.
+
+        Raises EngineError.
+        """
         request = request_for(prompt, f"eval-{uuid.uuid4().hex}")
         await client.prepare()
         generation = client.open(request)
@@ -130,7 +137,7 @@ class EpisodePlayer:
         return result.first_tokens(count, reason)
 
     async def score_groups(self, episodes: Sequence[Episode], version: int) -> None:
-        """Give those of an evaluation's episodes that await their group's reward that reward, or an error."""
+        """Set the reward, or an error, on the episodes that are waiting for a group-level reward."""
         groups: dict[int, list[Episode]] = {}
         for episode in sorted(episodes, key=lambda each: each.trajectory_id):
             if episode.awaited:
@@ -139,7 +146,7 @@ class EpisodePlayer:
             await score_groups(list(groups.values()), self.schedule.state_at(version))
 
     def check_prompts(self) -> None:
-        """Raise UserError if no prompt leaves room for an answer."""
+        """Raise UserError if every evaluation prompt fills the context window."""
         if all(map(self._is_too_long, range(self.num_episodes))):
             raise UserError(
                 f"no prompt of {self._held_out.source} fits into {self._max_model_len} tokens",
@@ -148,14 +155,20 @@ class EpisodePlayer:
             )
 
     def _is_too_long(self, index: int) -> bool:
-        """The prompt of an asynchronous `reset` is not known yet, so it counts as fitting."""
+        """Return whether the episode's prompt fills the context window.
+
+        A prompt from an async `reset` is not known yet, so it counts as fitting.
+        """
         episode, port = self._new(index)
         port.open(episode)
         port.close_episode(episode)
         return len(episode.tokens) >= self._max_model_len
 
     def _new(self, index: int) -> tuple[Episode, RealEnvironment]:
-        """Each episode has its own store and its events are discarded, so it cannot reach controller or trainer."""
+        """Create an episode and its environment adapter, isolated from the controller and trainer.
+
+        The episode has its own store, and its events are discarded.
+        """
         seed = self._config.evaluation.seed
         if self.has_own_streams:
             seed = int(stream(seed, "evaluation").integers(2**63))

@@ -1,4 +1,4 @@
-"""Records the results of evaluations and train steps, and sums them up when the run ends."""
+"""Logs the results of evaluations and train steps, and summarizes them when the run ends."""
 
 import json
 import logging
@@ -35,9 +35,13 @@ from libra.system import atomic
 
 
 class RunLog:
-    """Results of steps after `start_version` are discarded, because a resumed run repeats those steps.
+    """A logger of train steps and evaluations to dashboards, sample files and `eval.jsonl`.
 
-    curve: of this attempt's evaluations. Only those of one curve share their tasks and settings, and are compared.
+    Results after `start_version` are discarded, because a resumed run repeats those steps.
+
+    Args:
+        curve: The number of the current evaluation series. Only evaluations in one series share tasks and
+            settings, and are compared.
     """
 
     def __init__(
@@ -66,13 +70,13 @@ class RunLog:
 
     @property
     def last_evaluated(self) -> int | None:
-        """The newest version that has an evaluation; None if a new curve begins, which needs a first point."""
+        """The newest evaluated weight version, or None if the current evaluation series has no result yet."""
         last = self._evaluations[-1] if self._evaluations else None
         return last["version"] if last and curve_of(last) == self._curve else None
 
     @property
     def last_evaluation(self) -> Mapping[str, Any]:
-        """The newest row of `eval.jsonl`, which must have one."""
+        """The newest row of `eval.jsonl`, which must not be empty."""
         return self._evaluations[-1]
 
     def add_step(self, row: Mapping[str, Any]) -> None:
@@ -87,7 +91,7 @@ class RunLog:
                 self._plot(name, {**seen, **row[name], "version": row["version"]})
 
     def add_batch(self, version: int, episodes: Sequence[Episode]) -> None:
-        """Dump samples of the episodes that a step trained on, and keep some for the check of the final model."""
+        """Dump samples of a train step's episodes, and save excerpts for verifying the final model."""
         keep_samples(self._root, episodes)
         self._samples.write("train", version, episodes)
 
@@ -139,12 +143,15 @@ class RunLog:
         )
 
     def _lowest_reward(self) -> float:
-        """Return `executor.limit_reward`, or the lowest reward of this curve's evaluations if that is less."""
+        """Return the minimum of `executor.limit_reward` and all rewards in the current evaluation series."""
         earlier = (row for row in self._evaluations if curve_of(row) == self._curve)
         return min([self._config.limit_reward, *(row.get("unsolved_reward", math.inf) for row in earlier)])
 
     def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
-        """The steps of earlier releases did not record their prompts, so the tasks' texts stand in for them."""
+        """Return how many evaluation tasks have been trained on.
+
+        Earlier releases did not record each step's prompts, so their runs are matched by task text.
+        """
         steps = read_curve(self._root / STEPS_FILE)
         by_text = 0 if all("prompt_digests" in row for row in steps) else held_out.num_overlapping
         return max(by_text, count_trained(shown, steps, version))
@@ -167,7 +174,7 @@ class RunLog:
             )
 
     def summary(self) -> list[str]:
-        """Return the closing lines, which cover all attempts of the run."""
+        """Return the end-of-run summary lines, which cover all attempts."""
         lines: list[str] = []
         if len(self._evaluations) > 1:
             curve = last_curve(self._evaluations)
@@ -223,5 +230,5 @@ class RunLog:
 
 
 def _changed_weights(metrics: Mapping[str, Any]) -> bool:
-    """Rows of the first release have no `updated`."""
+    """Return whether a train step changed the weights. Rows from the first release lack `updated`."""
     return bool(metrics.get("updated", metrics.get("num_tokens")))

@@ -11,7 +11,10 @@ from executor.tasks.episodes import Episode
 
 
 class SampleWriter:
-    """Removes the files of steps after `start_version`, which a resumed run repeats."""
+    """A writer of sample episodes to one JSONL file per step.
+
+    On creation, it deletes the files after `start_version`, because a resumed run repeats those steps.
+    """
 
     def __init__(self, folder: Path, tokens: ChatTokens, config: LoggingConfig, start_version: int) -> None:
         self._folder = folder

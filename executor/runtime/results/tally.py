@@ -1,4 +1,4 @@
-"""Counts what rollouts yield besides the batches: dropped trajectories, and the reward before any filter."""
+"""Rollout statistics that training batches omit: dropped trajectories and the unfiltered reward."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -14,8 +14,13 @@ _FAILURES: Final = (DropReason.ENVIRONMENT_FAILED, DropReason.START_FAILED)
 
 
 class RolloutTally:
-    """`drops`: trajectories dropped in this attempt, by reason. warn: receives the first failure, the second, the
-    fourth and so on.
+    """Counters of dropped trajectories, episodes that hit limits, and rewards before filtering.
+
+    Args:
+        warn: Receives warnings. Failures are reported at the 1st, 2nd, 4th occurrence and so on.
+
+    Attributes:
+        drops: The trajectories dropped in this attempt, by reason.
     """
 
     def __init__(self, warn: Callable[[str], None], limit_reward: float = 0.0) -> None:
@@ -31,7 +36,7 @@ class RolloutTally:
         self._num_rewards = self._num_too_long = 0
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Count the finished trajectories, rewards and drops in a controller step."""
         event = step.event
         if isinstance(event, ev.TrajectoryFinished):
             self._endings[event.ending] += 1
@@ -51,7 +56,7 @@ class RolloutTally:
                     )
 
     def on_limit(self, limit: str, fault: str) -> None:
-        """Count an episode that gets `executor.limit_reward`, and show the first of each kind."""
+        """Count an episode that hit a limit and gets `executor.limit_reward`. Report each limit once."""
         self._limits[limit] += 1
         if self._limits[limit] == 1:
             self._warn(
@@ -68,7 +73,7 @@ class RolloutTally:
             )
 
     def on_too_long(self, num_trajectories: int) -> None:
-        """Count the trajectories of a prompt that the source has skipped."""
+        """Count the trajectories of a prompt that was skipped as too long."""
         self.drops[DropReason.PROMPT_TOO_LONG.value] += num_trajectories
         self._num_too_long += 1
         if self._num_too_long.bit_count() == 1:
@@ -77,7 +82,7 @@ class RolloutTally:
             )
 
     def take(self) -> dict[str, Any]:
-        """Return the fields for a row of `steps.jsonl`, which cover the time since the previous row."""
+        """Return the drops, limit hits and mean reward since the previous call, for `steps.jsonl`."""
         fields = {
             "dropped": dict(self.drops - self._logged),
             "limits": dict(self._limits - self._logged_limits),
@@ -88,7 +93,7 @@ class RolloutTally:
         return fields
 
     def summary(self) -> list[str]:
-        """Return closing lines on drops, on `executor.limit_reward`, and on limits that ended many episodes."""
+        """Return summary lines on drops, uses of `executor.limit_reward`, and frequently hit limits."""
         lines = [
             f"trajectories {what} in this attempt: "
             + ", ".join(f"{count:,} {reason}" for reason, count in counts.most_common())

@@ -1,1 +1,1 @@
-"""What a real run keeps on disk: its folder, checkpoints, journal and status."""
+"""A training run's on-disk state: its folder, checkpoints, journal and status."""

@@ -1,6 +1,6 @@
-"""Decides which keys a resume may change: all those that affect only where or how fast a job runs.
+"""Defines which config keys may change on resume: mainly those that affect only placement or speed.
 
-The other keys make up the run's identity. A new key belongs to it until it is listed here.
+The other keys form the run's identity, as does any new key until it is listed here.
 """
 
 import copy
@@ -25,7 +25,8 @@ _PLACEMENT: Final = (
     *_under("executor", "launcher trainer_python rank"),
     *_under("executor.engines", "python host ports endpoints api_key_variable omp_threads sleeping_gib"),
     *_under(_TASK, "all_nodes slots_per_node images_path container.variables container.folders searxng.url"),
-    # A checkpoint loads under any layout. The keys of `trainer` that affect learning are stored under `executor` too.
+    # A checkpoint loads under any layout. The `trainer` keys that affect learning are also stored under
+    # `executor`.
     "trainer",
     *ALIASES,
     *_under("executor.trainer", "micro_batch_size max_seq_length_tokens seed custom_kernels"),
@@ -71,24 +72,26 @@ _ANNOUNCED: Final = (
         "reward_on_error reward_timeout_s timeout_s max_body_bytes interpreter_path anthropic_variables",
     ),
 )
-"""These keys can affect learning, but a failed run may need them. `executor.runtime._changes` warns of a change."""
+"""The keys that can affect learning, but may need changing to rescue a failed run.
+`executor.runtime._changes` warns if they change.
+"""
 
 CHANGEABLE: Final = (*_PLACEMENT, *_SCHEDULING, *_ENGINES, *_PATIENCE, *_REPORTS_AND_PREDICTIONS, *_ANNOUNCED)
-"""The keys and blocks that a resume may change."""
+"""The config keys and blocks that may change on resume."""
 
 _WITHOUT_SYNC: Final = ("sync_interval", "max_head_offpolicyness", "max_batches_ahead")
-"""Without weight sync, these keys follow from `total_steps`."""
+"""The keys that are derived from `total_steps` when weight sync is off."""
 _SYNC_MODE: Final = "executor.weight_sync.mode"
 _EQUIVALENT: Final = {
     _SYNC_MODE: ("disk", "direct"),
     "policies.admission.kind": ("concurrency_and_staleness", "kv_aware"),
     "policies.training.kind": ("async_grpo", "libra.methods.pace:PaceTraining"),
 }
-"""A resume may switch between these values, which differ only in speed. Others change the samples."""
+"""The values that are interchangeable on resume, because they differ only in speed. Others change the samples."""
 
 
 def identity(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a resolved configuration without the keys that a resume may change."""
+    """Return a resolved config without the keys that may change on resume."""
     kept = Document(copy.deepcopy(dict(config)))
     syncs = value_at(kept, _SYNC_MODE) != "none"
     for key in CHANGEABLE if syncs else (*CHANGEABLE, *_WITHOUT_SYNC):
@@ -96,7 +99,7 @@ def identity(config: Mapping[str, Any]) -> dict[str, Any]:
     for key, values in _EQUIVALENT.items():
         if value_at(kept, key) in values:
             kept.replace(key, " or ".join(values), "")
-    # A task's blocks are stored as they were written, so an empty one must equal an absent one.
+    # Environment blocks are stored as written, so an empty block must equal a missing block.
     for block in _under(_TASK, "sandbox searxng container grader"):
         if value_at(kept, block) == {}:
             remove(kept, block)

@@ -2,9 +2,9 @@
 
     checkpoints/step-000010/trainer/...       written by the trainer's ranks
     checkpoints/step-000010/progress.json     `Progress`: all prompts below `watermark`, and those in `beyond`
-    checkpoints/step-000010/policy_state.json what the policies' `state_dict` returned, if any has one
+    checkpoints/step-000010/policy_state.json the policies' `state_dict` results, if any
 
-A checkpoint gets its name when it is complete. The next save removes what an interrupted one left.
+A checkpoint is renamed into place once complete. The next save deletes an interrupted save's leftovers.
 """
 
 import asyncio
@@ -26,30 +26,33 @@ from libra.system import atomic
 
 @dataclass
 class Progress:
-    """version: weight version that these prompts led to."""
+    """The prompts that a run has consumed: all indices below `watermark`, plus those in `beyond`.
+
+    `version` is the resulting weight version.
+    """
 
     version: int = 0
     watermark: int = 0
     beyond: set[int] = field(default_factory=set)
 
     def is_done(self, number: int) -> bool:
-        """Whether prompt `number` needs no more rollout."""
+        """Return whether prompt `number` has already been trained on or dropped."""
         return number < self.watermark or number in self.beyond
 
     def finish(self, numbers: Iterable[int]) -> None:
-        """These are done now."""
+        """Mark the given prompt indices as consumed."""
         self.beyond.update(number for number in numbers if number >= self.watermark)
         while self.watermark in self.beyond:
             self.beyond.discard(self.watermark)
             self.watermark += 1
 
     def to_plain(self) -> dict[str, Any]:
-        """For a checkpoint's JSON file."""
+        """Return a JSON-serializable dict for a checkpoint."""
         return {"version": self.version, "watermark": self.watermark, "beyond": sorted(self.beyond)}
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any], place: str) -> "Progress":
-        """Back from JSON. Raises UserError that names `place` where something is missing or odd."""
+        """Build a `Progress` from parsed JSON, raising a UserError that cites `place` if it is invalid."""
         try:
             version, watermark = int(plain["version"]), int(plain["watermark"])
             beyond = {int(number) for number in plain["beyond"]}
@@ -61,23 +64,28 @@ class Progress:
 
 
 CHECKPOINT_VERSION = 1
-"""The format of `progress.json`. The trainer's files have a version of their own."""
+"""The format version of `progress.json`. The trainer's files are versioned separately."""
 _PREFIX = "step-"
 _REMOVAL_WAIT_S = 5.0
 
 
 class SavingTrainer(Protocol):
-    """What `Checkpoints.begin` needs of the trainer's client."""
+    """The part of the trainer client's interface that `Checkpoints.begin` uses."""
 
     async def begin_save(self, folder: Path) -> None: ...
     async def finish_save(self) -> None: ...
 
 
 class Checkpoints:
-    """The checkpoints below `folder`. interval_steps: 0 for only the last step.
+    """A manager that writes, finds and prunes the checkpoints in `folder`.
 
-    policy_state: returns the content of `STATE_FILE`, or nothing. It is called when the progress is read.
-    heard: both are read only once this is set, which says that the policies have heard of the step.
+    Args:
+        interval_steps: The steps between checkpoints, or 0 to save only the last step.
+
+    Attributes:
+        policy_state: Returns the content of `STATE_FILE`, possibly empty. It is read together with the
+            progress.
+        heard: Set once the policies have been notified of the train step. Both reads wait for it.
     """
 
     def __init__(self, folder: Path, *, interval_steps: int, keep: int, last_step: int) -> None:
@@ -91,23 +99,24 @@ class Checkpoints:
         self.heard.set()
 
     def latest(self) -> Path | None:
-        """The newest complete one."""
+        """Return the newest complete checkpoint, or None."""
         found = self._all()
         return found[-1] if found else None
 
     def has(self, version: int) -> bool:
-        """Whether there is one after step `version`."""
+        """Return whether step `version` has a checkpoint."""
         return self._path(version).is_dir()
 
     def is_due(self, version: int) -> bool:
-        """Whether one is to be written after step `version`."""
+        """Return whether a checkpoint is scheduled after step `version`."""
         return version == self._last_step or (self._interval > 0 and version % self._interval == 0)
 
     async def save(self, progress: Progress, save_trainer: Callable[[Path], Awaitable[None]]) -> Path:
-        """Write one for `progress`; older ones beyond `keep` go."""
+        """Write a checkpoint and return its path, deleting all but the newest `keep` checkpoints."""
         reading = asyncio.ensure_future(self._read_when_heard(progress))
         final = self._path(progress.version)
-        for leftover in list(self._folder.glob(".*.partial")):  # waited for, since its space may be needed
+        # Wait for the deletion, because the space may be needed.
+        for leftover in list(self._folder.glob(".*.partial")):
             await asyncio.to_thread(shutil.rmtree, leftover)
         partial = atomic.begin_folder(final)
         try:
@@ -117,9 +126,7 @@ class Checkpoints:
             if policy_state:
                 await asyncio.to_thread(atomic.write_file, partial / STATE_FILE, policy_state, sync=True)
         except Exception:
-            with contextlib.suppress(
-                OSError
-            ):  # On a full disk this makes room for the record and the status.
+            with contextlib.suppress(OSError):  # On a full disk, this frees space for the record and status.
                 await _remove(partial)
             raise
         if final.exists():
@@ -136,7 +143,10 @@ class Checkpoints:
         ) + "\n", self.policy_state()
 
     async def begin(self, progress: Progress, trainer: SavingTrainer) -> None:
-        """As `save`, but returns once the trainer has taken its state. `finish` must come before and after."""
+        """Start a background save, and return once the trainer has snapshotted its state.
+
+        Call `finish` before and after.
+        """
         taken = asyncio.get_running_loop().create_future()
 
         async def save_trainer(folder: Path) -> None:
@@ -148,13 +158,13 @@ class Checkpoints:
         await asyncio.wait([taken, self._writing], return_when=asyncio.FIRST_COMPLETED)
 
     async def finish(self) -> None:
-        """Wait for the checkpoint that is being written, if any. Raises what made it fail."""
+        """Wait for any checkpoint in progress, and raise its error if it failed."""
         if self._writing is not None:
             with _progress.stage("trainer", "writing a checkpoint"):
                 await asyncio.shield(self._writing)
 
     def abandon(self) -> None:
-        """Stop waiting for the trainer."""
+        """Cancel the wait for any checkpoint in progress."""
         if self._writing is not None:
             self._writing.cancel()
 
@@ -166,12 +176,15 @@ class Checkpoints:
 
 
 async def _remove(folder: Path) -> None:
-    """A large one goes on being deleted in the background, so it holds up neither the next step nor a requeue."""
+    """Delete a folder, finishing in the background if slow, so as not to delay training or a requeue."""
     await asyncio.to_thread(remove_in_background(folder).join, _REMOVAL_WAIT_S)
 
 
 def _complete(folder: Path) -> list[Path]:
-    """Oldest first. A user's copy, such as `step-000010.bak`, is neither resumed from nor deleted."""
+    """Return the complete checkpoints, oldest first.
+
+    User copies such as `step-000010.bak` are excluded, so they are never loaded or deleted.
+    """
     found = (path for path in folder.glob(f"{_PREFIX}*") if path.name.removeprefix(_PREFIX).isdecimal())
     return sorted(filter(Path.is_dir, found), key=_version_of)
 
@@ -181,12 +194,12 @@ def _version_of(checkpoint: Path) -> int:
 
 
 def version_reached(folder: Path) -> int:
-    """Version of the newest complete checkpoint below `folder`, 0 where there is none."""
+    """Return the step of the newest complete checkpoint in `folder`, or 0 if there is none."""
     return max(map(_version_of, _complete(folder)), default=0)
 
 
 def read_progress(checkpoint: Path) -> Progress:
-    """The progress stored in a checkpoint. Raises UserError."""
+    """Load a checkpoint's record of consumed prompts. Raises UserError."""
     path = checkpoint / "progress.json"
     try:
         plain = json.loads(path.read_bytes())

@@ -1,7 +1,7 @@
-"""The evidence of a real run: written by default, for it is what a later run learns from.
+"""Opens a run's trajectory history, which is written by default so that later runs can learn from it.
 
-It lies in the run's folder, over all attempts, unless `cmlfq_tree_path` names another place; two runs that would
-write to the same files at a time are kept apart by a lock.
+It spans all attempts, and is stored in the run folder unless `cmlfq_tree_path` is set. A lock prevents two
+runs from writing the same files at once.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,10 @@ DEFAULT_TREE: Final = "cmlfq_tree"
 
 @contextmanager
 def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> Iterator[RunEvidence]:
-    """What the run in folder `root` is given and leaves; nothing where no policy asks. Raises UserError."""
+    """Yield the run's trajectory history, locked for writing, or an empty one if no policy uses it.
+
+    Raises UserError.
+    """
     paths = resolved.evidence_paths()
     if paths is None:
         yield RunEvidence((), None, say=say, sync_every=SYNC_EVERY)

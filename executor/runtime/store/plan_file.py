@@ -1,6 +1,7 @@
-"""`plans.json`: the plan that a run resumes under, and its recent plans and loans, for `status`.
+"""Reads and writes `plans.json`: the GPU plan to resume with, and recent plan changes for `status`.
 
-Only the driver writes it, whole or not at all. Loans are no part of a plan, so they end with their attempt.
+Only the driver writes it, atomically. Loans of replicas to the trainer are logged too, but are not part of a
+plan, so they end with their attempt.
 """
 
 import dataclasses
@@ -19,21 +20,26 @@ from libra.record.versions import VERSION_KEY, stored_version
 
 PLANS_VERSION: Final = 1
 _KEPT: Final = 50
-"""Entries of each kind, so that a plan that is declined at every step hides no change."""
+"""The number of entries kept per kind, so that a plan declined at every step cannot evict real changes."""
 
 Kind = Literal["under way", "applied", "rolled back", "interrupted", "declined", "loan"]
 
 
 @dataclass(frozen=True)
 class StoredPlan:
-    """train_layout: as `libra.core.events.LAYOUT`. rollout_tp: largest first."""
+    """A saved split of GPUs between training and rollout.
+
+    Attributes:
+        train_layout: The trainer's layout, ordered as in `libra.core.events.LAYOUT`.
+        rollout_tp: The replicas' TP sizes, largest first.
+    """
 
     train_layout: tuple[int, ...]
     rollout_tp: tuple[int, ...]
 
     @property
     def train_gpus(self) -> int:
-        """TP x PP x CP x DP."""
+        """The number of trainer GPUs: TP x PP x CP x DP."""
         return prod(self.train_layout[:4])
 
     def __str__(self) -> str:
@@ -42,9 +48,13 @@ class StoredPlan:
 
 @dataclass
 class Entry:
-    """what: the plan, or the loan. why: it was asked for, declined or rolled back.
+    """A log entry for a plan transition, or a loan of replicas to the trainer.
 
-    took_s: from the first action to the end of the last. pause_s: for which the trainer could not train.
+    Attributes:
+        what: A description of the plan or loan.
+        why: Why it was requested, declined or rolled back.
+        took_s: The time from the first action to the end of the last.
+        pause_s: How long training was paused.
     """
 
     kind: Kind
@@ -62,7 +72,11 @@ class Entry:
 
 @dataclass
 class PlanFile:
-    """configured_layout: the experiment's own when `in_force` was stored, which tells if the user has changed it."""
+    """The content of `plans.json`: the active GPU plan and a log of recent changes.
+
+    Attributes:
+        configured_layout: The config's trainer layout when `in_force` was stored, to detect user edits.
+    """
 
     in_force: StoredPlan | None = None
     configured_layout: tuple[int, ...] = ()
@@ -70,7 +84,7 @@ class PlanFile:
 
     @classmethod
     def read(cls, root: Path) -> Self:
-        """Of the run in `root`; empty where it has none. Raises UserError."""
+        """Load `plans.json` from `root`, or return an empty instance if it is missing. Raises UserError."""
         path = root / PLANS_FILE
         try:
             stored = json.loads(path.read_bytes())
@@ -97,20 +111,20 @@ class PlanFile:
             ) from error
 
     def add(self, entry: Entry) -> None:
-        """The oldest of its kind may go."""
+        """Append an entry, evicting the oldest of its kind if there are too many."""
         self.entries.append(entry)
         same = [each for each in self.entries if each.kind == entry.kind]
         if len(same) > _KEPT:
             self.entries = [each for each in self.entries if each is not same[0]]
 
     def interrupt(self) -> None:
-        """Mark the change that was under way when its attempt ended."""
+        """Mark any plan transition that is still in progress as interrupted by the end of its attempt."""
         for entry in self.entries:
             if entry.kind == "under way":
                 entry.kind = "interrupted"
 
     def write(self, root: Path) -> None:
-        """Raises OSError."""
+        """Write `plans.json` atomically. Raises OSError."""
         write_json(root / PLANS_FILE, {VERSION_KEY: PLANS_VERSION, **dataclasses.asdict(self)})
 
 

@@ -1,4 +1,4 @@
-"""Deletes large folders without holding up the run."""
+"""Deletes large folders without blocking the run."""
 
 import shutil
 import threading
@@ -10,7 +10,10 @@ _SUFFIX: Final = ".deleted"
 
 
 def remove_in_background(folder: Path) -> threading.Thread:
-    """The name is free at once. The process ends only after the deletion; a later call removes what a kill left."""
+    """Rename a folder away at once, delete it in a background thread, and return that thread.
+
+    The process does not exit until the deletion ends. If it is killed, a later call deletes the leftovers.
+    """
     folder.rename(folder.with_name(f".{uuid.uuid4().hex}{_SUFFIX}"))
     doomed = list(folder.parent.glob(f".*{_SUFFIX}"))
 

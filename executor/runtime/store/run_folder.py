@@ -1,22 +1,21 @@
-"""The folder of a real run, across all its attempts.
+"""The output folder of a training run, shared by all of its attempts.
 
-    run.json            the configuration and its hash, the keys that Libra chose, hashes of the sources, warnings,
-                        and whether the run is done
-    attempts/001/       the record of the first attempt, a run directory as the simulator writes them
+    run.json            the config and its hash, auto-chosen keys, source hashes, warnings and a done flag
+    attempts/001/       the first attempt's record, in the simulator's run directory format
     checkpoints/        `executor.runtime.store.checkpoints`
     weights/v000012/    published weights (weight_sync.mode disk)
     logs/               one file per engine and trainer rank
-    evidence/           what a router that learns has seen, over all attempts (`libra.record.evidence`)
+    evidence/           a learning router's trajectory history over all attempts (`libra.record.evidence`)
     final/              the trained model as a Hugging Face folder
-    eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ hold the other logs
+    eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ contain the other logs
     status.json, stop   `executor.runtime.store.run_state`
     plans.json          `executor.runtime.store.plan_file`
-    steps.jsonl         a line per train step: prompts, reward, loss, times; the steps that led to the weights of now
+    steps.jsonl         prompts, reward, loss and times of each train step behind the current weights
 
-One driver uses a folder at a time, and files that Libra did not write are never touched. Only the same experiment may
-resume a run. Its `identity` includes whatever affects learning, and excludes what changes only where or how fast it
-runs. `executor.runtime._changes` compares the files' contents, and announces the permitted changes
-that alter what a figure means.
+Only one driver uses a folder at a time, and files that Libra did not write are never touched. A run resumes
+only with the same `identity`, which includes whatever affects learning, but not placement or speed.
+`executor.runtime._changes` compares file contents, and warns of permitted changes that alter a metric's
+meaning.
 """
 
 import copy
@@ -31,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from executor.config import resolve_for_executor
-from executor.runtime.store._identity import identity as identity  # released under this module
+from executor.runtime.store._identity import identity as identity  # Re-exported for compatibility.
 from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
 from executor.runtime.store.journal import recover
 from libra.config._completion.resuming import Kind, StoredJob, placement_change
@@ -40,7 +39,7 @@ from libra.config.policies._earlier_rules import with_stored_rules
 from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.router_files import EVIDENCE_FOLDER
 from libra.core._parts import ANOTHER_OUT, FRESH, OUT, Key
-from libra.core.errors import RunFinished as RunFinished  # released under this module
+from libra.core.errors import RunFinished as RunFinished  # Re-exported for compatibility.
 from libra.core.errors import Text, UserError
 from libra.core.ids import EndReason
 from libra.record.host import WORLD_PACKAGES, code_hash
@@ -50,12 +49,16 @@ from libra.record.versions import VERSION_KEY, stored_version
 from libra.system import atomic
 from libra.system._usercode.snapshot import is_saved
 from libra.system.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
-from libra.system.attempts import LOCK_FILE as LOCK_FILE  # released under this module
+from libra.system.attempts import LOCK_FILE as LOCK_FILE  # Re-exported for compatibility.
 from libra.system.locks import HeldLock, take_lock
 
 
 def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
-    """A class may be named once by its module and once by a snapshot. Its digest tells whether it has changed."""
+    """Update the stored config `before` to use `now`'s import paths for the same user classes.
+
+    A class may be referenced by its module in one config, and by a saved snapshot in the other. Its digest
+    shows whether it has really changed.
+    """
     for path in (
         *((*SECTIONS[role], kind_key(role)) for role in SECTIONS),
         ("workload", "environment", "kind"),
@@ -67,7 +70,10 @@ def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, A
 
 
 def _with_moved_files(now: Any, before: Any) -> Any:
-    """A file that is gone, and whose name the job now has elsewhere, has moved. Its digest shows a change."""
+    """Return `before` with each missing file's path replaced by the same-named file's path in `now`.
+
+    Such a file counts as moved. Content changes are detected by its digest.
+    """
     if isinstance(now, dict) and isinstance(before, dict):
         return {key: _with_moved_files(now.get(key), value) for key, value in before.items()}
     if isinstance(now, list) and isinstance(before, list) and len(now) == len(before):
@@ -79,9 +85,9 @@ def _with_moved_files(now: Any, before: Any) -> Any:
 
 
 def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Resolve a stored configuration again, so that keys added since it was written have their defaults.
+    """Resolve a stored config again, so that keys added since it was written get their defaults.
 
-    One that no longer resolves, for example because a file that it names is gone, is returned as it was stored.
+    If that fails, for example because a referenced file is gone, return the config unchanged.
     """
     try:
         return resolve_for_executor(Document(copy.deepcopy(with_stored_rules(stored)), stored=True)).tree()
@@ -90,7 +96,7 @@ def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def stored_config(root: Path) -> dict[str, Any] | None:
-    """The configuration of the run in this folder; None if there is no run. Raises UserError for a damaged one."""
+    """Return the config stored in a run folder, or None if there is no run. Raises UserError if damaged."""
     known = _refuse_foreign(root) if (root / RUN_FILE).exists() else None
     if known is None:
         return None
@@ -100,7 +106,10 @@ def stored_config(root: Path) -> dict[str, Any] | None:
 
 
 def first_difference(known: Any, wanted: Any, place: str = "") -> str:
-    """Path and both values of the first value that differs. Keys that `known` lacks are named last."""
+    """Return the key path and both values of the first difference between two configs.
+
+    Keys that `known` lacks are reported only if nothing else differs.
+    """
     return "".join(map(str, _first_difference(known, wanted, place)))
 
 
@@ -126,12 +135,13 @@ def _at(tree: Any, path: tuple[str | int, ...]) -> Any:
 
 
 RUN_VERSION = 2
-"""The format of `run.json`, of `steps.jsonl` and of the folder's layout. A run keeps the version that it began with.
+"""The format version of `run.json`, `steps.jsonl` and the folder layout. A run keeps its initial version.
 
-In version 1, each trajectory has a random stream, evaluation shares those, and `max_tasks` takes the first tasks.
+In version 1, each trajectory has its own random stream, evaluation shares those streams, and `max_tasks`
+takes the first tasks.
 """
 EVALUATES_REPEATS = "evaluates_repeats"
-"""A key of `run.json`. A run that began without it goes on evaluating each repeated question once."""
+"""The `run.json` key that enables evaluating duplicate questions. Runs started without it evaluate each once."""
 _CHOICES = "choices"
 SOURCES = WORLD_PACKAGES["executor"]
 PLANS_FILE = "plans.json"
@@ -149,17 +159,20 @@ _FRESH = (FRESH, ", which deletes this run and its checkpoints")
 
 
 def run_finished(root: Path, fix: Text, difference: str = "") -> RunFinished:
-    """Return the error for the finished run in `root`."""
+    """Build the error that reports that the run in `root` has already finished."""
     error = RunFinished(("this run is finished", difference and f", with {difference}"), place=root, fix=fix)
     error.difference = difference
     return error
 
 
 class RunFolder:
-    """Make it with `open`. `progress`: where the run goes on; `checkpoint`: the folder it goes on from, if any.
+    """A training run's locked output folder. Create it with `open`.
 
-    `warnings` lists every announced change since the run began, one line each. `curve` numbers the curve that this
-    attempt's evaluations belong to.
+    Attributes:
+        progress: The step and consumed prompts to resume from.
+        checkpoint: The checkpoint to resume from, if any.
+        warnings: One line per reported change since the run began.
+        curve: The number of the series of comparable evaluations that this attempt extends.
     """
 
     def __init__(self, root: Path, lock: HeldLock) -> None:
@@ -184,11 +197,14 @@ class RunFolder:
         fresh: bool,
         choices: Mapping[str, Kind] | None = None,
     ) -> "RunFolder":
-        """A new folder, or the one of an unfinished run of the same experiment. Raises UserError.
+        """Create and lock a run folder, or reopen an unfinished run of the same experiment.
 
-        fresh: remove what is there first, if it is a run and nobody is at work on it. The configuration of a run
-        that goes on is stored anew: what is no part of its identity may have changed. choices: the keys of `config`
-        that Libra chose, which a resume keeps.
+        On resume, the config is stored again, because keys outside its identity may have changed. Raises
+        UserError.
+
+        Args:
+            fresh: First delete any existing run, unless it is in use.
+            choices: The keys of `config` that Libra chose, which a resume keeps.
         """
         folder = cls._locked(root)
         try:
@@ -201,7 +217,7 @@ class RunFolder:
                 folder.is_version_1 = stored_version(known, root / RUN_FILE, newest=RUN_VERSION) == 1
                 if placement_change(
                     known["config"], config
-                ):  # The planner's last plan was for the earlier GPUs.
+                ):  # The planner's last plan was for the previous GPUs.
                     (root / PLANS_FILE).unlink(missing_ok=True)
             write_json(
                 root / RUN_FILE,
@@ -227,7 +243,7 @@ class RunFolder:
     def check(
         cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
     ) -> None:
-        """Raise the UserError that `open` would for what is there, and change nothing."""
+        """Raise the UserError that `open` would raise for an existing folder, without changing it."""
         if (known := _refuse_foreign(root)) is not None:
             with closing(cls._locked(root)) as folder:
                 if not fresh:
@@ -236,7 +252,7 @@ class RunFolder:
     @classmethod
     def _locked(cls, root: Path) -> "RunFolder":
         try:
-            _refuse_foreign(root)  # before anything is written there
+            _refuse_foreign(root)  # Check before writing anything there.
             root.mkdir(parents=True, exist_ok=True)
             lock = _take_lock_patiently(root / LOCK_FILE)
         except OSError as error:
@@ -250,7 +266,7 @@ class RunFolder:
         return cls(root, lock)
 
     def _clear(self) -> None:
-        """Remove the run, and nothing else. `run.json` stays, so that what an interrupted removal leaves is a run."""
+        """Delete only the run's own files. Keep `run.json`, so that a half-deleted run is still recognized."""
         for path in _own_entries(self.root):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -259,7 +275,7 @@ class RunFolder:
         remove(report_files(self.root), self.root)
 
     def _code_changes(self, known: Mapping[str, Any], policies: Mapping[str, str], code: str) -> list[str]:
-        """A warning if the run resumes with other code than it last ran with."""
+        """Return a warning if Libra's or a policy's source code has changed since the last attempt."""
         before = known.get("policies", {})
         changed = [f"the {role} policy" for role, digest in policies.items() if before.get(role) != digest]
         if known.get("code_hash") != code:
@@ -294,7 +310,7 @@ class RunFolder:
             )
 
     def resume(self, checkpoints: Checkpoints) -> None:
-        """Find where to go on. Steps after the newest checkpoint are forgotten: they are made again."""
+        """Load the newest checkpoint's progress, and discard later logged steps, which will be repeated."""
         self.checkpoint = checkpoints.latest()
         self.progress = Progress() if self.checkpoint is None else read_progress(self.checkpoint)
         if self.steps.exists():
@@ -306,10 +322,13 @@ class RunFolder:
     def check_tasks(
         self, tasks: Mapping[str, Any], *, allow_change: bool, same: Mapping[str, Any] | None = None
     ) -> list[str]:
-        """Compare the tasks' fingerprint with the stored one and store it. Returns warnings, or raises UserError.
+        """Check the training data's fingerprint against the stored one, store it, and return warnings.
 
-        Call it after `resume`. A checkpoint knows prompts by position only, so it needs the same ones.
-        same: the fingerprint that an earlier release gave these tasks.
+        Call this after `resume`. Checkpoints identify prompts only by position, so changed prompts raise
+        UserError unless `allow_change` is set.
+
+        Args:
+            same: An earlier release's fingerprint of the same tasks.
         """
         changed = self.checkpoint and self.changed_tasks(self.root, tasks, same, allow_change=allow_change)
         step = self.progress.version
@@ -321,7 +340,10 @@ class RunFolder:
     def changed_tasks(
         root: Path, tasks: Mapping[str, Any], same: Mapping[str, Any] | None, *, allow_change: bool
     ) -> str:
-        """Name what differs from the stored tasks, if anything does. Raises UserError for other prompts."""
+        """Describe how the training data differs from its stored fingerprint, or return "".
+
+        Changed prompts raise UserError unless `allow_change` is set.
+        """
         before = json.loads((root / RUN_FILE).read_bytes()).get("tasks")
         if not isinstance(before, dict) or before in (tasks, same):
             return ""
@@ -348,38 +370,47 @@ class RunFolder:
         write_json(path, {**json.loads(path.read_bytes()), **values, "warnings": self.warnings})
 
     def store_job(self, config: Mapping[str, Any], choices: Mapping[str, Kind], warning: str) -> None:
-        """Replace the stored configuration and Libra's choices in it, with a warning that says why."""
+        """Replace the config and its auto-chosen keys in `run.json`, adding a warning that explains why."""
         values = {"config_sha256": config_sha256(config), _CHOICES: dict(choices), "config": dict(config)}
         self.store(values, [warning])
 
     def next_attempt(self) -> Path:
-        """Directory for the record of this attempt."""
+        """Recover the records of killed attempts, and return the path for this attempt's record."""
         attempts = self.root / ATTEMPTS
         attempts.mkdir(exist_ok=True)
         recover(attempts)
-        for leftover in attempts.glob(".*.partial"):  # of an attempt that was killed
+        for leftover in attempts.glob(".*.partial"):  # Left by a killed attempt.
             shutil.rmtree(leftover)
         numbers = [int(path.name) for path in attempts.iterdir() if path.name.isdecimal()]
         return attempts / f"{max(numbers, default=0) + 1:03d}"
 
     def log_step(self, row: Mapping[str, Any]) -> None:
-        """Append to steps.jsonl."""
+        """Append a row to `steps.jsonl`."""
         with self.steps.open("a", encoding="utf-8") as file:
             file.write(json.dumps(row) + "\n")
 
     def finish(self, reason: EndReason, *, failed: bool = False) -> None:
-        """The run ended; one that is done is not continued. failed: it is not done, whatever the reason."""
+        """Record in `run.json` why the run ended, and whether it is complete.
+
+        A complete run is not resumed.
+
+        Args:
+            failed: Mark the run as incomplete, whatever the reason.
+        """
         path = self.root / RUN_FILE
         known = json.loads(path.read_bytes())
         write_json(path, {**known, "done": reason in _DONE and not failed, "end_reason": reason.value})
 
     def close(self) -> None:
-        """Let others use it."""
+        """Release the folder's lock."""
         self._lock.let_go()
 
 
 def _take_lock_patiently(path: Path) -> HeldLock | None:
-    """A report holds the lock for an instant to see whether a driver has it, which must not refuse a resume."""
+    """Take the lock, retrying briefly, and return None if it stays taken.
+
+    Reports take the lock momentarily to detect a driver, which must not block a resume.
+    """
     for pause_s in _LOCK_PAUSES_S:
         if (lock := take_lock(path)) is not None:
             return lock
@@ -388,7 +419,10 @@ def _take_lock_patiently(path: Path) -> HeldLock | None:
 
 
 def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
-    """Return what `run.json` knows of the last attempt. In version 1, its configuration stands in for `inputs`."""
+    """Return the `run.json` fields to carry over from the last attempt.
+
+    In format version 1, the previous config substitutes for `inputs`.
+    """
     kept = {name: known.get(name) for name in ("tasks", "rewards", "inputs", "curves", "files_read")}
     if is_version_1 and kept["inputs"] is None:
         kept["earlier_config"] = known.get("earlier_config", known["config"])
@@ -396,7 +430,10 @@ def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
 
 
 def _refuse_foreign(root: Path) -> dict[str, Any] | None:
-    """The content of `run.json`, None where there is none. UserError where the folder is somebody else's."""
+    """Return the content of `run.json`, or None for a missing or empty folder.
+
+    Raises UserError if the folder contains something other than a Libra run.
+    """
     if not root.is_dir():
         return None
     path = root / RUN_FILE
@@ -421,18 +458,18 @@ def _refuse_foreign(root: Path) -> dict[str, Any] | None:
 
 
 def _half_written(root: Path) -> Iterator[Path]:
-    """What `write_json` leaves where it is killed."""
+    """Return the temporary `run.json` files left by a killed `write_json`."""
     return (path for path in root.glob(f".{RUN_FILE}.*") if path.suffix[1:].isdecimal())
 
 
 def _own_entries(root: Path) -> list[Path]:
-    """What runs put into the folder, `run.json` and the lock aside."""
+    """Return the paths in `root` that a run created, except `run.json` and the lock."""
     named = [root / name for name in (*_FOLDERS, *_OUTPUTS, *_FILES)]
     return [path for path in (*named, *_half_written(root)) if path.exists() or path.is_symlink()]
 
 
 def _version_of(line: str) -> float:
-    """Of a line of steps.jsonl; later than any for the half of a line that a killed driver left."""
+    """Return the step of a `steps.jsonl` line, or infinity for a line truncated by a killed driver."""
     try:
         return int(json.loads(line)["version"])
     except (ValueError, TypeError, KeyError):
@@ -440,6 +477,6 @@ def _version_of(line: str) -> float:
 
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
-    """Whole or not at all."""
+    """Write a JSON file atomically."""
     partial = path.with_name(f".{path.name}.{os.getpid()}")
     atomic.write_file(path, json.dumps(content, indent=2) + "\n", partial=partial)

@@ -1,7 +1,7 @@
-"""How a run is doing, for people and programs on other machines: `status.json`, and requests to stop.
+"""A run's status (`status.json`) and stop requests, exchanged through files in the run folder.
 
-Only who holds the folder's lock writes the state, whole or not at all. Both go by the run's folder, so `status` and
-`stop` work from any machine that sees it, with or without Slurm.
+Only the owner of the folder's lock writes the status, atomically. The `status` and `stop` commands work from
+any machine that sees the folder, with or without Slurm.
 """
 
 import contextlib
@@ -23,12 +23,18 @@ Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued",
 STATE_VERSION: Final = 1
 GOES_ON: Final = "the same command resumes from the newest checkpoint"
 _DEAD_AFTER_S: Final = 300.0
-"""Without a heartbeat, seen from another machine: far above NFS's 60 s of cached attributes (nfs(5), acregmax)."""
+"""The heartbeat age at which a driver counts as dead. Another machine may read the heartbeat, so this is far
+above NFS's 60 s attribute cache (nfs(5), acregmax).
+"""
 _INCIDENTS_KEPT: Final = 50
 
 
 class Exit(IntEnum):
-    """Exit statuses of `python -m executor` (docs/reference/operations.md). CUT_OFF is EX_TEMPFAIL of sysexits.h."""
+    """The exit codes of `python -m executor` (docs/reference/operations.md).
+
+    `CUT_OFF` means that the run ran out of time or nodes, and can be resumed. It is EX_TEMPFAIL from
+    sysexits.h.
+    """
 
     DONE = 0
     FAILED = 1
@@ -39,14 +45,21 @@ class Exit(IntEnum):
 
 @dataclass
 class RunState:
-    """Over all attempts and jobs.
+    """The content of `status.json`: a run's status across all attempts and Slurm jobs.
 
-    job_ids: in which it ran, the newest last. job_id: the one of now, empty without Slurm. log: its output.
-    heartbeat_at: seconds since the epoch. gpu_hours: allocated, idle ones included. launch_overhead_s: from the
-    allocation to the first turn, without the start of engines and trainer. first_error: since the last progress.
-    incidents: the latest troubles, survived ones included. first_turn_after_s: from the allocation to the first turn.
-    waiting_for: a line for each wait under way. start_times_s: how long each component last took to start.
-    prediction: the last step's measured and predicted times, and a line for each stage that is slow.
+    Attributes:
+        job_id: The current job, or "" without Slurm.
+        job_ids: All jobs that ran it, newest last.
+        log: The current job's output file.
+        heartbeat_at: The Unix time of the last heartbeat.
+        gpu_hours: Allocated GPU hours, including idle time.
+        launch_overhead_s: `first_turn_after_s` minus engine and trainer startup.
+        first_error: The first error since the run last made progress.
+        incidents: Recent problems, including those it recovered from.
+        first_turn_after_s: The time from allocation to the first turn.
+        waiting_for: One line per current wait.
+        start_times_s: Each component's latest startup time.
+        prediction: The last step's measured and predicted times, and any slow stages.
     """
 
     phase: Phase = "new"
@@ -71,9 +84,9 @@ class RunState:
 
     @classmethod
     def read(cls, root: Path) -> Self:
-        """Of the run in `root`; a new one where none can be read, for it must never keep a run from going on.
+        """Load `status.json` from `root`, or return a new state if unreadable, so it never blocks a resume.
 
-        Keys that this version does not know are skipped, and missing ones have their defaults.
+        Unknown keys are ignored, and missing keys get their defaults.
         """
         try:
             stored = json.loads((root / STATE_FILE).read_bytes())
@@ -84,12 +97,12 @@ class RunState:
             return cls()
 
     def write(self, root: Path) -> None:
-        """Raises OSError."""
+        """Write `status.json` atomically, keeping only recent incidents. Raises OSError."""
         del self.incidents[:-_INCIDENTS_KEPT]
         write_json(root / STATE_FILE, {VERSION_KEY: STATE_VERSION, **dataclasses.asdict(self)})
 
     def begin(self, root: Path, phase: Phase, job_id: str, total_steps: int, log: str = "") -> None:
-        """A submission, or a driver, takes the run over. What was asked of the one before is void."""
+        """Reset the status for a new submission or driver, and discard any pending stop request."""
         self.phase, self.job_id, self.total_steps, self.log = phase, job_id, total_steps, log
         self.exit_status, self.launch_overhead_s, self.first_error, self.progress = None, None, "", ""
         self.first_turn_after_s, self.waiting_for, self.start_times_s, self.prediction = None, [], {}, []
@@ -97,27 +110,27 @@ class RunState:
         (root / STOP_FILE).unlink(missing_ok=True)
         if job_id and job_id not in self.job_ids:
             self.job_ids.append(job_id)
-            with contextlib.suppress(OSError):  # a home that compute nodes may not write to
+            with contextlib.suppress(OSError):  # Home may be read-only on compute nodes.
                 _job_entry(job_id).parent.mkdir(parents=True, exist_ok=True)
                 _job_entry(job_id).write_text(str(root.resolve()), encoding="utf-8")
 
     @property
     def has_driver(self) -> bool:
-        """Whether one should be at work, by what it wrote last."""
+        """Whether the stored phase implies that a driver process is running."""
         return self.phase in ("starting", "running", "saving")
 
     def driver_is_gone(self, now: float) -> bool:
-        """By its process where that is on this machine, and by its heartbeat. now: seconds since the epoch."""
+        """Return whether the driver is dead, judging by its PID if local, and its heartbeat at Unix time `now`."""
         if self.host == socket.gethostname() and not Path(f"/proc/{self.pid}").exists():
             return True
         return now - self.heartbeat_at > _DEAD_AFTER_S
 
 
 def folder_of_job(job_id: str) -> Path:
-    """The run that was in this job. Raises UserError."""
+    """Return the folder of the run that a Slurm job ran. Raises UserError if unknown."""
     with contextlib.suppress(OSError):
         root = Path(_job_entry(job_id).read_text(encoding="utf-8"))
-        if job_id in RunState.read(root).job_ids:  # ids come again, and on other clusters
+        if job_id in RunState.read(root).job_ids:  # Job IDs are reused, also across clusters.
             return root
     raise UserError(f"job {job_id}: no run of yours is known to have begun in it; name the run's folder")
 
@@ -127,12 +140,12 @@ def _job_entry(job_id: str) -> Path:
 
 
 def request_stop(root: Path, *, save: bool) -> None:
-    """Ask the run's driver to end. save: after the train step under way, with a checkpoint."""
+    """Ask the run's driver to stop. With `save`, it first finishes the train step and checkpoints."""
     (root / STOP_FILE).write_text("save" if save else "now", encoding="utf-8")
 
 
 def stop_requested(root: Path) -> str:
-    """`save`, `now`, or nothing."""
+    """Return the pending stop request: "save", "now", or "" if there is none."""
     try:
         return (root / STOP_FILE).read_text(encoding="utf-8")
     except OSError:
