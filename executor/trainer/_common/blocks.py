@@ -1,4 +1,4 @@
-"""Write and read ranks' parts of global tensors as a PyTorch distributed checkpoint, for both backends."""
+"""Saving and loading of sharded tensors as a PyTorch distributed checkpoint, for Megatron and FSDP."""
 
 import warnings
 from collections import deque
@@ -25,7 +25,7 @@ from libra.system import atomic
 
 
 class Block(NamedTuple):
-    """`tensor` lies at `offsets` in the stored tensor `key` of this `size`."""
+    """A shard, `tensor`, located at `offsets` in the checkpoint tensor `key` of global shape `size`."""
 
     key: str
     size: torch.Size
@@ -40,12 +40,16 @@ class Block(NamedTuple):
 def writer(
     blocks: list[Block], final: Path, model_path: str, describe: Callable[[Path], None]
 ) -> Callable[[Any], None]:
-    """Return what writes a checkpoint of all ranks' blocks with a gloo group. describe: adds `trainer.json`."""
+    """Return a function that writes all ranks' shards as a checkpoint, given a gloo process group.
+
+    Args:
+        describe: A callback that writes `trainer.json`.
+    """
 
     def finish() -> None:
         partial = atomic.partial_path(final)
         describe(partial)
-        if model_path and Path(model_path).is_dir():  # a moved model must not cost a checkpoint
+        if model_path and Path(model_path).is_dir():  # A moved model directory must not fail the checkpoint.
             copy_small_files(Path(model_path), partial / MODEL_FILES)
         atomic.commit_folder(final, overwrite=True)
 
@@ -67,7 +71,7 @@ def writer(
 
 
 def read_blocks(folder: Path, blocks: list[Block]) -> None:
-    """Fill the blocks' tensors, without any collective operation."""
+    """Load checkpoint shards into the blocks' tensors in place, without collective operations."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=".*single process")
         state_dict_loader.load(
@@ -76,21 +80,24 @@ def read_blocks(folder: Path, blocks: list[Block]) -> None:
 
 
 def keep_gathered(weights: Iterator[tuple[str, Tensor]], rank: int) -> dict[str, Tensor]:
-    """Return host copies of the tensors that all ranks gather together on rank 0, and {} on the others."""
+    """Consume a collective weight iterator, returning CPU copies on rank 0 and {} on other ranks."""
     return {name: tensor.to("cpu", copy=True) for name, tensor in weights if rank == 0}
 
 
 def write_gathered(
     weights: Iterator[tuple[str, Tensor]], write: Callable[[Iterator[Tensor]], None], group: Any
 ) -> None:
-    """Have rank 0 write the tensors that all ranks gather together. Raises UserError on all of them."""
+    """Gather weights across all ranks and write them on rank 0.
+
+    If the write fails, every rank raises `UserError`.
+    """
     tensors = (tensor for _, tensor in weights)
 
     def write_all() -> None:
         try:
             write(tensors)
         finally:
-            deque(tensors, maxlen=0)  # the other ranks gather to the end
+            deque(tensors, maxlen=0)  # Finish the gathers, or the other ranks would hang.
 
     if dist.get_rank():
         deque(tensors, maxlen=0)
@@ -98,7 +105,7 @@ def write_gathered(
 
 
 def on_rank_0(work: Callable[[], object], group: Any, what: str) -> None:
-    """Do it there; where that fails for want of disk or rights, raise UserError on all ranks."""
+    """Run `work` on rank 0, and raise `UserError` on all ranks if it fails with an `OSError`."""
     failure = ""
     if dist.get_rank() == 0:
         try:
@@ -129,7 +136,10 @@ class _Saver(DefaultSavePlanner):
         )
 
     def resolve_data(self, write_item: WriteItem) -> Tensor:
-        """Return the block on a slice of its storage. torch would copy a view, and keep it until the file ends."""
+        """Return the shard's tensor, backed by an exact slice of its storage.
+
+        torch would copy an ordinary view and keep the copy until the file is complete.
+        """
         tensor: Any = self._blocks[write_item.index].tensor.contiguous()
         start = tensor.storage_offset() * tensor.itemsize
         storage = tensor.untyped_storage()[start : start + tensor.nbytes]

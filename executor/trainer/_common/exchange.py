@@ -1,4 +1,4 @@
-"""Messages between trainer ranks as bytes or JSON, which torch's object collectives would pickle."""
+"""Collectives for bytes and JSON, which avoid the pickling in torch's object collectives."""
 
 import json
 from typing import Any
@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 
 def broadcast_bytes(data: bytes, group: Any) -> bytes:
-    """Rank 0's `data`, on every rank."""
+    """Broadcast `data` from rank 0 and return it on every rank."""
     size = torch.tensor([len(data)], device="cpu")
     dist.broadcast(size, 0, group=group)
     if not size.item():
@@ -19,7 +19,7 @@ def broadcast_bytes(data: bytes, group: Any) -> bytes:
 
 
 def all_gather_json(own: Any, group: Any) -> list[Any]:
-    """Each rank's value, by rank."""
+    """All-gather a JSON-serializable value and return the values in rank order."""
     data = json.dumps(own).encode()
     size = torch.tensor([len(data)], device="cpu")
     dist.all_reduce(size, dist.ReduceOp.MAX, group=group)

@@ -1,4 +1,4 @@
-"""The trainer's element-wise work, written in PyTorch and fused by `torch.compile` on a GPU."""
+"""The trainer's element-wise operations, written in PyTorch and fused by `torch.compile` on GPUs."""
 
 import functools
 import os
@@ -12,17 +12,20 @@ from torch import Tensor
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _EAGER_PARTS: Final = 8
-"""Without fusion each operation copies its logits in float32, so they are taken in parts."""
+"""The number of chunks to split logits into in eager mode, where each operation makes a float32 copy."""
 _EAGER_GPU_PARTS: Final = 32
 
 
 def is_compiling() -> bool:
-    """Whether neither of PyTorch's variables has switched `torch.compile` off."""
+    """Return whether `torch.compile` is enabled, judging by PyTorch's environment variables."""
     return "1" not in (os.environ.get("TORCH_COMPILE_DISABLE"), os.environ.get("TORCHDYNAMO_DISABLE"))
 
 
 def fused(function: _F) -> _F:
-    """Compiled at its first call on a GPU, once for any number of tokens: dimension 0 of each positional argument."""
+    """Wrap a function so that `torch.compile` compiles it on its first GPU call.
+
+    Dimension 0 (tokens) of each positional argument is dynamic, to avoid recompilation.
+    """
     compiled = functools.cache(lambda: torch.compile(function))
 
     @functools.wraps(function)
@@ -39,7 +42,7 @@ def fused(function: _F) -> _F:
 
 @fused
 def swiglu(gate_up: Tensor, scale: Tensor | None = None) -> Tensor:
-    """silu(gate) * up of rows that hold both halves, times each row's `scale`."""
+    """Compute `silu(gate) * up` from concatenated halves, times an optional per-row `scale`."""
     gate, up = gate_up.chunk(2, dim=-1)
     product = functional.silu(gate) * up
     return product if scale is None else (product * scale.unsqueeze(-1)).to(gate_up.dtype)
@@ -49,7 +52,10 @@ def swiglu(gate_up: Tensor, scale: Tensor | None = None) -> Tensor:
 def split_heads(
     qkv: Tensor, cos: Tensor, sin: Tensor, *, query_norm: Tensor | None, key_norm: Tensor | None, eps: float
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Queries, keys and values [n, heads, d], normalised and rotated, from [n, KV heads, heads per group + 2, d]."""
+    """Split fused QKV into queries, keys and values, applying RoPE and optional QK normalization.
+
+    The input is [n, KV heads, heads per group + 2, d], and each output is [n, heads, d].
+    """
 
     def rotated(heads: Tensor, weight: Tensor | None) -> Tensor:
         x = heads.float()
@@ -64,13 +70,13 @@ def split_heads(
 
 
 def grouped_linear(rows: Tensor, weights: Tensor, counts: Tensor) -> Tensor:
-    """The first `counts[0]` rows times `weights[0]` transposed, the next times `weights[1]`, and so on."""
+    """Apply a grouped matmul: the i-th block of `counts[i]` rows is multiplied by `weights[i].T`."""
     aligned = all(size * rows.element_size() % 16 == 0 for size in weights.shape[1:])
     if aligned and len(rows) and hasattr(functional, "grouped_mm"):
         ends = counts.cumsum(0, dtype=torch.int32).to(rows.device, non_blocking=True)
         transposed = weights.transpose(1, 2)
         if transposed.requires_grad and len(empty := (counts == 0).nonzero().flatten()):
-            # On Blackwell the kernel leaves the gradient of a group without rows uninitialised (pytorch#172439).
+            # On Blackwell, the kernel leaves an empty group's gradient uninitialized (pytorch#172439).
             empty = empty.to(rows.device, non_blocking=True)
             transposed.register_hook(lambda gradient: gradient.index_fill_(0, empty, 0))
         return functional.grouped_mm(rows, transposed, offs=ends)
@@ -79,16 +85,20 @@ def grouped_linear(rows: Tensor, weights: Tensor, counts: Tensor) -> Tensor:
 
 
 class VocabLogprobs(torch.autograd.Function):
-    """Log-probs of `targets`, and entropies without gradients, from logits whose columns `group` shares out.
+    """An autograd function for token log-probs and entropies from vocabulary-parallel logits.
 
-    Only the logits themselves are kept for the backward pass, which overwrites them with their gradient.
+    Entropies have no gradient. The logits are the only large saved tensor, and the backward pass overwrites
+    them with their gradient.
     """
 
     @staticmethod
     def forward(
         ctx: Any, logits: Tensor, targets: Tensor, group: Any, temperature: float = 1.0
     ) -> tuple[Tensor, Tensor]:
-        """logits: [n, this rank's share of the vocabulary]. As in vLLM, `temperature` acts in float32."""
+        """Return the log-probs of `targets` and the entropies, from logits [n, local vocabulary].
+
+        As in vLLM, `temperature` is applied in float32.
+        """
         targets = targets - group.rank() * logits.shape[1]
         ctx.temperature, parts = temperature, _in_parts(logits.detach(), targets)
         own = torch.cat([_softmax_sums(*part, temperature=temperature) for part in parts], dim=1)
@@ -109,7 +119,7 @@ class VocabLogprobs(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        """See the class."""
+        """Return the gradient of the logits, overwriting the saved logits."""
         logits, targets, normalizer = (tensor.detach() for tensor in ctx.saved_tensors)
         for part in _in_parts(logits, targets, normalizer, gradients[0].contiguous()):
             _to_gradient(*part, temperature=ctx.temperature)
@@ -125,7 +135,10 @@ def _in_parts(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
 
 @fused
 def _softmax_sums(logits: Tensor, targets: Tensor, *, temperature: float = 1.0) -> Tensor:
-    """By row: the largest logit, the sums of e and of e * log e with e = exp(logit - largest), the target's logit."""
+    """Return per-row softmax statistics: max logit, sum(e), sum(e * log e) and the target's logit.
+
+    Here e = exp(logit - max), after temperature scaling.
+    """
     highest = logits.amax(-1).float()
     shifted = _divided(logits - highest.unsqueeze(-1), temperature)
     powers = shifted.exp()

@@ -1,4 +1,4 @@
-"""The loss of a micro-batch and its metrics. Both backends compute log-probs, and leave the rest to this module."""
+"""The GRPO loss and metrics of a micro-batch, computed from either backend's log-probs."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,14 +17,17 @@ from executor.trainer.spec import GrpoConfig
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
-    """One micro-batch's chosen tokens, all of its trajectories end to end. entropies: nats, without gradients."""
+    """The log-probs and entropies of a micro-batch's scored tokens, concatenated over trajectories.
+
+    Entropies are in nats and have no gradient.
+    """
 
     logprobs: Tensor
     entropies: Tensor | None
 
 
 _NO_LOGPROB = -9999.0
-"""What vLLM reports in place of minus infinity."""
+"""The log-prob that vLLM reports in place of minus infinity."""
 SUMS = (
     "loss",
     "kl",
@@ -50,12 +53,15 @@ def grpo_loss(
     before: Tensor | None = None,
     sequence_mean: SequenceMean = lambda values: values.mean().expand_as(values),
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Weighted sum over tokens of the loss, and sums of its figures; all arguments are flat.
+    """Return the GRPO loss as a weighted sum over tokens, and the summed metrics.
 
-    Per token it is w * `policy_loss` + kl_coef * k3, where w corrects for an engine that saw other weights (see
-    `GrpoConfig.recompute_logprobs`). sequence_mean: by default the tokens are one sequence.
-    before: the log-probs when the batch's first optimizer step began; None during that step. They stand in
-    for unusable values in `rollout`, which makes w 1.
+    All tensors are flat. The per-token loss is w * `policy_loss` + kl_coef * k3, where the importance weight
+    w corrects for stale rollout weights (see `GrpoConfig.recompute_logprobs`).
+
+    Args:
+        before: The log-probs from before the batch's first optimizer step, or None during that step. They
+            replace unusable `rollout` values, making w 1.
+        sequence_mean: The default treats all tokens as one sequence.
     """
     now = logprobs.detach()
     before = now if before is None else before
@@ -79,7 +85,7 @@ def grpo_loss(
     counts = (weights > 0).float()
     difference = (before - rollout).abs() * counts
     return loss, {
-        "loss": loss.detach().clone(),  # the schedule divides the loss itself in place
+        "loss": loss.detach().clone(),  # Megatron's schedule divides `loss` in place.
         "kl": (weights * kl.detach()).sum(),
         "clipped": (is_clipped.float() * counts).sum(),
         "logprob_diff": difference.sum(),
@@ -93,7 +99,7 @@ def grpo_loss(
 
 
 def _sequence_mean(batch: Packed, cp_group: Any, values: Tensor) -> Tensor:
-    """See `SequenceMean`. cp_group: the ranks that hold the sequences' other tokens, or None."""
+    """Replace each token's value with the mean over its sequence, across `cp_group` if given."""
     assert batch.sequences is not None
     sequences, counted = on_device(batch.sequences), torch.stack([values, torch.ones_like(values)], 1)
     sums = counted.new_zeros(batch.num_sequences, 2).index_add(0, sequences, counted)
@@ -104,7 +110,10 @@ def _sequence_mean(batch: Packed, cp_group: Any, values: Tensor) -> Tensor:
 
 
 class _SumOverRanks(torch.autograd.Function):
-    """An all-reduce. Every rank's loss depends on the sum, so the gradients are summed too."""
+    """A differentiable all-reduce.
+
+    Every rank's loss depends on the sum, so the gradients are summed too.
+    """
 
     @staticmethod
     def forward(ctx: Any, values: Tensor, group: Any) -> Tensor:
@@ -125,7 +134,7 @@ def micro_batch_loss(
     config: GrpoConfig,
     cp_group: Any = None,
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Return the loss of a micro-batch's scored tokens, and its `SUMS`. See `grpo_loss` for the arguments."""
+    """Return a micro-batch's loss and summed metrics (`SUMS`). See `grpo_loss` for the arguments."""
     rollout, advantages, weights = map(on_device, (batch.rollout_logprobs, batch.advantages, batch.weights))
     mean = partial(_sequence_mean, batch, cp_group)
     loss, sums = grpo_loss(tokens.logprobs, rollout, reference, advantages, weights, config, before, mean)
@@ -143,9 +152,12 @@ def total_sums(found: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
 
 
 def restricted(logits: Tensor, allowed_token_ids: tuple[int, ...], shard: int = 0) -> Tensor:
-    """Give all other tokens probability 0, by a finite logit so that entropies and padding stay finite.
+    """Mask the logits so that only `allowed_token_ids` have nonzero probability.
 
-    shard: which of the equal parts of the vocabulary the logits cover.
+    The mask value is finite, so that entropies and padding stay finite.
+
+    Args:
+        shard: The index of the vocabulary shard that `logits` covers.
     """
     size = logits.shape[-1]
     ids = torch.arange(size, device=logits.device) + size * shard
@@ -153,6 +165,6 @@ def restricted(logits: Tensor, allowed_token_ids: tuple[int, ...], shard: int = 
 
 
 def on_device(array: NDArray[Any]) -> Tensor:
-    """On this rank's device. A copy from pinned memory does not make the host wait for earlier kernels."""
+    """Move an array to this rank's device, via pinned memory so that the host does not block."""
     tensor = torch.from_numpy(array)
     return tensor.pin_memory().cuda(non_blocking=True) if torch.cuda.is_available() else tensor

@@ -1,4 +1,4 @@
-"""Load a folder with transformers as the model that a run's engines compute."""
+"""Model loading with transformers, configured to match what the rollout engines compute."""
 
 from pathlib import Path
 from typing import Any
@@ -7,9 +7,10 @@ from executor.trainer.spec import TrainerConfig
 
 
 def long_ropes(described: Any, longest: int) -> list[dict[str, Any]]:
-    """Return the LongRoPE settings whose original context `longest` exceeds.
+    """Return a model config's LongRoPE settings whose original context is shorter than `longest`.
 
-    vLLM then gives every sequence the long factors, while transformers would choose for each micro-batch.
+    In that case vLLM uses the long factors for every sequence, whereas transformers would choose per
+    micro-batch.
     """
     rope = getattr(described.get_text_config(), "rope_parameters", None) or {}
     found = [each for each in (rope, *rope.values()) if isinstance(each, dict) and "long_factor" in each]
@@ -17,8 +18,8 @@ def long_ropes(described: Any, longest: int) -> list[dict[str, Any]]:
 
 
 def from_pretrained(folder: str | Path, config: TrainerConfig, dtype: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the model, and transformers' report of its missing and mismatched weights."""
-    import transformers  # Megatron's ranks need it only for the final model.
+    """Load a transformers model and return it with the report of missing and mismatched weights."""
+    import transformers  # Megatron ranks need it only for the final model.
 
     transformers.logging.disable_progress_bar()
     options: dict[str, Any] = {"trust_remote_code": config.trust_remote_code, "local_files_only": True}
@@ -27,7 +28,7 @@ def from_pretrained(folder: str | Path, config: TrainerConfig, dtype: Any) -> tu
         rope |= {key.replace("long_", "short_"): rope[key] for key in rope if key.startswith("long_")}
     is_remote = config.trust_remote_code and getattr(described, "auto_map", None)
     is_wrapper = described.get_text_config() is not described
-    # The automatic class may drop a wrapper's towers, and with them the names of its weights.
+    # The Auto class may drop a multimodal model's towers, and with them its weight names.
     kind: Any = (
         getattr(transformers, described.architectures[0], None) if is_wrapper and not is_remote else None
     )

@@ -1,7 +1,7 @@
-"""Score tokens with a written model as transformers and peft load it, on one rank of either backend.
+"""Verification of an exported model by reloading it with transformers and peft on one rank.
 
-The passes run in float32, since bfloat16's noise would hide a short run's gain. The weights stay on the host, mapped
-from their files where transformers can, and the device holds one layer at a time.
+Scoring uses float32, because bfloat16 noise would hide a short run's gain. Weights stay on the host,
+memory-mapped if possible, and move to the device one layer at a time.
 """
 
 import gc
@@ -27,10 +27,12 @@ from libra.cost.model_config import ModelConfig
 def score_written(
     folder: Path, spec: TrainerSpec, samples: Sequence[Sample], device: torch.device
 ) -> dict[str, Any]:
-    """Return the log-probs of the samples' generated tokens under `start`, `final` and, with LoRA, `adapter`.
+    """Score the samples' generated tokens with both the initial and the exported model.
 
-    Instead, `skipped` says why this machine cannot score them, or `error` why the written model fails where the model
-    that training started from does not.
+    Returns:
+        Log-probs under the keys `start`, `final` and, with LoRA, `adapter`. On failure, only a reason:
+            `skipped` if this machine cannot score, or `error` if the initial model works but the export does
+            not.
     """
     if (size := sum(each.stat().st_size for each in folder.glob("*.safetensors"))) > _spare_host_bytes():
         return {"skipped": f"this host cannot spare {size / 2**30:,.0f} GiB to load it"}
@@ -39,7 +41,7 @@ def score_written(
         for name, model in _models(folder, spec):
             found[name] = _logprobs(model, samples, device).tolist()
             del model
-    except Exception as error:  # Neither transformers nor a model's own code has a common base of errors.
+    except Exception as error:  # Neither transformers nor custom model code has a common exception class.
         is_fault = bool(found) and not isinstance(error, torch.OutOfMemoryError | MemoryError)
         cause = str(error).strip().partition("\n")[0][:200]
         return {
@@ -56,11 +58,11 @@ def _spare_host_bytes() -> int:
 
 
 def _models(folder: Path, spec: TrainerSpec) -> Iterator[tuple[str, Any]]:
-    """Yield the models to compare. The one before is freed first."""
+    """Yield the initial and exported models by name, freeing each before loading the next."""
     config, written = spec.config, ModelConfig.read(folder).fields["dtype"]
     model = _load(Path(spec.model_path), spec, getattr(torch, written))
     if not float32_weights(spec.model_path):
-        for each in model.parameters():  # The trainer started from weights of this type.
+        for each in model.parameters():  # The trainer started from weights in this dtype.
             each.data = each.data.to(getattr(torch, config.dtype))
     if config.lora:
         yield from _with_adapter(model, folder / "adapter", config.lora.adapter_path)
@@ -99,7 +101,7 @@ def _load(folder: Path, spec: TrainerSpec, dtype: Any) -> Any:
 
 @torch.no_grad()
 def _logprobs(model: Any, samples: Sequence[Sample], device: torch.device) -> Tensor:
-    """Run one pass over padded rows, and compute only the logits of the generated tokens."""
+    """Return the generated tokens' log-probs from one padded forward pass, skipping other logits."""
     shape = len(samples), max(len(each.tokens) for each in samples)
     rows, generated = np.zeros(shape, np.int64), np.zeros(shape, np.bool_)
     for number, each in enumerate(samples):
@@ -116,7 +118,10 @@ def _logprobs(model: Any, samples: Sequence[Sample], device: torch.device) -> Te
 
 @contextmanager
 def _streaming(model: Any, device: torch.device) -> Iterator[None]:
-    """Put each layer, embedding and output layer on the device while it runs, and all smaller parts throughout."""
+    """Keep each layer, embedding and output head on the device only while it runs.
+
+    Smaller parameters stay on the device throughout.
+    """
     layers = [layer for each in model.modules() if isinstance(each, nn.ModuleList) for layer in each]
     inside = {id(part) for layer in layers for part in layer.modules() if part is not layer}
     embeddings = [each for each in model.modules() if isinstance(each, nn.Embedding)]

@@ -1,8 +1,8 @@
-"""Rank 0's broadcast groups, for weights that go to engines directly.
+"""Direct weight sync, in which trainer rank 0 broadcasts to the rollout engines' workers.
 
-A group has the workers of one or more engines, and is named after one of their replicas. It is joined as vLLM's
-`stateless_init_torch_distributed_process_group` (gloo) or its NCCL counterpart expects. A transfer that misses its
-deadline is aborted, and its group is given up. The rendezvous listens only on the address it was given.
+A broadcast group spans one or more engines and is keyed by one of their replica IDs. It is set up as vLLM's
+`stateless_init_torch_distributed_process_group` (gloo) or its NCCL counterpart expects. A transfer that times
+out is aborted, and its group is discarded. The rendezvous listens only on the given address.
 """
 
 import contextlib
@@ -24,18 +24,18 @@ from executor.trainer.buckets import buckets
 from libra.core.errors import UserError
 
 _DISTRIBUTED: Any = torch.distributed
-"""Untyped: most of what is used of it here, its stubs do not export."""
+"""An untyped alias of `torch.distributed`, whose stubs omit most of the names used here."""
 
 
 class Channel(Protocol):
-    """A group of the trainer (rank 0) and engines' workers."""
+    """A broadcast group consisting of the trainer (rank 0) and rollout engine workers."""
 
     def send(self, tensor: Tensor) -> None:
-        """Broadcast from rank 0. Raises RuntimeError after the channel's timeout."""
+        """Broadcast a tensor from rank 0, raising `RuntimeError` on timeout."""
         ...
 
     def abort(self) -> None:
-        """Give up what is in flight and free the group. It may be called from any thread, and more than once."""
+        """Abort any in-flight broadcast and free the group. This is thread-safe and idempotent."""
         ...
 
 
@@ -52,32 +52,32 @@ class _Link:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All weights of one version, on the CPU under their Hugging Face names."""
+    """A CPU copy of all weights of one policy version, keyed by Hugging Face name."""
 
     version: int
     weights: dict[str, Tensor]
 
     def info(self) -> list[tuple[str, str, list[int]]]:
-        """Name, dtype (`float32`) and shape of every tensor, in the order of sending."""
+        """Return each tensor's name, dtype (such as `float32`) and shape, in send order."""
         return [(n, str(t.dtype).removeprefix("torch."), list(t.shape)) for n, t in self.weights.items()]
 
 
 class DirectTransfer:
-    """Sends a stream of tensors, or weights that it was given to `hold`. Methods may be called from any thread."""
+    """A thread-safe broadcaster of streamed or stored weights to rollout engines."""
 
     def __init__(self) -> None:
-        self._held: dict[int, Snapshot] = {}  # by version, oldest first
+        self._held: dict[int, Snapshot] = {}  # By version, oldest first.
         self._channels: dict[int, _Link] = {}
-        self._joining: dict[int, threading.Event] = {}  # by port; set to abort
-        self._closed: list[Channel] = []  # idle when they were aborted, and not yet freed
+        self._joining: dict[int, threading.Event] = {}  # By port. Setting an event aborts the rendezvous.
+        self._closed: list[Channel] = []  # Channels that were aborted while idle and are not yet freed.
 
     def hold(self, version: int, weights: dict[str, Tensor]) -> None:
-        """Keep these weights for engines to fetch, and those held before; what was held earlier goes."""
+        """Store a weight version for engines to fetch, keeping only the two latest versions."""
         newest = list(self._held.values())[-1:]
         self._held = {s.version: s for s in (*newest, Snapshot(version, weights))}
 
     def weight_info(self) -> Snapshot:
-        """The newest that is held. Raises UserError where nothing was published yet."""
+        """Return the latest stored weights, or raise `UserError` if none have been published."""
         if not self._held:
             raise UserError("trainer: no weights are held yet; publish with mode direct first")
         return list(self._held.values())[-1]
@@ -93,10 +93,12 @@ class DirectTransfer:
         bucket_bytes: int = 0,
         splits: bool = False,
     ) -> None:
-        """Open a group, and block until all workers have joined. An earlier group of that replica is freed.
+        """Open a replica's broadcast group, replacing any earlier one, and wait for all workers to join.
 
-        timeout_s: for joining, and later for one transfer; raises UserError. bucket_bytes: 0 sends tensor by tensor.
-        splits: see `executor.engines.weights.Packing`.
+        Args:
+            timeout_s: The limit for joining, and for each later transfer. Exceeding it raises `UserError`.
+            bucket_bytes: The bucket size, or 0 to send tensors individually.
+            splits: Whether tensors may span buckets. See `executor.engines.weights.Packing`.
         """
         make = {"gloo": GlooChannel, "nccl": NcclChannel}.get(backend)
         if make is None:
@@ -123,7 +125,7 @@ class DirectTransfer:
             self._joining.pop(port, None)
 
     def abort(self, port: int) -> None:
-        """End the rendezvous or the transfer of the group on `port`, if there is one, and tell its workers."""
+        """Abort the rendezvous or transfer of the group on `port`, if any, and notify its workers."""
         if joining := self._joining.get(port):
             joining.set()
         for replica_id, link in list(self._channels.items()):
@@ -135,12 +137,18 @@ class DirectTransfer:
                     self._closed.append(link.channel)
 
     def free_closed(self) -> None:
-        """Free the aborted groups. Call it between steps: freeing waits for the GPU, which can deadlock a step."""
+        """Free the aborted broadcast groups.
+
+        Call this between train steps: it waits for the GPU, which can deadlock a step.
+        """
         while self._closed:
             self._closed.pop().abort()
 
     def push(self, replica_id: int, version: int) -> int:
-        """Send the weights of `version` to one group; blocks until it has them. Bytes sent."""
+        """Broadcast the stored weights of `version` to a replica's group and return the bytes sent.
+
+        The call blocks until the group has received them.
+        """
         newest = self.weight_info()
         snapshot = self._held.get(version)
         if snapshot is None:
@@ -148,7 +156,7 @@ class DirectTransfer:
         return self.send(replica_id, version, snapshot.weights.values())
 
     def send(self, replica_id: int, version: int, tensors: Iterable[Tensor]) -> int:
-        """The same for these tensors. Raises UserError."""
+        """Broadcast `tensors` to a replica's group and return the bytes sent, or raise `UserError`."""
         link = self._channels.get(replica_id)
         if link is None:
             raise UserError(f"trainer: replica {replica_id} has no transfer group; call init_direct first")
@@ -162,7 +170,7 @@ class DirectTransfer:
                         raise RuntimeError(f"it took more than {link.timeout_s:g} s")
                     link.channel.send(packed)
                 except RuntimeError as error:
-                    self.abort(link.port)  # half a transfer cannot be continued
+                    self.abort(link.port)  # A partial transfer cannot be resumed.
                     raise UserError(
                         f"trainer: sending version {version} to replica {replica_id} failed ({error})"
                     ) from error
@@ -171,7 +179,7 @@ class DirectTransfer:
 
 
 def _on_the_wire(tensors: Iterable[Tensor], bucket_bytes: int, splits: bool) -> Iterator[Tensor]:
-    """Yield what each broadcast carries."""
+    """Yield the payload of each broadcast: a single tensor or a packed bucket."""
     rest = iter(tensors)
     if not bucket_bytes:
         yield from (tensor.contiguous() for tensor in rest)
@@ -186,33 +194,42 @@ def _on_the_wire(tensors: Iterable[Tensor], bucket_bytes: int, splits: bool) -> 
 
 
 def _announce_abort(host: str, port: int) -> None:
-    """A new connection is needed, since the group's own is locked while a thread waits on it."""
-    with contextlib.suppress(RuntimeError):  # A store that has closed tells the workers the same.
+    """Set the abort flag in the rendezvous store to notify the engine workers.
+
+    This needs a new connection, because the group's connection is locked while a thread waits on it.
+    """
+    with contextlib.suppress(RuntimeError):  # A closed store also signals the abort to the workers.
         _DISTRIBUTED.TCPStore(host, port, timeout=timedelta(seconds=5)).set(ABORT_KEY, "")
 
 
 class GlooChannel:
-    """Over the CPU. store: the rendezvous, if the caller has opened it."""
+    """A weight broadcast group that uses gloo on the CPU.
+
+    Pass `store` to reuse an open rendezvous store.
+    """
 
     def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any = None) -> None:
         self._store = store or rendezvous_store(host, port, world_size, timeout_s)
-        prefix = _DISTRIBUTED.PrefixStore(f"tcp://{host}:{port}", self._store)  # as vLLM names it
+        prefix = _DISTRIBUTED.PrefixStore(f"tcp://{host}:{port}", self._store)  # The prefix matches vLLM's.
         backend = _DISTRIBUTED.ProcessGroupGloo(prefix, 0, world_size, timedelta(seconds=timeout_s))
         backend._set_sequence_number_for_group()
         self._communicator = Abortable(GlooCommunicator(backend))
 
     def send(self, tensor: Tensor) -> None:
-        """See `Channel`."""
+        """Broadcast a tensor from rank 0 over the CPU."""
         self._communicator.broadcast(tensor.cpu(), 0)
 
     def abort(self) -> None:
-        """See `Channel`. Closing the connections ends the engine's wait too."""
+        """Close the group's connections, which also unblocks the waiting engine."""
         self._communicator.destroy()
         self._store = None
 
 
 class NcclChannel:
-    """Over NCCL, with vLLM's own communicator, so it must be installed here too. store: as for `GlooChannel`."""
+    """A weight broadcast group that uses vLLM's NCCL communicator, so the trainer needs vLLM installed.
+
+    Pass `store` to reuse an open rendezvous store.
+    """
 
     def __init__(self, host: str, port: int, world_size: int, timeout_s: float, store: Any = None) -> None:
         from vllm.distributed.device_communicators.pynccl import PyNcclCommunicator
@@ -222,12 +239,12 @@ class NcclChannel:
         group = StatelessProcessGroup(rank=0, world_size=world_size, store=self._store)
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._communicator = Abortable(PyNcclCommunicator(group, device=self._device))
-        # A stuck broadcast must not block the stream that trains.
+        # Use a separate stream, so that a stuck broadcast cannot block training.
         self._stream = torch.cuda.Stream(self._device)
         self._timeout_s = timeout_s
 
     def send(self, tensor: Tensor) -> None:
-        """See `Channel`."""
+        """Broadcast a tensor from rank 0 and wait for completion."""
         on_gpu, deadline_s = tensor.to(self._device), time.monotonic() + self._timeout_s
         self._stream.wait_stream(torch.cuda.current_stream())
         self._communicator.broadcast(on_gpu, 0, stream=self._stream)
@@ -236,16 +253,19 @@ class NcclChannel:
             if time.monotonic() > deadline_s:
                 raise RuntimeError(f"no answer for {self._timeout_s:g} s")
             time.sleep(1e-4)
-        self._communicator.check()  # An aborted broadcast ends as if it had worked.
+        self._communicator.check()  # An aborted broadcast looks like a successful one.
 
     def abort(self) -> None:
-        """See `Channel`. vLLM's `destroy` is ncclCommAbort."""
+        """Abort the NCCL communicator through vLLM's `destroy`, which calls ncclCommAbort."""
         self._communicator.destroy()
 
 
 def rendezvous_store(host: str, port: int, world_size: int, timeout_s: float, *, listen: bool = True) -> Any:
-    """A rendezvous, as its server or as one who joins. The server listens on `host` alone, where torch left to
-    itself would on all addresses. Raises OSError where the port is taken."""
+    """Create a `TCPStore` for rendezvous, as the server if `listen` and otherwise as a client.
+
+    The server binds only to `host`, whereas torch would bind to all addresses. A port in use raises
+    `OSError`.
+    """
     server: dict[str, Any] = {}
     if listen:
         listener = socket.create_server((host, port), backlog=64)

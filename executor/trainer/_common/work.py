@@ -1,6 +1,6 @@
-"""The input of one pass over a batch, and its division among data-parallel ranks.
+"""The input of a training pass over a batch, and its division among data-parallel ranks.
 
-Token weights sum to 1 over a mini-batch, so the gradients of any number of shares simply add up.
+Token weights sum to 1 over a mini-batch, so the gradients from any number of partitions simply add up.
 """
 
 from collections.abc import Sequence
@@ -27,9 +27,11 @@ class _Link(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What all shares of one pass are cut from.
+    """The input of one training pass, before it is divided among data-parallel ranks.
 
-    before: each token's log-prob, all samples end to end, before the batch's first optimizer step; None during it.
+    Attributes:
+        before: All samples' concatenated log-probs from before the batch's first optimizer step, or None
+            during that step.
     """
 
     plan: StepPlan
@@ -38,11 +40,11 @@ class Work:
 
     @property
     def num_tokens(self) -> int:
-        """Of all samples, prompts included."""
+        """The total token count of all samples, including prompts."""
         return sum(len(sample.tokens) for sample in self.plan.samples)
 
     def send(self, link: _Link) -> None:
-        """As `receive` reads it."""
+        """Serialize this training input and send it over `link`, for `receive` to read."""
         plan, before = self.plan, [] if self.before is None else [self.before]
         batch = TrainBatch(plan.samples, self.softmax).to_bytes()
         scales = {"advantages": plan.advantages.tolist(), "weights": plan.weights.tolist()}
@@ -52,7 +54,7 @@ class Work:
 
     @classmethod
     def receive(cls, link: _Link) -> Self:
-        """Read what `send` wrote. Raises the link's errors."""
+        """Read a training input written by `send`, propagating any connection errors."""
         head = link.receive()
         batch = TrainBatch.from_bytes(link.receive_bytes(head["bytes"]))
         plan = StepPlan(batch.samples, np.array(head["advantages"]), np.array(head["weights"]), 0, 0.0)
@@ -65,7 +67,7 @@ class Work:
 
     @classmethod
     def weightless(cls, count: int = 1, length: int = 8, vocab_size: int = 1) -> Self:
-        """Random trajectories that count for nothing: a pass over them compiles the kernels and gives zeros."""
+        """Create random trajectories with zero loss weight, to compile kernels with zero gradients."""
         rows = np.random.default_rng(0).integers(0, vocab_size, (count, length), dtype=np.int32)
         mask, zeros = np.arange(length) > 0, np.zeros(length, np.float32)
         samples = tuple(Sample(-1 - i, -1 - i, row, mask, zeros, 0.0) for i, row in enumerate(rows))
@@ -74,9 +76,12 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """How a batch is divided among data-parallel ranks.
+    """The division of a batch among data-parallel (DP) ranks.
 
-    count: the number of shares. first: the share of this world's first DP rank. core_dp: ranks that reduce gradients.
+    Attributes:
+        count: The number of partitions.
+        first: The partition index of this process group's first DP rank.
+        core_dp: The number of ranks that reduce gradients.
     """
 
     count: int
@@ -85,7 +90,7 @@ class Split:
 
 
 def add_sums(first: dict[str, float], second: dict[str, float]) -> dict[str, float]:
-    """The metrics of two passes together; either may be empty."""
+    """Combine the metrics of two passes, either of which may be empty."""
     if not (first and second):
         return first or second
     return {

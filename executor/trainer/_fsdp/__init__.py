@@ -1,6 +1,7 @@
-"""The second trainer backend: any model of transformers, sharded by FSDP2, with or without a LoRA adapter.
+"""The FSDP2 trainer backend for any transformers model, with optional LoRA.
 
-Importing it raises UserError if transformers is too old. Megatron's backend still works with older ones.
+Importing it raises `UserError` if transformers is too old. The Megatron backend still supports older
+releases.
 """
 
 import re
@@ -10,7 +11,7 @@ from typing import Final
 from libra.core.errors import UserError
 
 _OLDEST_TRANSFORMERS: Final = "5.17"
-"""The oldest release that the backend's tests have passed with."""
+"""The oldest transformers release on which this backend's tests have passed."""
 
 
 def _release(text: str) -> list[int]:

@@ -1,4 +1,4 @@
-"""A LoRA adapter by peft: which layers get one, its first values, and its files."""
+"""LoRA support through peft: target layer selection, initialization and saving."""
 
 import copy
 from collections.abc import Iterable, Iterator
@@ -20,7 +20,11 @@ _NAME: Final = "default"
 
 
 class Adapter:
-    """Adds empty adapters to the linear layers of `layers`. targets: their names, unless `config` gives some."""
+    """A LoRA adapter, injected uninitialized into the linear modules of `layers`.
+
+    Args:
+        targets: The module names to adapt, unless `config` specifies them.
+    """
 
     def __init__(
         self, model: Any, layers: list[Any], config: LoraConfig, targets: list[str], base: str
@@ -53,7 +57,8 @@ class Adapter:
             base_model_name_or_path=name,
             revision=commit,
         )
-        # peft takes short names and patterns for the routed experts too, and it shortens the paths that it is given.
+        # Pass full paths, because peft also matches short names and patterns against routed experts. Pass a
+        # copy, because peft shortens the paths.
         peft.inject_adapter_in_model(copy.deepcopy(self._settings), model, _NAME, low_cpu_mem_usage=True)
         self.scale = config.alpha / config.rank
         self._start_path, self._base, self._start = config.adapter_path, base, list[Tensor]()
@@ -65,16 +70,19 @@ class Adapter:
 
     @staticmethod
     def matrices(path: str) -> tuple[str, str]:
-        """Return the names of the parameters A and B of the layer at `path`."""
+        """Return the parameter names of the LoRA A and B matrices of the layer at `path`."""
         return f"{path}.lora_A.{_NAME}.weight", f"{path}.lora_B.{_NAME}.weight"
 
     @staticmethod
     def stored_name(name: str) -> str:
-        """Return the name of a parameter in peft's file."""
+        """Return a parameter's key in peft's adapter file."""
         return "base_model.model." + name.replace(f".{_NAME}.weight", ".weight")
 
     def initial(self, seed: int) -> Iterator[tuple[str, Tensor]]:
-        """Yield the values of `adapter_path`, and new ones for layers that it lacks. Raises UserError."""
+        """Yield the initial LoRA weights, loaded from `adapter_path` if present there and otherwise new.
+
+        An unusable stored adapter raises `UserError`.
+        """
         stored = load_file(Path(self._start_path, ADAPTER_WEIGHTS)) if self._start_path else {}
         names = {matrix_key(name): name for name in stored}
         for name, new in self._new(seed):
@@ -96,7 +104,7 @@ class Adapter:
             )
 
     def _new(self, seed: int) -> Iterator[tuple[str, Tensor]]:
-        """Yield peft's usual first values, which are the same for any number of ranks. B is zero."""
+        """Yield peft's default initialization (random A, zero B), independent of the number of ranks."""
         generator = torch.Generator().manual_seed(seed)
         for path, layer in self._layers.items():
             (a, b), rank, bound = self.matrices(path), self._settings.r, layer.in_features**-0.5
@@ -104,16 +112,20 @@ class Adapter:
             yield b, torch.zeros(layer.out_features, rank)
 
     def keep_start(self, shards: Iterable[Tensor]) -> None:
-        """Keep this rank's rows of a stored adapter on the host, for `at_start`."""
+        """Save a CPU copy of this rank's shards of a preloaded adapter, for `at_start` to restore."""
         self._start = [each.to("cpu", copy=True) for each in shards] if self._start_path else []
 
     def at_start(self, shards: Iterable[Tensor]) -> AbstractContextManager[None]:
-        """Compute the model that training started from. shards: this rank's rows of the adapter, in place."""
+        """Return a context in which the model behaves as it did before training.
+
+        Args:
+            shards: This rank's adapter shards, which are temporarily overwritten.
+        """
         return _replaced(list(shards), self._start) if self._start_path else self.switched_off()
 
     @contextmanager
     def dropping_out(self, seed: int) -> Iterator[None]:
-        """Apply the adapter's dropout for a while, with masks that follow from the seed."""
+        """Temporarily enable LoRA dropout, with masks determined by `seed`."""
         torch.manual_seed(seed)
         for layer in self._layers.values():
             layer.lora_dropout.train()
@@ -125,7 +137,10 @@ class Adapter:
 
     @contextmanager
     def switched_off(self) -> Iterator[None]:
-        """Compute the base model. peft's own switch would also freeze the adapter, behind FSDP's back."""
+        """Temporarily disable the adapter by setting its scale to zero.
+
+        peft's own switch would also freeze the adapter without notifying FSDP.
+        """
         for layer in self._layers.values():
             layer.set_scale(_NAME, 0)
         try:
@@ -135,7 +150,7 @@ class Adapter:
                 layer.set_scale(_NAME, 1)
 
     def write(self, names: list[str], tensors: Iterator[Tensor], folder: Path) -> None:
-        """Write a folder that peft and vLLM load. Raises OSError."""
+        """Save the adapter to a directory that peft and vLLM can load, or raise `OSError`."""
         partial = atomic.begin_folder(folder)
         file = partial / ADAPTER_WEIGHTS
         try:
@@ -160,7 +175,7 @@ def _replaced(tensors: list[Tensor], values: list[Tensor]) -> Iterator[None]:
 
 
 def _public_name(folder: Path) -> tuple[str, str | None]:
-    """Return a model's hub id and commit, or else its folder. A folder of links stands for their target."""
+    """Return a model's Hub ID and commit, or else its directory and None, following symlinks."""
     config = folder / "config.json"
     if config.is_symlink() and (target := config.readlink()).is_absolute() and target.name == config.name:
         folder = target.parent

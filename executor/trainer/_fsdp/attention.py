@@ -1,7 +1,8 @@
-"""Causal attention over packed sequences, as a function that transformers' models call. No sequence sees another.
+"""A transformers attention function for packed sequences: causal, and isolated per sequence.
 
-In bfloat16 on a GPU one variable-length FlashAttention call takes a whole micro-batch, and elsewhere each sequence
-is a call of its own. PyTorch's kernels know no attention sinks and no soft cap, so such scores come in blocks.
+In bfloat16 on a GPU, one variable-length FlashAttention call handles the whole micro-batch. Otherwise each
+sequence is a separate call. PyTorch's kernels lack attention sinks and soft-capping, so those cases are
+computed blockwise.
 """
 
 from typing import Any, Final
@@ -13,9 +14,9 @@ from torch.utils.checkpoint import checkpoint
 
 NAME: Final = "libra_packed"
 READING_WINDOWS: Final = "libra_windows"
-"""The same attention, for one pass in which each layer is told the window of its mask."""
+"""The attention name used for one setup pass, in which each layer records its mask's sliding window."""
 _HARMLESS: Final = {"position_ids", "cache_position", "cu_seq_lens_q", "seq_idx"}
-"""The tensors that models pass on to their attention, although they do not change it."""
+"""Tensor arguments that models pass to attention but that do not affect the result."""
 _MASK_TOKENS: Final = 2**20
 _BLOCK_QUERIES: Final = 512
 _MAX_FLASH_HEAD: Final = 256
@@ -37,10 +38,15 @@ def attend(
     s_aux: Tensor | None = None,
     **others: Any,
 ) -> tuple[Tensor, None]:
-    """Return [rows, tokens, heads, d] of inputs [rows, heads, tokens, d], whose rows hold the sequences end to end.
+    """Compute causal attention over sequences packed end to end in each row.
 
-    libra_fused: false computes all scores in blocks. s_aux: each head's sink, a logit that has no value.
-    attention_mask: the result of `window_of_mask`, which the layer keeps, since not every model passes its window.
+    Inputs are [rows, heads, tokens, d], and the output is [rows, tokens, heads, d].
+
+    Args:
+        attention_mask: The window size from `window_of_mask`. It is cached on the layer, because some models
+            do not pass their window.
+        libra_fused: If false, compute all scores blockwise.
+        s_aux: Each head's attention sink, a logit with no value vector.
     """
     if isinstance(attention_mask, int):
         module.libra_window, attention_mask = int(attention_mask), None
@@ -52,10 +58,11 @@ def attend(
     window = sliding_window if sliding_window and sliding_window < longest else 0
     query, key, value = (each.transpose(1, 2).flatten(0, 1) for each in (query, key, value))
     is_fused, width = libra_fused and s_aux is None and not softcap, value.shape[-1]
-    if is_fused and width < query.shape[-1]:  # The kernels want one width, which latent attention lacks.
+    # The kernels need equal query and value widths, which latent attention does not have.
+    if is_fused and width < query.shape[-1]:
         value = functional.pad(value, (0, query.shape[-1] - width))
     if is_fused and query.is_cuda and query.dtype == torch.bfloat16 and query.shape[-1] <= _MAX_FLASH_HEAD:
-        # The operator behind `torch.nn.attention.varlen`, whose own signature changes with every release.
+        # Call the operator behind `torch.nn.attention.varlen`, whose signature changes with every release.
         kernel: Any = torch.ops.aten._flash_attention_forward
         bounds = (libra_ends, libra_ends, longest, longest)
         limits = {"window_size_left": window - 1, "window_size_right": 0} if window else {}
@@ -74,14 +81,14 @@ def attend(
 
 
 class _Window(int):
-    """A window in the place of a mask, of which some models take a slice before they pass it on."""
+    """A sliding-window size passed in place of a mask. It ignores slicing, which some models apply."""
 
     def __getitem__(self, _: object) -> "_Window":
         return self
 
 
 def window_of_mask(*, mask_function: Any, **_: Any) -> int:
-    """Stand in for transformers' mask builder, and return how many keys a token sees at most; 0 for all."""
+    """Act as transformers' mask builder, but return the sliding-window size, or 0 for full attention."""
     keys = torch.arange(_MASK_TOKENS, device="cpu")
     window = int(mask_function(keys[0], keys[0], keys[-1], keys).sum())
     for query in keys[[0, window % _MASK_TOKENS, -1]]:
@@ -91,9 +98,9 @@ def window_of_mask(*, mask_function: Any, **_: Any) -> int:
 
 
 def _causal(query: Tensor, key: Tensor, value: Tensor, scale: float) -> Tensor:
-    """Attend within one sequence of [tokens, heads, d]."""
+    """Compute causal attention for one sequence of shape [tokens, heads, d]."""
     group = query.shape[1] // key.shape[1]
-    if query.is_cuda:  # The fused GPU kernel for float32 and wide heads knows no groups of heads.
+    if query.is_cuda:  # The fused GPU kernel for float32 and wide heads does not support GQA.
         key, value, group = key.repeat_interleave(group, 1), value.repeat_interleave(group, 1), 1
     query, key, value = (each.transpose(0, 1)[None] for each in (query, key, value))
     output = functional.scaled_dot_product_attention(
@@ -111,10 +118,10 @@ def _in_blocks(
     window: int,
     cap: float | None,
 ) -> Tensor:
-    """The same by plain products. A block's scores are computed again in the backward pass."""
+    """Compute one sequence's causal attention blockwise with matmuls, recomputing scores in backward."""
 
     def block(query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None) -> Tensor:
-        """The queries belong to the last keys."""
+        """Compute attention for one block of queries, aligned with the last keys."""
         scores = torch.einsum("qhgd,khd->hgqk", query.unflatten(1, (key.shape[1], -1)), key).float() * scale
         scores = torch.tanh(scores / cap) * cap if cap else scores
         earlier = len(key) - len(query)

@@ -1,6 +1,6 @@
-"""The FSDP backend's passes.
+"""The forward and backward passes of the FSDP trainer backend.
 
-Each backward pass reduces its gradients into the ranks' shards, so all ranks run equally many micro-batches.
+Every backward pass reduce-scatters its gradients, so all ranks must run the same number of micro-batches.
 """
 
 import contextlib
@@ -34,13 +34,13 @@ from libra.cost._lora import target_names
 
 
 def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
-    """Return this rank's place. All ranks are data-parallel, and the default process group must be there."""
+    """Return this rank's position in a purely data-parallel layout. Requires the default process group."""
     rank, control = dist.get_rank(), dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
     return Place(rank, 0, 1, rank, dist.get_world_size(), 0, 1, control)
 
 
 class FsdpBackend(Backend):
-    """This rank's shards of a model of transformers, and of its adapter or reference model."""
+    """A trainer backend with this rank's FSDP shards of the policy and its adapter or reference model."""
 
     def __init__(self, spec: TrainerSpec, place: Place, shape: ModelShape, adam: OptimizerConfig) -> None:
         config, folder = spec.config, spec.model_path
@@ -61,7 +61,7 @@ class FsdpBackend(Backend):
         if config.dtype == "bfloat16" and not config.lora:
             optimizer.dither_weights(
                 skipped=self.stream.source_float32()[0]
-            )  # `final/` keeps these unrounded.
+            )  # `final/` saves the skipped weights unrounded.
         return optimizer
 
     @cached_property
@@ -69,7 +69,7 @@ class FsdpBackend(Backend):
         return ShardStream(self.policy, self._spec.model_path)
 
     def _check_model(self, shape: ModelShape) -> tuple[str, ...]:
-        """Choose how policy and reference run, and return notes for the user. Raises UserError."""
+        """Choose the attention and padding mode and return notes for the user, or raise `UserError`."""
         spec, longest = self._spec, min(self._spec.config.max_seq_length_tokens, shape.max_length_tokens)
         length = probe_tokens(spec.model_path, longest, shape.priced, on_gpus=spec.on_gpus)
         check = ModelCheck(self.policy, shape.vocab_size, length, longest, self.place.control)
@@ -96,7 +96,7 @@ class FsdpBackend(Backend):
             each.grad = None
 
     def reduce_gradients(self) -> None:
-        """The backward passes have done it."""
+        """Do nothing, because FSDP reduces gradients during the backward pass."""
 
     @torch.no_grad()
     def score(self, batches: list[Packed], softmax: Softmax, reference: bool = False) -> list[Tensor]:
@@ -105,7 +105,7 @@ class FsdpBackend(Backend):
         adapter = model.adapter if reference else None
         with adapter.at_start(map(local, model.trained.values())) if adapter else contextlib.nullcontext():
             found = [scorer(batch, softmax, self.packer.pads_rows)[0] for batch in batches]
-        scorer.reshard()  # Otherwise the embeddings stay gathered, and miss the next update.
+        scorer.reshard()  # Otherwise the embeddings stay gathered and miss the next update.
         return found
 
     def train(
@@ -156,7 +156,7 @@ class FsdpBackend(Backend):
 
 
 class _Offloader:
-    """Implements `Offloading`: it drops the gradients, and moves the reference model to the host."""
+    """An `Offloading` implementation that frees gradients and moves the reference model to the CPU."""
 
     def __init__(self, backend: FsdpBackend) -> None:
         self._backend, self.elapsed_s = backend, 0.0

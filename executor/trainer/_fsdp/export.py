@@ -1,4 +1,4 @@
-"""Turn a checkpoint of the FSDP backend into a model folder, in one process."""
+"""Single-process conversion of an FSDP checkpoint to a Hugging Face model directory."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from libra.cost._lora import LoraConfig, target_names
 
 
 def write_final(checkpoint: Path, model: Path, folder: Path) -> None:
-    """Write a checkpoint that was trained from `model` as a run writes `final/`. Raises UserError."""
+    """Export a checkpoint trained from `model` in the format of a run's `final/`, or raise `UserError`."""
     stored = read_facts(checkpoint)["fsdp"]
     lora = stored["lora"] and LoraConfig(**stored["lora"])
     config = TrainerConfig(dtype=stored["dtype"], fsdp=True, lora=lora)

@@ -1,4 +1,4 @@
-"""Build a model of transformers and shard it with FSDP2. Each rank reads only its own rows of each weight."""
+"""Loading of a transformers model into FSDP2 shards, with each rank reading only its own rows."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,18 +26,18 @@ _KNOWN_LAYERS: Final = {"full_attention", "sliding_attention", "linear_attention
 
 
 def own_rows(num_rows: int) -> range:
-    """Return the rows of a weight that this rank holds. The last ranks may have fewer, or none."""
+    """Return the row range of this rank's shard of a weight. The last ranks may get fewer rows, or none."""
     each = -(-num_rows // dist.get_world_size())
     return range(num_rows)[dist.get_rank() * each :][:each]
 
 
 def local(tensor: Tensor) -> Tensor:
-    """Return this rank's rows of a tensor, without a copy. A single rank may hold plain tensors."""
+    """Return a DTensor's local shard without copying, or a plain tensor (on a single rank) detached."""
     return getattr(tensor, "_local_tensor", tensor).detach()
 
 
 def cause_of(error: Exception) -> str:
-    """Return a model's error in one short line. Errors of the machine are raised again."""
+    """Summarize an exception in one line, but re-raise memory, device and communication errors."""
     if isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError | MemoryError | dist.DistError):
         raise error
     return str(error).strip().partition("\n")[0][:200] or type(error).__name__
@@ -47,7 +47,7 @@ def cause_of(error: Exception) -> str:
 def refusing(
     folder: str, what: str, fix: str = "use another model, or another version of transformers"
 ) -> Iterator[None]:
-    """Turn the error of a model that nobody has tried into a UserError."""
+    """Convert exceptions caused by an untested model into a `UserError` that suggests a fix."""
     try:
         yield
     except UserError:
@@ -59,10 +59,17 @@ def refusing(
 
 
 class ShardedModel:
-    """A model's text decoder and output layer on this rank. All ranks must construct it together.
+    """This rank's FSDP shards of a model's text decoder and output layer.
 
-    model: as transformers built it; towers for images or sound stay without weights. parameters, buffers: those of
-    the text part, under their names in `model`. lora_targets: the layers to adapt, unless `config` names some.
+    All ranks must construct it together.
+
+    Args:
+        lora_targets: The layers to adapt, unless `config` specifies them.
+
+    Attributes:
+        model: The transformers model. Vision and audio towers have no weights.
+        parameters: The text parameters, by their names in `model`.
+        buffers: The text buffers, keyed likewise.
     """
 
     def __init__(
@@ -112,13 +119,14 @@ class ShardedModel:
             layer.forward = partial(checkpoint, layer.forward, use_reentrant=False, preserve_rng_state=draws)
         policy = MixedPrecisionPolicy(self.dtype, torch.float32, cast_forward_inputs=False)
         mesh = _mesh(self.device.type)
-        # On one rank, FSDP would only copy the weights that need no cast, and their gradients, in every pass.
+        # On one rank, FSDP would needlessly copy the weights that need no cast, and their gradients, in every
+        # pass.
         plain = {each for each in self.scorer.parameters() if mesh.size() == 1 and each.dtype == self.dtype}
         for module in (*self.scorer.layers, self.scorer):
             fully_shard(module, mesh=mesh, mp_policy=policy, ignored_params=plain)
 
     def _fill(self, parameter: Any, rows: Tensor) -> None:
-        """Give an empty parameter its values. It stays the same object, which FSDP and tied layers refer to."""
+        """Fill an empty parameter while keeping its identity, because FSDP and tied layers reference it."""
         filled = rows.to(self.device).contiguous()
         if isinstance(parameter, DTensor):
             filled = _sharded(filled, parameter.device_mesh, parameter)
@@ -161,7 +169,7 @@ def _long_rope_notes(described: Any, longest: int) -> tuple[str, ...]:
 
 
 def _read_shards(folder: str, config: TrainerConfig, dtype: torch.dtype) -> tuple[Any, dict[str, Tensor]]:
-    """Return the model with empty parameters, and this rank's rows of each on the host. Raises UserError."""
+    """Return the model with empty parameters and this rank's shards on the CPU, or raise `UserError`."""
     with refusing(folder, "transformers cannot load it"), _reading_own_rows():
         model, report = from_pretrained(folder, config, dtype)
     if wrong := sorted([*report["missing_keys"], *(each[0] for each in report["mismatched_keys"])]):
@@ -186,12 +194,16 @@ def _read_shards(folder: str, config: TrainerConfig, dtype: torch.dtype) -> tupl
 
 @contextmanager
 def _reading_own_rows() -> Iterator[None]:
-    """Make `from_pretrained` shard its empty model first. It then reads and converts only this rank's rows."""
+    """Patch `from_pretrained` to shard the empty model before loading weights.
+
+    Each rank then reads and converts only its own rows.
+    """
     base: Any = transformers.PreTrainedModel
     load, mesh = base._load_pretrained_model, _mesh("cpu")
 
     def empty_shard(whole: Tensor) -> Tensor:
-        # transformers cannot stack no experts, so a rank without any reads some columns, which are then dropped.
+        # transformers cannot stack zero experts, so a rank without experts reads some columns and discards
+        # them.
         dim = 2 if whole.ndim == 3 and not own_rows(len(whole)) else 0
         own = whole.new_empty(whole.narrow(dim, 0, len(own_rows(whole.shape[dim]))).shape)
         return _sharded(own, mesh, whole, dim)

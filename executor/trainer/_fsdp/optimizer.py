@@ -1,4 +1,4 @@
-"""AdamW on a rank's float32 shards, with moments that may live on the host, and the checkpoint of both."""
+"""AdamW on float32 FSDP shards, with optional CPU offload of the moments, and its checkpointing."""
 
 import math
 from collections.abc import Iterator
@@ -20,11 +20,15 @@ from libra.core.errors import UserError
 
 _MOMENTS: Final = ("exp_avg", "exp_avg_sq")
 _CHUNK_PARAMS: Final = 2**25
-"""About so many parameters have their offloaded moments on the GPU at once."""
+"""The approximate number of parameters whose offloaded moments are on the GPU at once."""
 
 
 class ShardAdam:
-    """Implements `Optimizer` with the arithmetic of Megatron's backend. parameters: the trained ones, by name."""
+    """An AdamW `Optimizer` for this rank's FSDP shards, with the Megatron backend's arithmetic.
+
+    Args:
+        parameters: The trainable parameters, by name.
+    """
 
     def __init__(self, parameters: dict[str, Any], config: OptimizerConfig) -> None:
         self.config, self.num_steps = config, 0
@@ -40,7 +44,10 @@ class ShardAdam:
             self.moments[name], room = list(both.view(2, *like.shape)), room - size
 
     def dither_weights(self, skipped: set[str]) -> None:
-        """Call it once after loading a model whose passes round the weights to bfloat16."""
+        """Jitter the float32 weights within their bfloat16 rounding intervals, so rounding is unbiased.
+
+        Call this once after loading a model that computes in bfloat16.
+        """
         for name, each in self._parameters.items():
             if name not in skipped:
                 dither(local(each), own_rows(len(each)).start)
@@ -69,7 +76,7 @@ class ShardAdam:
                 kept.copy_(updated, non_blocking=True)
 
     def staged(self) -> list[Block]:
-        """Return this rank's part of a checkpoint on the host. Offloaded moments are not copied."""
+        """Return this rank's checkpoint shards on the CPU. Offloaded moments are not copied."""
         moments = self.moments if self.num_steps else {}
         in_place = {id(each) for both in moments.values() for each in both if self.is_offloaded}
         return [
@@ -79,7 +86,10 @@ class ShardAdam:
 
 
 def read_state(folder: Path, parameters: dict[str, Any], moments: dict[str, list[Tensor]]) -> None:
-    """Fill these parameters and moments from a checkpoint of any number of ranks. Raises UserError."""
+    """Load parameters and Adam moments in place from a checkpoint saved with any number of ranks.
+
+    A damaged or mismatched checkpoint raises `UserError`.
+    """
     try:
         stored: dict[str, Any] = FileSystemReader(folder).read_metadata().state_dict_metadata
         blocks = list(_blocks(parameters, moments))

@@ -1,4 +1,4 @@
-"""Token log-probs of a micro-batch under a model of transformers. Logits exist for one chunk of tokens at a time."""
+"""Token log-probs from a transformers model, materializing logits one chunk of tokens at a time."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,12 +21,12 @@ from libra.cost.training.memory import FSDP_CHUNK_TOKENS
 
 _WHOLE_VOCABULARY: Final = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
 _EXTREMES: Final = (2.0**-40, 2.0**40)
-"""A logit that no cap changes, and one that every cap limits."""
+"""Two test logits: one too small for any soft cap to affect, and one that saturates every cap."""
 
 
 @contextmanager
 def computing(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Replace a module's `forward` for a while. Its hooks, such as FSDP's, still run."""
+    """Temporarily replace a module's `forward`. Its hooks, such as FSDP's, still run."""
     module.forward = forward
     try:
         yield
@@ -35,14 +35,14 @@ def computing(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
 
 
 class _Hidden(tuple[Tensor]):
-    """Stands in for a decoder's output, and has nothing but hidden states."""
+    """A mock decoder output that contains only hidden states."""
 
     def __getattr__(self, name: str) -> Tensor | None:
         return self[0] if name == "last_hidden_state" else None
 
 
 def _scale_and_cap(model: Any, decoder: nn.Module, head: nn.Module) -> tuple[float, float | None]:
-    """Measure how the model's own forward pass scales and caps its logits. That takes no weights."""
+    """Measure the scale and soft cap that the model applies to its logits, without needing weights."""
     hidden = torch.tensor(_EXTREMES, dtype=torch.float64, device="cpu").view(1, 2, 1)
     vocab_size = model.config.get_text_config().vocab_size
     with ExitStack() as stack:
@@ -60,12 +60,12 @@ def _size(module: nn.Module) -> int:
 
 
 class Scorer(nn.Module):
-    """A model's text decoder and output layer. It is the root of FSDP's modules."""
+    """The FSDP root module, which computes token log-probs with a model's text decoder and output layer."""
 
     def __init__(self, model: Any, config: TrainerConfig) -> None:
         super().__init__()
         decoder, head = model.get_decoder(), model.get_output_embeddings()
-        while head in decoder.modules():  # Some models name themselves as their decoder.
+        while head in decoder.modules():  # Some models return themselves as their decoder.
             decoder = max((each for each in decoder.children() if each is not head), key=_size)
         self.decoder, self.head, self._text = decoder, head, model.config.get_text_config()
         lists = [each for each in decoder.modules() if isinstance(each, nn.ModuleList)]
@@ -76,27 +76,34 @@ class Scorer(nn.Module):
 
     @property
     def attention(self) -> str:
-        """The name of the attention that the model calls."""
+        """The name of the model's current attention implementation."""
         return self._text._attn_implementation
 
     @property
     def can_pack(self) -> bool:
-        """Whether the model calls Libra's attention, which keeps packed sequences apart."""
+        """Whether the model uses Libra's attention, which isolates packed sequences from each other."""
         return self.attention in (attention.NAME, attention.READING_WINDOWS)
 
     @torch.no_grad()
     def use_attention(self, name: str) -> None:
-        """Switch the attention. Libra's reads each layer's window from its mask, in a pass of all ranks."""
+        """Switch the model's attention implementation.
+
+        Selecting Libra's attention runs a collective forward pass to read each layer's sliding window from
+        its mask.
+        """
         if name == attention.NAME:
             self._text._attn_implementation = attention.READING_WINDOWS
             self(Packer(2).pack([random_sample(np.random.default_rng(0), 1, 2)])[0], RAW, True)
         self._text._attn_implementation = name
 
     def forward(self, batch: Packed, softmax: Softmax, padded: bool) -> tuple[Tensor, Tensor]:
-        """Return the fields of `Tokens`. padded: give each sequence a row, instead of packing all into one."""
+        """Return the log-probs and entropies of a micro-batch's scored tokens.
+
+        If `padded`, each sequence gets its own row instead of being packed.
+        """
         lengths, tokens, positions, scored = batch.query_lengths, batch.tokens, batch.positions, batch.rows
         numbers = np.repeat(np.arange(len(lengths)), lengths)
-        if padded:  # The padding comes last, where no real token looks.
+        if padded:  # Pad on the right, where no real token attends.
             tokens = np.zeros((len(lengths), max(lengths)), np.int64)
             firsts = positions[np.cumsum([0, *lengths[:-1]])]
             columns = positions - firsts[numbers]
@@ -108,7 +115,7 @@ class Scorer(nn.Module):
             inputs = {"libra_lengths": lengths, "libra_fused": self._fused}
             ends = on_device(np.cumsum([0, *lengths], dtype=np.int32))
             inputs |= {"libra_ends": ends}
-            if not padded:  # The optional kernels of recurrent layers read these.
+            if not padded:  # The optional kernels for recurrent layers read these.
                 inputs |= {"cu_seq_lens_q": ends, "seq_idx": on_device(numbers.astype(np.int32))[None]}
         hidden = self.decoder(
             input_ids=on_device(np.atleast_2d(tokens)),
@@ -123,11 +130,11 @@ class Scorer(nn.Module):
         return found.logprobs, found.entropies
 
     def _score(self, rows: Tensor, targets: Tensor, softmax: Softmax) -> Tokens:
-        """The logits of all chunks but the last are computed again in the backward pass."""
+        """Score hidden states in chunks, recomputing all but the last chunk's logits in the backward pass."""
 
         def score(rows: Tensor, targets: Tensor) -> Any:
             logits = self.head(rows)
-            if self._cap:  # Scaled logits are float32, since bfloat16 would round them a second time.
+            if self._cap:  # Scale in float32, because bfloat16 would round the logits a second time.
                 capped = torch.tanh(logits.float() * (self._scale / self._cap))
                 logits = capped * (self._cap / softmax.temperature)
             elif self._scale != softmax.temperature:
@@ -136,7 +143,8 @@ class Scorer(nn.Module):
                 logits = restricted(logits, softmax.allowed_token_ids)
             return VocabLogprobs.apply(logits, targets, _WHOLE_VOCABULARY)
 
-        if not len(rows):  # Every weight still needs a gradient, since the other ranks reduce theirs with it.
+        # Every weight still needs a gradient, because all ranks take part in its reduction.
+        if not len(rows):
             nothing = self.head(rows).sum(-1).float()
             return Tokens(nothing, nothing.detach())
         *earlier, last = zip(rows.split(self._chunk_tokens), targets.split(self._chunk_tokens), strict=True)

@@ -1,6 +1,6 @@
-"""The weights that leave the FSDP backend: the model under the names of its files, or its adapter.
+"""Export of FSDP model or LoRA weights under their Hugging Face checkpoint names.
 
-They are gathered one layer at a time, in the data type of the forward pass.
+Weights are gathered one layer at a time, in the forward pass's dtype.
 """
 
 import re
@@ -36,7 +36,10 @@ class _Shard:
 
 
 class ShardStream:
-    """Implements `Stream` for the trained weights. source: the folder that the model was loaded from."""
+    """A `Stream` that gathers the trained FSDP weights for weight sync and export.
+
+    `source` is the directory that the model was loaded from.
+    """
 
     def __init__(self, sharded: ShardedModel, source: str) -> None:
         self._sharded, self._source = sharded, source
@@ -57,7 +60,10 @@ class ShardStream:
         return self._adapter(copies) if self._sharded.adapter else self._model(copies)
 
     def pieces(self, most_bytes: int) -> Iterator[Tensor]:
-        """Yield the values of `read`. Weights that transformers converts for the files are gathered whole."""
+        """Yield the same data as `read`, splitting large weights into pieces of about `most_bytes`.
+
+        Weights that transformers converts on saving are gathered whole.
+        """
         model = self._sharded.model
         whole = self._adapter(None) if self._sharded.adapter else self._buffers(meta=False)
         yield from (tensor for _, tensor in whole)
@@ -102,9 +108,12 @@ class ShardStream:
         group: Any,
         float32: bool = False,
     ) -> None:
-        """See `Backend.write`. A final model has its adapter merged, and also apart in `adapter/`.
+        """Gather the model or LoRA adapter and write it to `folder`.
 
-        What the source keeps in float32 beside narrower weights stays so. float32: write all weights in that type.
+        Args:
+            final: Write the full model, with any adapter both merged and saved in `adapter/`. A
+                mixed-precision source's float32 weights stay float32.
+            float32: Write all weights in float32.
         """
         adapter, dtype = self._sharded.adapter, torch.float32 if float32 else self._sharded.dtype
         if final or not adapter:
@@ -119,13 +128,16 @@ class ShardStream:
 
             def write_adapter(tensors: Iterator[Tensor]) -> None:
                 adapter.write(names, tensors, into)
-                if final:  # The tokenizer may be that of the adapter that training started from.
+                if final:  # The tokenizer may come from the initial adapter.
                     copy_small_files(Path(self._source), into, TOKENIZER_PREFIXES)
 
             write_gathered(self.read(copies), write_adapter, group)
 
     def source_float32(self) -> tuple[set[str], set[str]]:
-        """Return the source's float32 weights: those that train by the model's names, the rest by the files'."""
+        """Return the trained and the frozen weights that a mixed-precision source model stores in float32.
+
+        The first set has parameter names, and the second has checkpoint keys.
+        """
         stored, trained, frozen = float32_weights(self._source), set[str](), set[str]()
         for names in self._layers() if stored else ():
             layer = {name.replace(".base_layer.", "."): self._whole(name, None, True) for name in names}
@@ -141,14 +153,14 @@ class ShardStream:
     def _write_model(
         self, described: dict[str, Tensor], tensors: Iterator[Tensor], folder: Path, dtype: torch.dtype
     ) -> None:
-        """Weights that are not described, such as a vision tower, are copied from the source."""
+        """Write the model, copying weights not in `described`, such as a vision tower, from the source."""
         rest: dict[str, Tensor] = {}
         for name, file in weight_files(self._source).items():
-            # Some tied models store a copy of the embedding, which would be out of date.
+            # Some models with tied embeddings store a copy, which would be stale.
             is_copy = name.endswith("lm_head.weight") and name not in self._model_described
             if name not in described and not is_copy:
                 with safe_open(file, framework="pt") as opened:
-                    rest[name] = opened.get_tensor(name)  # This maps the file, and reads nothing yet.
+                    rest[name] = opened.get_tensor(name)  # This only memory-maps the file.
         name = str(dtype).removeprefix("torch.")
         stream_hf(described | rest, chain(tensors, rest.values()), self._source, folder, name)
         for path in Path(self._source).glob("*.py"):
@@ -162,13 +174,16 @@ class ShardStream:
             yield self._sharded.adapter.stored_name(shard.name), self._whole(shard.name, copies, meta)
 
     def _buffers(self, meta: bool) -> list[tuple[str, Tensor]]:
-        """Buffers come first, the widest foremost, so that all tensors are aligned in a packed transfer."""
+        """Return the model's buffers, widest dtype first.
+
+        Sending them in this order before the parameters keeps all tensors aligned in a packed transfer.
+        """
         buffers = {name: each.to("meta") if meta else each for name, each in self._sharded.buffers.items()}
         stored = revert_weight_conversion(self._sharded.model, buffers)
         return sorted(stored.items(), key=lambda each: -each[1].itemsize)
 
     def _layers(self) -> Iterator[list[str]]:
-        """Yield the names of each layer's parameters, without the adapter's."""
+        """Yield each layer's parameter names, excluding LoRA parameters."""
         return (
             list(names) for _, names in groupby((n for n in self._all if ".lora_" not in n), key=_layer_of)
         )
@@ -176,7 +191,7 @@ class ShardStream:
     def _model(
         self, copies: Mapping[Any, Tensor] | None, meta: bool = False, wide: Container[str] = ()
     ) -> Iterator[tuple[str, Tensor]]:
-        """Yield the whole model, with its adapter merged. wide: the parameters that come in float32."""
+        """Yield all model weights with any adapter merged, using float32 for the parameters in `wide`."""
         model, adapter = self._sharded.model, self._sharded.adapter
         yield from self._buffers(meta)
         for names in self._layers():
@@ -210,9 +225,9 @@ class ShardStream:
 
 
 def _rounded_stochastically(exact: Tensor, name: str) -> Tensor:
-    """Round float32 to bfloat16, up or down by its distance from each, and destroy it. The name gives the seed.
+    """Stochastically round float32 to bfloat16, seeded by `name` and overwriting `exact`.
 
-    Rounding to the nearest value would drop every change below half a spacing, which is most of what LoRA learns.
+    Rounding to nearest would lose every change below half a ULP, which is most of what LoRA learns.
     """
     generator = torch.Generator(exact.device).manual_seed(zlib.crc32(name.encode()))
     bits = exact.view(torch.int32)
@@ -221,6 +236,6 @@ def _rounded_stochastically(exact: Tensor, name: str) -> Tensor:
 
 
 def _layer_of(name: str) -> str:
-    """Return a parameter's name up to its layer's number, or all of it outside the layers."""
+    """Return a parameter name's prefix through the layer index, or the full name if it has none."""
     match = re.match(r".*?\.\d+\.", name)
     return match[0] if match else name

@@ -1,1 +1,1 @@
-"""The one training loop and its commands, which run inside the trainer's ranks. The driver never imports it."""
+"""The training loop and command handlers, which run in the trainer ranks and never in the driver."""

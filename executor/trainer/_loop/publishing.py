@@ -1,7 +1,7 @@
-"""Direct weight sync as all ranks take part in it: they gather on their devices, and rank 0 sends to the engines.
+"""Direct weight sync: all ranks gather the weights on device, and rank 0 sends them to the engines.
 
-It runs between steps in the thread that trains, so NCCL sees one order of operations. The two newest published
-versions are also kept on the hosts, each shard once, for an engine that asks after training has moved on.
+It runs between steps on the training thread, so NCCL operations have a single order. The two latest published
+versions are also kept in host memory, one copy per shard, for engines that request them late.
 """
 
 from collections import deque
@@ -17,15 +17,20 @@ from libra.core.errors import UserError
 
 
 class Publisher:
-    """transfer: used on rank 0 only. control: the ranks' CPU group, for the `handover` to colocated engines."""
+    """A per-rank store of published weight versions that sends them to rollout engines.
+
+    Args:
+        transfer: The broadcaster, used only on rank 0.
+        control: The CPU process group, used to hand weights to colocated engines.
+    """
 
     def __init__(self, stream: Stream, transfer: DirectTransfer, rank: int, control: Any = None) -> None:
         self.handover = BucketSender(stream, rank, control)
         self._stream, self._transfer, self._rank = stream, transfer, rank
-        self._kept: dict[int, dict[Any, Tensor]] = {}  # by version, oldest first
+        self._kept: dict[int, dict[Any, Tensor]] = {}  # By version, oldest first.
 
     def publish(self, version: int) -> None:
-        """Keep the current weights as `version`."""
+        """Copy the current weights to host memory as `version`."""
         self._transfer.free_closed()
         if version not in self._kept:
             copies = self._kept.pop(next(iter(self._kept))) if len(self._kept) == 2 else {}
@@ -36,21 +41,24 @@ class Publisher:
             self._kept[version] = copies
 
     def info(self) -> dict[str, Any]:
-        """The newest version, and what `push` sends."""
+        """Return the latest published version and each weight's name, dtype and shape."""
         return {"version": self._newest(), "weights": Snapshot(0, self._stream.described).info()}
 
     def push(self, replica_id: int, version: int, current_version: int) -> dict[str, Any]:
-        """Send `version` to one group. Raises UserError on rank 0 where that fails, and training can go on."""
+        """Broadcast a published weight version to a replica's group of engines.
+
+        A failed transfer raises `UserError` on rank 0, and training can continue.
+        """
         kept = self.kept(version)
         weights = self._stream.read(None if version == current_version else kept)
         try:
             tensors = (tensor for _, tensor in weights)
             return {"bytes": self._transfer.send(replica_id, version, tensors) if self._rank == 0 else 0}
         finally:
-            deque(weights, maxlen=0)  # all ranks gather to the end
+            deque(weights, maxlen=0)  # Every rank must finish all the gathers.
 
     def kept(self, version: int) -> dict[Any, Tensor]:
-        """This rank's copies of a published version. Raises UserError."""
+        """Return this rank's shards of a published version, or raise `UserError` if it is not stored."""
         if version not in self._kept:
             raise UserError(f"trainer: version {version} is not held, but {self._newest()}")
         return self._kept[version]

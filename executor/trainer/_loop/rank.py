@@ -1,8 +1,8 @@
-"""One rank of the trainer, as `executor.trainer.worker` runs it.
+"""The main loop of one trainer rank, run by `executor.trainer.worker`.
 
-Guarantees: rank 0 takes commands over HTTP, all ranks carry out each of them together; a command that is refused
-leaves them waiting for the next, and any other error ends the rank, whose closed connections end the others. Started
-under the launcher's guard, no rank outlives its driver.
+Rank 0 receives commands over HTTP, and all ranks execute each one together. After a rejected command they
+wait for the next. Any other error exits the rank, and its closed connections make the others exit. Under the
+launcher's supervisor, no rank outlives the driver.
 """
 
 import contextlib
@@ -28,11 +28,11 @@ from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
 
 _IDLE_S = 60.0
-"""An idle rank 0 sends the others a word this often, well within the time they wait for one."""
+"""The interval between idle rank 0's keepalive messages, well below the other ranks' timeout."""
 
 
 def main(argv: list[str]) -> int:
-    """Run one rank until it is told to stop; the process's exit status."""
+    """Run one trainer rank until it is stopped, and return the process exit code."""
     if len(argv) != 1:
         sys.stderr.write("usage: RANK=N python -m executor.trainer.worker SPEC.json\n")
         return 2
@@ -43,7 +43,7 @@ def main(argv: list[str]) -> int:
         return 2
     except Exception as error:
         traceback.print_exc()
-        # The driver reads only the last line, and CUDA's and NCCL's messages end in general advice.
+        # The driver reads only the last line, but CUDA and NCCL messages end with generic advice.
         if line := next(filter(says_out_of_memory, str(error).splitlines()), ""):
             sys.stderr.write(f"{type(error).__name__}: {line}\n")
         return 1
@@ -51,7 +51,7 @@ def main(argv: list[str]) -> int:
 
 
 def _run(spec: TrainerSpec, rank: int) -> None:
-    # Said once in the notes; in the log they would stand where a failure's last words belong.
+    # The trainer's notes report these once. In the log they would displace a failure's last lines.
     warnings.filterwarnings(
         "ignore", message=".*(Apex|Transformer Engine|full scope is deprecated|TypedStorage)"
     )
@@ -83,7 +83,8 @@ def _run(spec: TrainerSpec, rank: int) -> None:
         timeout=timeout,
     )
     (_serve_joiner if spec.joiner else _serve)(spec)
-    dist.destroy_process_group()  # not after an error: it may wait for ranks that wait for this one
+    # Skipped after an error, because it could deadlock with ranks that are waiting for this one.
+    dist.destroy_process_group()
 
 
 def _serve(spec: TrainerSpec) -> None:
@@ -113,7 +114,8 @@ def _serve(spec: TrainerSpec) -> None:
             known = {"notes": list(trainer.notes), "world_size": spec.world_size, "gpu_gib": gpu_gib}
             return {"version": trainer.version, **known}
 
-        # Answering means ready: the port opens when the weights are there.
+        # Open the port only after the weights are loaded, so that any response means that the trainer is
+        # ready.
         server = Server(
             spec.master_address,
             spec.control_port,
@@ -133,7 +135,11 @@ def _serve(spec: TrainerSpec) -> None:
 
 
 def _serve_joiner(spec: TrainerSpec) -> None:
-    """`fetch` begins a loan. The core then gives the orders, and `rest` is answered once the GPUs are free again."""
+    """Serve commands as a rank of a temporary trainer replica on GPUs borrowed from rollout.
+
+    `fetch` starts a loan, during which the rank follows the main trainer's commands. `rest` returns once the
+    GPUs are free again.
+    """
     from executor.sharing.hybrid.joiner import Joiner
     from executor.sharing.hybrid.link import Address
     from executor.trainer._common.transfer import DirectTransfer
@@ -162,7 +168,10 @@ def _serve_joiner(spec: TrainerSpec) -> None:
 def _take_commands(
     server: Any, control: Any, obey: Callable[[Any], Any], afterwards: Callable[[], None] = lambda: None
 ) -> None:
-    """Until `stop`. server: None but on rank 0. afterwards: runs once a command is answered."""
+    """Broadcast commands from rank 0 and execute them with `obey`, until `stop` arrives.
+
+    `server` is None except on rank 0. `afterwards` runs after each response.
+    """
     from executor.trainer._common.exchange import broadcast_bytes
     from executor.trainer._loop.server import Command
 
@@ -186,7 +195,7 @@ def _take_commands(
 
 
 def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
-    """Carry out one command on this rank; what rank 0 answers."""
+    """Execute one command on this rank and return the result, which rank 0 sends as the response."""
     given = command.arguments
     if command.name in ("step", "accumulate"):
         result = getattr(trainer, command.name)(TrainBatch.from_bytes(command.body), **given)
@@ -206,7 +215,7 @@ def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
     if command.name in ("save", "begin_save"):
         getattr(trainer, command.name)(given["folder"])
     elif command.name == "stop":
-        with contextlib.suppress(UserError):  # whoever began that checkpoint hears of it
+        with contextlib.suppress(UserError):  # The caller that started the checkpoint gets the error.
             trainer.finish_save()
     elif command.name == "write_kept":
         trainer.write_weights(given["folder"], publisher.kept(given["version"]))

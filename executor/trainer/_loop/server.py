@@ -1,9 +1,4 @@
-"""Rank 0's HTTP server: takes the driver's commands, answers when they are done.
-
-Commands that all ranks carry out go through one queue, in order. What only rank 0 does (health, opening or aborting
-a broadcast group, waiting for a checkpoint) is answered beside it. Errors are one line of JSON, with status
-400 if a user can fix them.
-"""
+"""The HTTP server on trainer rank 0, which receives the driver's commands."""
 
 import contextlib
 import json
@@ -46,7 +41,7 @@ _MAX_BODY_BYTES = 16 * 1024**3
 
 
 class Command(NamedTuple):
-    """One order to all ranks. body: what cannot be JSON, such as a batch."""
+    """A command for all trainer ranks. `body` contains non-JSON data, such as a batch."""
 
     name: str
     arguments: dict[str, Any]
@@ -54,9 +49,16 @@ class Command(NamedTuple):
 
 
 class Server:
-    """See the module. health() tells what `GET /health` answers. secret: what other requests must carry.
+    """The HTTP server on trainer rank 0, which responds to each command once it completes.
 
-    members() tells which joiners train (`executor.sharing.hybrid`).
+    Collective commands are queued in order. Rank-0 commands (health, opening or aborting a broadcast group,
+    awaiting a checkpoint) bypass the queue. Errors are one line of JSON, with status 400 if the user can fix
+    them.
+
+    Args:
+        health: Returns the response to `GET /health`.
+        secret: The token that all other requests must carry.
+        members: Reports which borrowed replicas are training (`executor.sharing.hybrid`).
     """
 
     def __init__(
@@ -85,19 +87,19 @@ class Server:
         threading.Thread(target=self._http.serve_forever, daemon=True, name="http").start()
 
     def next(self, timeout_s: float) -> tuple[Command, Future[Any]] | None:
-        """The next command and where its answer goes; None when there was none for `timeout_s` seconds."""
+        """Return the next queued command and the future for its result, or None after `timeout_s`."""
         try:
             return self._queue.get(timeout=timeout_s)
         except queue.Empty:
             return None
 
     def close(self) -> None:
-        """Stop answering."""
+        """Shut down the HTTP server."""
         self._http.shutdown()
         self._http.server_close()
 
     def answer(self, name: str, arguments: dict[str, Any], body: bytes) -> Any:
-        """Carry out one request; JSON-able, or bytes."""
+        """Execute one request and return its result as bytes or a JSON-serializable value."""
         transfer = self._transfer
         if name in COLLECTIVE:
             future: Future[Any] = Future()
@@ -120,7 +122,7 @@ class Server:
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """One request: the command is the path, its arguments are a JSON header, its body is bytes."""
+    """An HTTP handler that reads a command from the path, JSON arguments from a header, and a raw body."""
 
     owner: Server
     protocol_version = "HTTP/1.1"
@@ -132,12 +134,12 @@ class _Handler(BaseHTTPRequestHandler):
         self._serve()
 
     def log_message(self, format: str, *args: object) -> None:
-        """The log is for what goes wrong; each request would drown it."""
+        """Suppress per-request logging, which would bury errors in the log."""
 
     def _serve(self) -> None:
         path, authorization = urlsplit(self.path).path, self.headers.get("Authorization", "").encode()
         if self.owner.secret and not access.admits(self.owner.secret, path, authorization):
-            self.close_connection = True  # the body stays unread
+            self.close_connection = True  # The request body is left unread.
             self._reply(401, {"error": f"trainer: {access.REFUSAL}"})
             return
         try:
@@ -156,7 +158,7 @@ class _Handler(BaseHTTPRequestHandler):
             )
 
     def _reply(self, status: int, result: Any) -> None:
-        with contextlib.suppress(ConnectionError):  # nobody waits for the answer any more
+        with contextlib.suppress(ConnectionError):  # The client has disconnected.
             self._write(status, result)
 
     def _write(self, status: int, result: Any) -> None:

@@ -1,8 +1,4 @@
-"""One rank's trainer: model, optimizer, reference, and the commands that all ranks carry out together.
-
-Guarantees: every rank that gets the same command makes the same collective operations, and where one is refused with
-UserError it is refused on all ranks, so that they stay in step.
-"""
+"""The per-rank trainer, which executes training, export and checkpoint commands."""
 
 import math
 import time
@@ -50,14 +46,18 @@ from libra.cost.hardware import GIB
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 
 _ENGINE_ROOM_GIB = 4.0
-"""Beside an engine that only pauses, torch keeps its cache while this much stays free for the engine's own peaks."""
+"""The free GPU memory to leave for a paused colocated engine's peaks. Below this, torch's cache is emptied."""
 _WARM_UP_PIECE_BYTES = 2**25
 
 
 class Trainer:
-    """See the module. Making it loads the weights, and the checkpoint if the spec names one.
+    """One rank's trainer, which owns its shards of the policy, optimizer and reference model.
 
-    random_shape: a model of this shape with random weights instead of the spec's, for measuring Megatron's steps.
+    Construction loads the weights, and the spec's checkpoint if any. For each command, all ranks run the same
+    collectives, and a `UserError` is raised on all of them, so they stay in sync.
+
+    Args:
+        random_shape: If given, train a random model of this shape instead, to benchmark Megatron.
     """
 
     def __init__(self, spec: TrainerSpec, place: Place, random_shape: ModelShape | None = None) -> None:
@@ -87,20 +87,21 @@ class Trainer:
 
     @cached_property
     def snapshot(self) -> Snapshot:
-        """For colocated engines. All ranks must first ask for it together."""
+        """The weight snapshot shared with colocated engines. The first access is collective."""
         return Snapshot(self.weights, self.place)
 
     def unshare(self, ranks: list[int]) -> None:
-        """Free the snapshot on these ranks."""
+        """Free the weight snapshot shared with colocated engines on the given ranks."""
         snapshot = self.snapshot
         if self.place.rank in ranks:
             snapshot.release()
 
     def vacate(self, for_engine_start: bool = False) -> None:
-        """If colocated, wait until every rank has returned the temporary memory that its engine needs.
+        """If colocated, free temporary GPU memory for the rollout engine and wait for all ranks.
 
         Args:
-            for_engine_start: Always empty torch's cache, because a starting engine needs its whole share free.
+            for_engine_start: Always empty torch's cache, because a starting engine needs its full memory
+                budget.
         """
         if not self.spec.colocated:
             return
@@ -112,13 +113,13 @@ class Trainer:
         dist.barrier(group=self.place.control)
 
     def warm_up(self) -> tuple[float, float] | None:
-        """Run the largest forward and backward passes of a step, so that a plan that does not fit fails now.
+        """Run a worst-case forward and backward pass, so that a layout that does not fit fails early.
 
-        Each pipeline stage gets a full micro-batch, since the first stage of a real step holds that many at once.
-        No weight, optimizer state or random state changes.
+        There is one full micro-batch per pipeline stage, because the first stage keeps that many in flight.
+        Weights, optimizer state and RNG state are unchanged.
 
         Returns:
-            The free and the total GiB of the fullest GPU afterwards, or None on CPUs.
+            The free and total GiB of the fullest GPU afterwards, or None on CPUs.
         """
         config, on_gpu = self._config, torch.cuda.is_available()
         length = config.max_seq_length_tokens
@@ -129,7 +130,8 @@ class Trainer:
         ):
             self._take_device()
             self._backend.warm_up(Work.weightless(count, length, self._shape.vocab_size))
-        dist.all_reduce(torch.zeros(1, device=self._backend.weights[0].device))  # as for the gradient's norm
+        # Warm up the all-reduce that the gradient norm uses.
+        dist.all_reduce(torch.zeros(1, device=self._backend.weights[0].device))
         self.discard()
         if self.spec.colocated:
             deque(self.weights.pieces(_WARM_UP_PIECE_BYTES), maxlen=0)
@@ -140,7 +142,7 @@ class Trainer:
         return free / GIB, total / GIB
 
     def _take_device(self) -> None:
-        """Restore what is offloaded between steps, and zero the gradients; once for each step."""
+        """Restore offloaded state to the GPU and zero the gradients, at most once per step."""
         if not self._has_device:
             if self._offloader is not None:
                 self.snapshot.release()
@@ -149,15 +151,18 @@ class Trainer:
             self._has_device = True
 
     def discard(self) -> None:
-        """Forget what was accumulated, and offload again."""
+        """Discard the accumulated gradients and, if offloading is enabled, offload again."""
         if self._has_device and self._offloader is not None:
             self._offloader.offload()
         self._has_device, self._streamed, self._streamed_sums = False, Streamed(), {}
 
     def accumulate(self, piece: TrainBatch, version: int, dp_ranks: Sequence[int] = ()) -> None:
-        """Compute the gradients of whole groups ahead of the step to `version`, which recomputes any that get lost.
+        """Accumulate the gradients of complete GRPO groups ahead of the train step to `version`.
 
-        dp_ranks: those that compute, empty for all; the others leave their devices alone. No samples: `discard`.
+        The step recomputes any gradients that are lost. An empty `piece` discards the accumulated gradients.
+
+        Args:
+            dp_ranks: The DP ranks that compute, or empty for all. Other ranks leave their GPUs untouched.
         """
         start_s, plan, place = time.perf_counter(), self._plan(piece, version), self.place
         if self._config.grpo.mini_batches > 1:
@@ -173,7 +178,7 @@ class Trainer:
             self.discard()
         elif self._streamed.add(piece) and plan.samples:
             if self._offloader is not None:
-                _ = self.snapshot  # all ranks make it together
+                _ = self.snapshot  # Creating the snapshot is collective.
             divisor = divisor_of(plan, self._config.grpo.loss_aggregation)
             work = Work(replace(plan, weights=plan.weights * divisor), piece.softmax)
             sums: dict[str, float] | None = {}
@@ -184,7 +189,7 @@ class Trainer:
                 self._take_device()
                 first = list(dp_ranks).index(place.dp_rank) - place.dp_rank
                 sums = self._backend.accumulate(work, Split(len(dp_ranks), first, place.dp_size))
-            if sums is None:  # a joiner was lost
+            if sums is None:  # A borrowed trainer replica was lost.
                 self.discard()
             else:
                 self._streamed_sums = add_sums(self._streamed_sums, sums)
@@ -204,7 +209,10 @@ class Trainer:
         return plan
 
     def _check_routes(self, samples: Sequence[Sample]) -> None:
-        """Refuse routes of another model here, on all ranks, since each rank packs only its own share."""
+        """Reject samples whose recorded MoE routing does not fit this model.
+
+        Every rank checks all samples here, because each later packs only its own.
+        """
         shape = self._shape
         for sample in samples if self._config.routing_replay else ():
             if (routes := sample.routed_experts) is None:
@@ -218,9 +226,10 @@ class Trainer:
                 )
 
     def step(self, batch: TrainBatch, version: int) -> StepResult:
-        """Train on `batch`, which makes `version`; nothing moves where no group has any spread of rewards.
+        """Run a train step on `batch`, producing policy `version`.
 
-        The update does not depend on what was accumulated before: gradients of anything but its groups are discarded.
+        The weights are unchanged if no group has reward variance. Earlier `accumulate` calls do not affect
+        the update, because their gradients are discarded unless all their groups are in `batch`.
         """
         start_s, repeated = time.perf_counter() - self._streamed.busy_s, self.members.num_repeated
         plan = self._plan(batch, version)
@@ -268,9 +277,9 @@ class Trainer:
     def _update(
         self, plan: StepPlan, softmax: Softmax, rates: Sequence[float]
     ) -> tuple[dict[str, float], float]:
-        """An optimizer step for each mini-batch; the figures over all of them and all ranks, and the mean norm."""
+        """Take one optimizer step per mini-batch, and return the global metrics and mean gradient norm."""
         first, *later = (Work(part, softmax) for part in parts_of(plan, self._config.grpo))
-        # The first optimizer step still has the weights that the batch began with.
+        # The first mini-batch needs no `before`, because the weights have not changed yet.
         parts = [first, *(replace(part, before=self.members.logprobs(part)) for part in later)]
         totals, norms = list[dict[str, float]](), list[float]()
         for part, lr in zip(parts, rates, strict=False):
@@ -284,7 +293,7 @@ class Trainer:
         return figures, sum(norms) / len(parts)
 
     def _gradients(self, work: Work) -> dict[str, float]:
-        """Make the buffers hold this rank's gradients of `work`, using what is accumulated; its sums of figures."""
+        """Compute this rank's gradients for `work`, reusing accumulated ones, and return its metric sums."""
         if self._streamed:
             scale = 1.0 / divisor_of(work.plan, self._config.grpo.loss_aggregation)
             for gradient in self._backend.gradients:
@@ -294,14 +303,14 @@ class Trainer:
             sums = self.members.accumulate(rest) if rest.plan.samples else {}
             if sums is not None:
                 return add_sums(held, sums)
-            self._streamed = Streamed()  # a joiner was lost
+            self._streamed = Streamed()  # A borrowed trainer replica was lost.
         return self.members.gradients(work)
 
     def _apply(self) -> float:
-        """Reduce the accumulated gradients and update the weights, the joiners' too; the gradient's norm."""
+        """Reduce the gradients, update the weights (also on borrowed replicas) and return the gradient norm."""
         self._backend.reduce_gradients()
         if self._writing is not None and self.optimizer.is_offloaded:
-            wait([self._writing])  # which reads the offloaded state itself
+            wait([self._writing])  # The checkpoint writer reads the offloaded state in place.
         succeeded, norm, _ = self.optimizer.step()
         if not succeeded:
             self._check_users_loss(math.nan)
@@ -310,7 +319,7 @@ class Trainer:
         return norm
 
     def _check_users_loss(self, total: float) -> None:
-        """Refuse the step on all ranks if a user's loss failed on any. total: the loss over all ranks."""
+        """Reject the step on all ranks if a custom loss failed on any, making the global `total` non-finite."""
         if (name := self._config.grpo.loss) in LOSSES or math.isfinite(total):
             return
         said = [line for lines in all_gather_json(losses.failures, self.place.control) for line in lines]
@@ -323,7 +332,7 @@ class Trainer:
         )
 
     def _total(self, sums: dict[str, float]) -> dict[str, float]:
-        """Figures over all DP and CP ranks; each set is counted once, not once per tensor-parallel rank."""
+        """Reduce the metrics over all DP and CP ranks, counting each TP group once."""
         counts = bool(sums) and self.place.tp_rank == 0
         added = [sums[name] if counts else 0.0 for name in SUMS]
         largest = [sums["logprob_diff_max"] if counts else 0.0]
@@ -333,7 +342,10 @@ class Trainer:
         return dict(zip(SUMS, total.tolist(), strict=True)) | {"logprob_diff_max": float(peak)}
 
     def logprobs(self, samples: tuple[Sample, ...], trial_adapter: str = "") -> list[NDArray[np.float32]]:
-        """Log-prob of each token of each sample under the current weights, 0 for the first; [] but on rank 0."""
+        """Return each sample's token log-probs under the current weights on rank 0, and [] elsewhere.
+
+        The first token's log-prob is 0.
+        """
         if trial_adapter:
             self.spec.check_writable(trial_adapter)
             with self._backend.trying_adapter(trial_adapter):
@@ -348,7 +360,7 @@ class Trainer:
         return np.split(flat.numpy(), ends[:-1]) if self.place.rank == 0 else []
 
     def gather_weights(self) -> dict[str, Tensor]:
-        """Hugging Face weights on rank 0, {} elsewhere."""
+        """Gather the weights in Hugging Face format on rank 0, returning {} on other ranks."""
         return keep_gathered(self.weights.read(), self.place.rank)
 
     def write_weights(
@@ -358,7 +370,13 @@ class Trainer:
         final: bool = False,
         float32: bool = False,
     ) -> None:
-        """Export to `folder`. copies: see `Stream.read`. final: see `Backend.write`. float32: widen a LoRA merge."""
+        """Export the weights to `folder` in Hugging Face format.
+
+        Args:
+            copies: Earlier shard values to export instead (see `Stream.read`).
+            final: Write a full model, even with LoRA.
+            float32: Merge the LoRA adapter in float32.
+        """
         self.spec.check_writable(folder)
         if float32:
             cast(Any, self.weights).write(Path(folder), copies, final, self.place.control, float32=True)
@@ -366,7 +384,10 @@ class Trainer:
             self._backend.write(folder, copies, final)
 
     def score_written(self, folder: str, samples: tuple[Sample, ...]) -> dict[str, Any]:
-        """Score the samples' generated tokens with the trainer and with the model in `folder`; {} but on rank 0."""
+        """Score the samples' generated tokens with both the trainer and the exported model in `folder`.
+
+        Ranks other than 0 return {}.
+        """
         self.spec.check_writable(folder)
         if not (own := self.logprobs(samples)):
             return {}
@@ -375,12 +396,12 @@ class Trainer:
         return score_written(Path(folder), self.spec, samples, device) | {"trainer": trained.tolist()}
 
     def save(self, folder: str) -> None:
-        """Checkpoint into `folder`."""
+        """Save a checkpoint to `folder` and wait for completion."""
         self.begin_save(folder)
         self.finish_save()
 
     def begin_save(self, folder: str) -> None:
-        """Take a checkpoint, and write it into `folder` while training goes on."""
+        """Capture a checkpoint and write it to `folder` in the background."""
         self.spec.check_writable(folder)
         if self._writing is not None:
             wait([self._writing])
@@ -389,19 +410,19 @@ class Trainer:
         self._writing = thread.submit(write, group)
 
     def finish_save(self) -> None:
-        """Wait, in any thread, until the last checkpoint is written. Raises UserError where that failed."""
+        """Wait for the latest checkpoint write, raising `UserError` if it failed. This is thread-safe."""
         if self._writing is not None:
             self._writing.result()
 
     @cached_property
     def _writer(self) -> tuple[ThreadPoolExecutor, Any]:
-        """A thread and a process group that training does not use."""
+        """The thread and process group reserved for writing checkpoints."""
         group = dist.new_group(backend="gloo", timeout=timedelta(seconds=self.spec.timeout_s))
         return ThreadPoolExecutor(1, "checkpoint"), group
 
 
 def _load_plugins(config: GrpoConfig) -> None:
-    """Load a user's estimator and loss, so that one that cannot be called fails before the first rollout."""
+    """Load any custom advantage estimator and loss, so that broken ones fail before the first rollout."""
     if config.advantage not in ESTIMATORS:
         load_estimator(config.advantage)
     if config.loss not in LOSSES:
@@ -410,15 +431,15 @@ def _load_plugins(config: GrpoConfig) -> None:
 
 @contextmanager
 def _leaving_room(engine_gib: float) -> Generator[None]:
-    """Keep torch's allocator out of the memory that a colocated engine holds during a step.
+    """Temporarily cap torch's allocator to leave `engine_gib` for a colocated engine.
 
-    The engine may not have started yet, or may be starting at this moment.
+    The cap is needed because the engine may not have finished starting yet.
     """
     if not engine_gib:
         yield
         return
     total_gib = torch.cuda.mem_get_info()[1] / GIB
-    # The workspace, which holds CUDA's context and NCCL's buffers, lies outside the allocator.
+    # The workspace (CUDA context and NCCL buffers) is outside torch's allocator.
     torch.cuda.set_per_process_memory_fraction(max(0.0, 1 - (engine_gib + TRAIN_WORKSPACE_GIB) / total_gib))
     try:
         yield
@@ -427,7 +448,7 @@ def _leaving_room(engine_gib: float) -> Generator[None]:
 
 
 def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None) -> Backend:
-    """Import and build only the backend that trains."""
+    """Build the configured backend (FSDP or Megatron) without importing the other."""
     adam = spec.config.optimizer.as_run(colocated=spec.colocated)
     if spec.config.fsdp:
         from executor.trainer._fsdp.backend import FsdpBackend

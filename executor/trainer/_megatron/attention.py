@@ -1,8 +1,9 @@
-"""Causal attention over packed sequences, by PyTorch's kernels. No sequence sees another, but for a shared prompt.
+"""Causal attention over packed sequences with PyTorch's built-in kernels.
 
-In bfloat16 on a GPU, one variable-length FlashAttention call takes a whole micro-batch, except that from Hopper on
-long sequences go one by one to cuDNN, which is faster there. Elsewhere each sequence is a call of its own.
-This is the plain path, which `executor.trainer._megatron.kernels.attention` replaces where it can.
+Sequences are isolated, except for a shared prompt. In bfloat16 on a GPU, one variable-length FlashAttention
+call handles the micro-batch, but on Hopper and later, long sequences go individually to the faster cuDNN.
+Otherwise each sequence is a separate call. `executor.trainer._megatron.kernels.attention` replaces this path
+when possible.
 """
 
 from dataclasses import dataclass, field
@@ -26,10 +27,13 @@ CUDNN_FROM_TOKENS: Final = 2048
 
 @dataclass
 class Sequences(PackedSeqParams):
-    """What Megatron hands down to each layer; `executor.trainer.packing.Packed` explains the fields.
+    """The packed-sequence metadata that Megatron passes to each layer.
 
-    routed_experts: only of the tokens that this rank routes, which under sequence parallelism are a part.
-    schedule: the custom attention kernel keeps it here for the later layers.
+    See `executor.trainer.packing.Packed` for the other fields.
+
+    Attributes:
+        routed_experts: The MoE routing of this rank's tokens, a subset under sequence parallelism.
+        schedule: The custom attention kernel's schedule, cached for later layers.
     """
 
     positions: Tensor = field(default_factory=lambda: torch.empty(0))
@@ -43,7 +47,7 @@ class Sequences(PackedSeqParams):
     schedule: Any = None
 
     def rotation(self, frequencies: Tensor) -> tuple[Tensor, Tensor]:
-        """Cosines and sines [n, d / 2] of each token's angles; all layers share them."""
+        """Return each token's RoPE cosines and sines, [n, d / 2], cached across layers."""
         if self._rotation is None:
             angles = torch.outer(self.positions.float(), frequencies)
             self._rotation = angles.cos(), angles.sin()
@@ -51,14 +55,14 @@ class Sequences(PackedSeqParams):
 
     @cached_property
     def num_long(self) -> int:
-        """How many of the first sequences go to cuDNN, which here takes only as many keys as queries."""
+        """The number of leading long sequences to run with cuDNN, which needs equal query and key lengths."""
         if self.key_index is not None or torch.cuda.get_device_capability()[0] < 9:
             return 0
         return len(list(takewhile(lambda length: length >= CUDNN_FROM_TOKENS, self.query_lengths)))
 
     @cached_property
     def bounds(self) -> tuple[Tensor, Tensor, int, int]:
-        """Cumulative and largest lengths of the other sequences' queries and keys."""
+        """The cumulative and maximum query and key lengths of the sequences not handled by cuDNN."""
         queries, keys = self.query_lengths[self.num_long :], self.key_lengths[self.num_long :]
         ends = [torch.tensor([0, *accumulate(lengths)], dtype=torch.int32) for lengths in (queries, keys)]
         ends = [each.to(self.positions.device, non_blocking=True) for each in ends]
@@ -66,9 +70,9 @@ class Sequences(PackedSeqParams):
 
 
 class FlashAttention(torch.nn.Module):
-    """Attention of whole sequences of one length. Queries may be fewer than keys: they are then the last ones.
+    """Causal attention using PyTorch's fused kernels, or a full score matrix if `fused` is false.
 
-    fused: False holds all scores at once.
+    If there are fewer queries than keys, they align with the last keys.
     """
 
     def __init__(self, softmax_scale: float | None = None, fused: bool = True, **_: Any) -> None:
@@ -76,10 +80,14 @@ class FlashAttention(torch.nn.Module):
         self._scale, self._fused = softmax_scale, fused
 
     def forward(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **_: Any) -> Tensor:
-        """[s, b, heads * d] of a query [s, b, heads, d] and key and value [s, b, KV heads, d]."""
+        """Compute causal attention for a batch of equal-length sequences.
+
+        The query is [s, b, heads, d], key and value are [s, b, KV heads, d], and the output is [s, b, heads *
+        d].
+        """
         assert mask is None, "attention is causal and takes no mask"
         if query.is_cuda and query.dtype == torch.float32:
-            # The one fused GPU kernel for float32 knows no groups of heads.
+            # The only fused GPU kernel for float32 does not support GQA.
             group = query.shape[2] // key.shape[2]
             key, value = key.repeat_interleave(group, dim=2), value.repeat_interleave(group, dim=2)
         if earlier := len(key) - len(query):
@@ -88,7 +96,10 @@ class FlashAttention(torch.nn.Module):
             return self._attend(query, key, value, mask)
 
     def packed(self, query: Tensor, key: Tensor, value: Tensor, sequences: Sequences) -> Tensor:
-        """[n, heads * d] of a query [n, heads, d] and key and value [n, KV heads, d]."""
+        """Compute causal attention over packed sequences.
+
+        The query is [n, heads, d], key and value are [n, KV heads, d], and the output is [n, heads * d].
+        """
         if sequences.key_index is not None:
             group = parallel_state.get_context_parallel_group()
             both = gather_from_sequence_parallel_region(torch.stack([key, value], dim=1), group=group)
@@ -122,13 +133,16 @@ class FlashAttention(torch.nn.Module):
         return context[:length] if extra else context
 
     def _variable_length(self, query: Tensor, key: Tensor, value: Tensor, sequences: Sequences) -> Tensor:
-        # The operator behind `torch.nn.attention.varlen`, whose own signature changes with every release.
+        # Call the operator behind `torch.nn.attention.varlen`, whose signature changes with every release.
         kernel: Any = torch.ops.aten._flash_attention_forward
         return kernel(query, key, value, *sequences.bounds, 0.0, True, False, scale=self._scale)[0].flatten(1)
 
 
 def cudnn_padding(length: int) -> int:
-    """cuDNN builds a plan for each new length, so lengths are rounded up to one of 16 per power of two."""
+    """Return the padding that rounds `length` up to one of 16 sizes per power of two.
+
+    cuDNN builds a plan for each new length.
+    """
     return -length % (1 << (length.bit_length() - 5))
 
 

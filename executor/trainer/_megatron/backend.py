@@ -1,4 +1,4 @@
-"""The Megatron backend's model, passes and checkpoints behind the interface of the training loop."""
+"""The Megatron implementation of the training loop's `Backend` interface."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -28,7 +28,10 @@ from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec, d
 
 
 class MegatronBackend(Backend):
-    """This rank's part of the model and of the reference model. A `folder` of None gives random weights."""
+    """A trainer backend with this rank's Megatron shards of the policy and reference models.
+
+    If `folder` is None, the weights are random.
+    """
 
     def __init__(
         self, spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None, adam: OptimizerConfig
@@ -67,14 +70,15 @@ class MegatronBackend(Backend):
 
     @property
     def gradients(self) -> list[Tensor]:
-        """In float32, in the order of `weights`."""
+        """The float32 gradient buffers, in the order of `weights`."""
         return [weight.main_grad for weight in self.weights]
 
     def zero_gradients(self) -> None:
         self.model.zero_grad_buffer()
 
     def score(self, batches: list[Packed], softmax: Softmax, reference: bool = False) -> list[Tensor]:
-        if reference:  # It routes for itself, or it would change with the policy's router.
+        # Do not replay routing for the reference model, or its output would change with the policy's router.
+        if reference:
             batches = [replace(batch, routed_experts=None) for batch in batches]
         return grpo.logprob_pass(self.reference if reference else self.model, batches, softmax=softmax)
 
@@ -114,6 +118,6 @@ class MegatronBackend(Backend):
         )
 
     def load(self, folder: str | Path) -> int:
-        if self.reference is not None:  # It is not in the checkpoint.
+        if self.reference is not None:  # The checkpoint does not contain the reference model.
             check_base(Path(folder), read_facts(folder).get("base"), self._base, self._spec.model_path)
         return checkpoint.load(self.model, self.optimizer, self._spec.config.optimizer, folder)

@@ -1,8 +1,8 @@
-"""The trainer's state on disk: weights and optimizer, as a PyTorch distributed checkpoint under Megatron's names.
+"""Megatron weights and optimizer state as a PyTorch distributed checkpoint, under Megatron's names.
 
-Each weight and optimizer state is one global tensor, with layers and then experts as leading dimensions.
-So a checkpoint loads under any layout and any optimizer switches, straight into the tensors that training uses.
-A folder that bears its final name is complete.
+Each weight and optimizer state is one global tensor, with layers and then experts as leading dimensions. A
+checkpoint therefore loads in place under any parallel layout and optimizer options. A directory gets its
+final name only when complete.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 
 from executor.trainer._common.blocks import Block, read_blocks, writer
-from executor.trainer._common.blocks import on_rank_0 as on_rank_0  # released under this module
+from executor.trainer._common.blocks import on_rank_0 as on_rank_0  # Re-exported for compatibility.
 from executor.trainer._megatron.model import Place, unwrapped
 from executor.trainer._megatron.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
 from executor.trainer._megatron.shards import shards_of
@@ -30,10 +30,10 @@ from libra.core.errors import UserError
 def stage(
     model: Any, optimizer: ShardedAdam, version: int, folder: str | Path, model_path: str = "", base: str = ""
 ) -> Callable[[Any], None]:
-    """Copy this rank's share of the state to the host, and return what writes it.
+    """Copy this rank's training state to the host, and return a function that writes the checkpoint.
 
-    Every rank must call that with the same gloo group, from any thread; it raises UserError. Offloaded state is not
-    copied again, so the optimizer must not change that state until the write has ended.
+    Every rank must call that function, from any thread, with the same gloo group. It raises `UserError` on
+    failure. Offloaded optimizer state is not copied, so it must not change until the write ends.
     """
     gpt, final, steps = unwrapped(model), Path(folder), optimizer.num_steps
     blocks: list[Block] = []
@@ -60,15 +60,19 @@ def stage(
 def save(
     model: Any, optimizer: Any, version: int, place: Place, folder: str | Path, model_path: str = ""
 ) -> None:
-    """Write `folder`; every rank must call it. Replaces one of that name. model_path: the start model."""
+    """Collectively save a checkpoint to `folder`, replacing any existing one.
+
+    `model_path` is the model that training started from.
+    """
     stage(model, optimizer, version, folder, model_path)(place.control)
 
 
 @torch.no_grad()
 def load(model: Any, optimizer: ShardedAdam, config: OptimizerConfig, folder: str | Path) -> int:
-    """Take up what `save` wrote, at the rates of `config`; the version of its weights.
+    """Load a checkpoint, keeping the hyperparameters in `config`, and return its policy version.
 
-    Raises UserError where the folder is no checkpoint of this model.
+    Raises:
+        UserError: If `folder` is not a checkpoint of this model.
     """
     facts, gpt, folder = read_facts(folder), unwrapped(model), Path(folder)
     try:
@@ -91,13 +95,17 @@ def load(model: Any, optimizer: ShardedAdam, config: OptimizerConfig, folder: st
 
 
 def _megatrons_steps(folder: Path) -> int:
-    """Formats 1 and 2 keep Adam's step count in Megatron's common state."""
+    """Read Adam's step count from Megatron's common state, where checkpoint formats 1 and 2 store it."""
     stored: Any = dist_checkpointing.load_common_state_dict(str(folder))["optimizer"]
-    return int(stored.get("optimizer", stored)["state"]["common_step"])  # one level deeper in bfloat16
+    # In bfloat16, the state is nested one level deeper.
+    return int(stored.get("optimizer", stored)["state"]["common_step"])
 
 
 def _blocks(piece: Piece, tensor: Tensor, shape: ModelShape, state: str = "") -> Iterator[Block]:
-    """Where `tensor`, which has the piece's shape, lies in the checkpoint. state: its name, empty for the weight."""
+    """Yield the checkpoint blocks that locate `tensor`, shaped like `piece`, in its global tensor.
+
+    `state` is the optimizer state's name, or empty for the weight.
+    """
     shard = piece.shard
     rule, group = mapping.rule_of(shard.full_name(), shape), shard.tensor_group
     size, offsets = list(shard.weight.shape), [0] * shard.weight.ndim
@@ -110,7 +118,7 @@ def _blocks(piece: Piece, tensor: Tensor, shape: ModelShape, state: str = "") ->
     lead_size, lead = ([shape.num_layers], [shard.layer]) if shard.layer is not None else ([], [])
     axis = (rule.split or 0) + shard.is_experts
     ranks, rank = (group.size(), group.rank()) if rule.split is not None else (1, 0)
-    halves = 2 if rule.layout == "gate_up" else 1  # stored as all gates, then all ups
+    halves = 2 if rule.layout == "gate_up" else 1  # Stored as all gate rows, then all up rows.
     width = shard.weight.shape[axis] // halves
     size[axis] *= ranks
     for half in range(halves):
@@ -129,7 +137,11 @@ def _blocks(piece: Piece, tensor: Tensor, shape: ModelShape, state: str = "") ->
 
 
 class _Reader:
-    """Reads one rank's parts without any collective operation. master: the state that holds float32 weights."""
+    """A reader of one rank's checkpoint shards that uses no collective operations.
+
+    Attributes:
+        master: The name of the state that stores the float32 master weights.
+    """
 
     def __init__(self, folder: Path, shape: ModelShape) -> None:
         self._folder, self._shape = folder, shape
@@ -146,7 +158,7 @@ class _Reader:
 
     def _found(self, block: Block) -> Block:
         if block.key not in self._stored and "decoder.layers." in block.key:
-            # Megatron stores some models layer by layer.
+            # Megatron stores some models with one key per layer.
             key = block.key.replace("decoder.layers.", f"decoder.layers.{block.offsets[0]}.")
             block = Block(key, block.size[1:], block.offsets[1:], block.tensor[0])
         if block.key not in self._stored or self._stored[block.key].size != block.size:

@@ -1,6 +1,6 @@
-"""The trainer's weights under their Hugging Face names, gathered on the device one parameter at a time.
+"""Export of Megatron weights under Hugging Face names, gathered on device one parameter at a time.
 
-Every weight comes once, equal to the bit to what the ranks hold.
+Each weight is exported exactly once and is bit-identical to the ranks' shards.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,7 +26,13 @@ __all__ = ["WeightStream", "gather_hf", "write_hf"]
 
 
 class WeightStream:
-    """All ranks must construct it together. `described`: every weight in the order of `read`, as a meta tensor."""
+    """A stream of a sharded Megatron model's full weights, in Hugging Face format.
+
+    All ranks must construct it together.
+
+    Attributes:
+        described: A meta tensor for each weight, in the order of `read`.
+    """
 
     def __init__(self, model: Any, shape: ModelShape, place: Place) -> None:
         self._shape, self._place = shape, place
@@ -45,17 +51,20 @@ class WeightStream:
         }
 
     def held(self) -> Iterator[tuple[Shard, Tensor]]:
-        """Yield this rank's shards with their values, unless it is a replica whose own never reach rank 0."""
+        """Yield this rank's shards and values, skipping data-parallel duplicates that rank 0 never reads."""
         return ((shard, shard.weight.detach()) for shard in self.shards if shard.replica_group.rank() == 0)
 
     def read(self, copies: Mapping[Shard, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
-        """Every rank gets all weights, and must take them all. copies: to read in place of the model's own."""
+        """Gather and yield every full weight by name. All ranks must exhaust the iterator.
+
+        `copies` overrides the model's current shard values.
+        """
         for shard, own, source in self._in_order():
             weight = None if own is None else (copies or {}).get(own, own.weight.detach())
             yield from self._whole(shard, weight, source)
 
     def pieces(self, most_bytes: int) -> Iterator[Tensor]:
-        """Yield the values of `read`, and gather a parameter above `most_bytes` a few rows at a time."""
+        """Yield the same data as `read`, gathering parameters larger than `most_bytes` in row chunks."""
         for shard, own, source in self._in_order():
             weight = None if own is None else own.weight.detach()
             like = self._gathered(shard, shard.weight)
@@ -65,7 +74,7 @@ class WeightStream:
                 yield from map(itemgetter(1), self._whole(shard, weight, source))
 
     def _in_order(self) -> Iterator[tuple[Shard, Shard | None, int]]:
-        """Yield each shard of all stages, this rank's own if it is in that stage, and the rank to get it from."""
+        """Yield each pipeline stage's shards as (meta shard, local shard or None, source rank)."""
         group: Any = parallel_state.get_pipeline_model_parallel_group()
         for stage, source in enumerate(dist.get_process_group_ranks(group)):
             for number, shard in enumerate(self._stages[stage]):
@@ -94,7 +103,7 @@ class WeightStream:
             yield self._from_stage(piece, source)
 
     def _from_stage(self, tensor: Tensor, source: int) -> Tensor:
-        """Return the tensor of the stage that holds it. The other stages pass a meta tensor."""
+        """Broadcast a tensor from the pipeline stage that owns it. The other stages pass a meta tensor."""
         tensor = (
             tensor.new_empty(tensor.shape, device=self._device) if tensor.is_meta else tensor.contiguous()
         )
@@ -108,7 +117,7 @@ class WeightStream:
         return self.shards[0].weight.device
 
     def _gathered(self, shard: Shard, weight: Tensor) -> Tensor:
-        """[tensor-parallel ranks, ...], with the experts of all ranks."""
+        """All-gather a weight over the EP and TP groups, stacking the TP shards along dimension 0."""
         if shard.is_experts:
             weight = _from_all(weight, parallel_state.get_expert_model_parallel_group()).flatten(0, 1)
         is_split = mapping.rule_of(shard.full_name(), self._shape).split is not None
@@ -123,7 +132,7 @@ class WeightStream:
 def _runs(
     rule: mapping.Rule, shape: ModelShape, num_ranks: int, num_rows: int, most_rows: int
 ) -> list[tuple[int, slice]]:
-    """Return where the rows of a rule's weights lie, in order: a tensor-parallel rank and a slice of its part."""
+    """Return (TP rank, row slice) pairs that list a parameter's rows in Hugging Face order."""
     numbers = torch.arange(num_ranks * num_rows).view(num_ranks, num_rows)
     runs: list[tuple[int, slice]] = []
     for order in mapping.to_hf(rule, numbers.unbind(), shape).values() if rule.split == 0 else [numbers[0]]:
@@ -152,5 +161,5 @@ def _from_all(tensor: Tensor, group: Any) -> Tensor:
 
 
 def gather_hf(model: Any, shape: ModelShape, place: Place) -> dict[str, Tensor]:
-    """All weights on the CPU of rank 0, {} elsewhere; every rank must call it. Holds one copy of the model there."""
+    """Collectively gather the full model on rank 0's CPU in Hugging Face format, returning {} elsewhere."""
     return keep_gathered(WeightStream(model, shape, place).read(), place.rank)

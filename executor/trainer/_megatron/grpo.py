@@ -1,7 +1,7 @@
-"""Megatron's passes over micro-batches, and token log-probs over a tensor-parallel vocabulary.
+"""Megatron forward and backward passes for GRPO, with vocabulary-parallel token log-probs.
 
-After any number of `accumulate_pass` and one `reduce_gradients`, the gradients are those of one loss over the whole
-batch, however it was split. Logits are computed only for trained tokens and exist once, in the model's dtype.
+Any number of `accumulate_pass` calls followed by one `reduce_gradients` gives the whole batch's gradient,
+however it was split. Logits are computed only for trained tokens and stored once, in the model's dtype.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from executor.trainer._common.kernels import VocabLogprobs
-from executor.trainer._common.loss import SUMS as SUMS  # released under this module
+from executor.trainer._common.loss import SUMS as SUMS  # Re-exported for compatibility.
 from executor.trainer._common.loss import Tokens, micro_batch_loss, on_device, restricted, total_sums
 from executor.trainer._common.loss import grpo_loss as grpo_loss
 from executor.trainer._megatron.attention import Sequences
@@ -36,14 +36,17 @@ def token_logprobs(
     with_entropy: bool = False,
     softmax: Softmax = RAW,
 ) -> Tokens:
-    """Of `tokens` [b, s] where `mask` is True, from hidden states [s, b, h] one position earlier."""
+    """Return the next-token log-probs of `tokens` [b, s] where `mask` is true, given `hidden` [s, b, h]."""
     chosen = mask[:, 1:]
     found = _score(gpt, hidden.transpose(0, 1)[:, :-1][chosen], tokens[:, 1:][chosen], softmax)
     return found if with_entropy else Tokens(found.logprobs, None)
 
 
 def _score(gpt: HiddenStateGPT, rows: Tensor, targets: Tensor, softmax: Softmax) -> Tokens:
-    """Beyond `gpt.logits_chunk_tokens` rows, each chunk's logits are made again in the backward pass."""
+    """Return the log-probs and entropies of `targets`, given hidden states.
+
+    Above `gpt.logits_chunk_tokens` rows, logits are chunked and recomputed in the backward pass.
+    """
 
     def score(rows: Tensor, targets: Tensor) -> Any:
         logits, group = gpt.logits(rows), parallel_state.get_tensor_model_parallel_group()
@@ -53,7 +56,8 @@ def _score(gpt: HiddenStateGPT, rows: Tensor, targets: Tensor, softmax: Softmax)
             )
         return VocabLogprobs.apply(logits, targets, group, softmax.temperature)
 
-    if not len(rows):  # the backward pass must still run, since other ranks wait for this one in it
+    # The backward pass must still run, because other ranks wait for this one in its collectives.
+    if not len(rows):
         return Tokens(rows.sum(-1), rows.detach().sum(-1))
     size = gpt.logits_chunk_tokens or len(rows)
     drop = rows.requires_grad and len(rows) > size
@@ -74,14 +78,17 @@ def train_pass(
     softmax: Softmax = RAW,
     before: Sequence[Tensor] | None = None,
 ) -> dict[str, Tensor]:
-    """`accumulate_pass` and `reduce_gradients` in one."""
+    """Run forward and backward over the micro-batches, reduce the gradients and return the metric sums."""
     sums = accumulate_pass(model, micro_batches, references, config, place.dp_size, softmax, before)
     reduce_gradients(model)
     return sums
 
 
 def reduce_gradients(model: Any) -> None:
-    """Sum what all ranks have accumulated, once per optimizer step; each rank then has its shard's whole gradient."""
+    """Sum the accumulated gradients across ranks, so that each rank has its shard's full gradient.
+
+    Call this once per optimizer step.
+    """
     finalize_model_grads([model])
 
 
@@ -94,13 +101,17 @@ def accumulate_pass(
     softmax: Softmax = RAW,
     before: Sequence[Tensor] | None = None,
 ) -> dict[str, Tensor]:
-    """Forward and backward over this rank's micro-batches, added to its `main_grad` and not yet reduced.
+    """Run forward and backward on this rank's micro-batches, adding unreduced gradients to `main_grad`.
 
-    dp_size: of the ranks that will reduce them.
-    references, before: what `logprob_pass` gave for them; see `grpo_loss`. Returns this rank's sums of figures, empty
-    where no logits are computed.
+    Args:
+        references: The reference model's log-probs, from `logprob_pass`.
+        dp_size: The number of ranks that will reduce the gradients.
+        before: The policy's log-probs before the update (see `grpo_loss`).
+
+    Returns:
+        This rank's metric sums, or {} if it computes no logits.
     """
-    scale = len(micro_batches) * dp_size  # undoes the means that Megatron takes over both
+    scale = len(micro_batches) * dp_size  # Undo Megatron's averaging over micro-batches and DP ranks.
     cp_group = parallel_state.get_context_parallel_group()
 
     def loss_of(batch: Packed, index: int, tokens: Tokens, replayed: Tensor | None) -> Any:
@@ -110,7 +121,8 @@ def accumulate_pass(
             sums["replayed"] = (replayed >= 0).flatten(1).all(1).sum()
         return loss * scale, sums
 
-    unwrapped(model).config.finalize_model_grads_func = None  # the schedule would reduce at its end
+    # Otherwise the schedule would reduce the gradients when it ends.
+    unwrapped(model).config.finalize_model_grads_func = None
     found = _run(model, _packed(micro_batches), loss_of, softmax, forward_only=False)
     return total_sums(found) if found else {}
 
@@ -119,9 +131,12 @@ def accumulate_pass(
 def logprob_pass(
     model: Any, micro_batches: Sequence[Packed | MicroBatch], *, whole: bool = False, softmax: Softmax = RAW
 ) -> list[Tensor]:
-    """Log-probs of each micro-batch's scored tokens, flat, without gradients; [] where no logits are computed.
+    """Compute the flat log-probs of each micro-batch's scored tokens, without gradients.
 
-    whole: of a padded micro-batch, every token after the first, padding included.
+    Ranks that compute no logits return [].
+
+    Args:
+        whole: For padded micro-batches, score every token after the first, including padding.
     """
     batches = _packed(micro_batches, whole)
     return _run(model, batches, lambda batch, index, tokens, _: tokens.logprobs, softmax, forward_only=True)
@@ -148,7 +163,7 @@ def _run(
     *,
     forward_only: bool,
 ) -> list[Any]:
-    """Megatron's schedule over the micro-batches; what `finish` made of each, on the last pipeline stage."""
+    """Run Megatron's pipeline schedule, returning `finish`'s result per micro-batch on the last stage."""
     gpt = unwrapped(model)
 
     def scored(
@@ -176,7 +191,7 @@ def _run(
         data_iterator=iter(enumerate(micro_batches)),
         model=model,
         num_microbatches=len(micro_batches),
-        seq_length=0,  # stages tell each other the length of each micro-batch
+        seq_length=0,  # The pipeline stages exchange each micro-batch's length.
         micro_batch_size=1,
         forward_only=forward_only,
         collect_non_loss_data=forward_only,
@@ -184,7 +199,7 @@ def _run(
 
 
 def sequences_of(batch: Packed, routed_experts: Tensor | None = None) -> Sequences:
-    """Return what the layers need to know of a micro-batch, on the device."""
+    """Build a micro-batch's packed-sequence metadata for the layers, on the device."""
     return Sequences(
         positions=on_device(batch.positions),
         query_lengths=batch.query_lengths,
@@ -197,7 +212,10 @@ def sequences_of(batch: Packed, routed_experts: Tensor | None = None) -> Sequenc
 
 
 def _routes(routed_experts: NDArray[Any]) -> Tensor:
-    """Move routes to the device. The dispatcher needs k different experts, so any other choice becomes -1."""
+    """Move recorded MoE routing to the device, replacing invalid top-k choices with -1.
+
+    The dispatcher needs k distinct experts.
+    """
     routes = on_device(routed_experts)
     unusable = routes < 0
     for shift in range(1, routes.shape[-1] // 2 + 1):

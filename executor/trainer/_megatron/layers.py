@@ -1,7 +1,7 @@
-"""The parts of a transformer layer that Megatron takes from TransformerEngine, built on PyTorch's kernels instead.
+"""PyTorch replacements for the layer components that Megatron takes from TransformerEngine.
 
-Megatron still does the parallel linear layers, the routing of tokens to experts, recomputation and the pipeline.
-Weights keep the names that Megatron's own layers give them.
+Megatron still provides parallel linear layers, MoE routing, recomputation and pipelining. Weight names match
+Megatron's own layers.
 """
 
 from functools import partial
@@ -29,7 +29,7 @@ from executor.trainer.spec import TrainerConfig
 
 
 def block_spec(shape: ModelShape, config: TrainerConfig) -> Any:
-    """The layers of one pipeline stage."""
+    """Return the Megatron spec for the transformer layers of one pipeline stage."""
     parts: dict[str, Any] = {
         "input_layernorm": RmsNorm,
         "self_attention": ModuleSpec(SelfAttention, params={"shape": shape, "trainer": config}),
@@ -44,7 +44,7 @@ def block_spec(shape: ModelShape, config: TrainerConfig) -> Any:
 
 
 def use_kernels(model: Module, chosen: Kernels) -> None:
-    """Make the model's layers call these kernels from now on."""
+    """Configure the model's layers to use the `chosen` kernels."""
     for module in model.modules():
         if isinstance(module, _Layer | SelfAttention | DenseMlp):
             module.chosen = chosen
@@ -53,7 +53,11 @@ def use_kernels(model: Module, chosen: Kernels) -> None:
 
 
 class RmsNorm(Module):
-    """Under sequence parallelism each TP rank sees other tokens, so Megatron sums this weight's gradient."""
+    """An RMSNorm layer.
+
+    Under sequence parallelism, TP ranks see different tokens, so Megatron sums the weight's gradient across
+    them.
+    """
 
     def __init__(self, config: Any, hidden_size: int, eps: float, **_: Any) -> None:
         super().__init__()
@@ -61,7 +65,7 @@ class RmsNorm(Module):
         self.weight = _parameter(torch.ones(hidden_size, dtype=config.params_dtype), config.sequence_parallel)
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Normalises the last dimension."""
+        """Normalize the last dimension."""
         return functional.rms_norm(hidden, self.weight.shape, self.weight, self.eps)
 
 
@@ -91,10 +95,10 @@ class SelfAttention(Module):
             frequencies *= frequencies.new_tensor(
                 shape.rope_scaling.frequency_factors(shape.rope_theta, size)
             )
-        self._frequencies = frequencies.to("cuda")  # not a buffer, which would be cast to bfloat16
+        self._frequencies = frequencies.to("cuda")  # Not a buffer, because buffers are cast to bfloat16.
 
     def forward(self, hidden: Tensor, packed_seq_params: Sequences | None = None, **_: Any) -> Any:
-        """hidden: [s, b, h]. Without `packed_seq_params`, each of the b columns is one sequence."""
+        """Apply self-attention to `hidden` [s, b, h], as b separate sequences unless they are packed."""
         qkv = self.linear_qkv(hidden)[0]
         length, count = qkv.shape[:2]
         sequences = packed_seq_params or Sequences(
@@ -121,7 +125,11 @@ class SelfAttention(Module):
 def custom_attention(
     kernel: Any, query: Tensor, key: Tensor, value: Tensor, sequences: Sequences, scale: float | None = None
 ) -> Tensor:
-    """As `FlashAttention.packed`, by a kernel that needs whole runs."""
+    """Compute causal attention over packed sequences with a custom kernel, returning [n, heads * d].
+
+    This replaces `FlashAttention.packed`. The kernel needs whole sequences, so under context parallelism the
+    ranks first exchange tokens for heads.
+    """
     attend = partial(kernel, sequences=sequences, scale=scale)
     if sequences.order is None:
         return attend(query, key, value).flatten(1)
@@ -130,7 +138,7 @@ def custom_attention(
 
 
 class DenseMlp(Module):
-    """SwiGLU."""
+    """A dense SwiGLU MLP."""
 
     chosen: Kernels = PLAIN
 
@@ -140,13 +148,13 @@ class DenseMlp(Module):
         self.linear_fc2 = _row(config, config.ffn_hidden_size)
 
     def forward(self, hidden: Tensor, **_: Any) -> Any:
-        """The output and no bias, as Megatron expects."""
+        """Apply the MLP and return (output, None), since Megatron expects a bias too."""
         gate_up = self.linear_fc1(hidden)[0]
         return self.linear_fc2(self.chosen.swiglu(gate_up.flatten(0, 1)).unflatten(0, gate_up.shape[:2]))
 
 
 class GroupedExperts(Module):
-    """This rank's experts as two stacked weights, so that each product over all of them is one kernel."""
+    """This rank's MoE experts, stacked into two weights so that each projection is one grouped matmul."""
 
     def __init__(self, num_local_experts: int, config: Any, **_: Any) -> None:
         super().__init__()
@@ -159,15 +167,16 @@ class GroupedExperts(Module):
         self.linear_fc1, self.linear_fc2 = stacked(2 * width, hidden), stacked(hidden, width)
 
     def forward(self, rows: Tensor, counts: Tensor, probs: Tensor) -> tuple[Tensor, None]:
-        """rows: sorted by expert. counts: rows of each expert. probs: the router's weight of each row."""
+        """Apply the experts to tokens sorted by expert, given per-expert `counts` and router `probs`."""
         gate_up = kernels.grouped_linear(rows, self.linear_fc1, counts)
         return kernels.grouped_linear(kernels.swiglu(gate_up, probs), self.linear_fc2, counts), None
 
 
 class Mixture(MoELayer):
-    """Megatron's router and dispatcher around `GroupedExperts`.
+    """An MoE layer with routing replay, using Megatron's router and dispatcher with `GroupedExperts`.
 
-    replayed: [tokens, top-k], the experts that the next forward pass must use; -1 where the router chooses.
+    Attributes:
+        replayed: The experts [tokens, top-k] that the next forward pass must use. -1 lets the router choose.
     """
 
     replayed: Tensor | None = None
@@ -177,9 +186,10 @@ class Mixture(MoELayer):
         super().__init__(config, MoESubmodules(experts=experts), **arguments)
 
     def forward(self, *arguments: Any, **more: Any) -> Any:
-        """As Megatron's, which before 0.21 leaves the router's weights on the dispatcher.
+        """Run Megatron's MoE forward pass, then clear the routing tensors left on the dispatcher.
 
-        Through their autograd graph, these would keep the layer's input and its gradient until the next step.
+        Megatron before 0.21 keeps them, and their autograd graph would retain the layer's input and its
+        gradient until the next step.
         """
         output = super().forward(*arguments, **more)
         dispatcher: Any = self.token_dispatcher
@@ -187,7 +197,10 @@ class Mixture(MoELayer):
         return output
 
     def route(self, hidden: Tensor, *arguments: Any, **more: Any) -> Any:
-        """Return each token's weights and choices, [tokens, experts]. Replay fixes the choices, not the weights."""
+        """Return the routing weights and selection mask, both [tokens, experts].
+
+        Routing replay fixes the selected experts but not their weights.
+        """
         replayed, self.replayed = self.replayed, None
         if replayed is None:
             return super().route(hidden, *arguments, **more)
@@ -203,9 +216,9 @@ class Mixture(MoELayer):
 
 
 class _Layer(TransformerLayer):
-    """Megatron's layer, with routing replay and with the kernel that joins a residual sum to its norm.
+    """A Megatron transformer layer with MoE routing replay and an optional fused add-and-norm kernel.
 
-    It gives its `Mixture` the routes on every call, so recomputation and pipelines use the right micro-batch's.
+    The routing is set on every call, so recomputation and pipelining use the correct micro-batch's routing.
     """
 
     chosen: Kernels = PLAIN
@@ -222,11 +235,11 @@ class _Layer(TransformerLayer):
         stream, normed = add_norm(hidden_states, None, first.weight, first.eps)
         attended = self.self_attention(normed, packed_seq_params=sequences)[0]
         stream, normed = add_norm(stream, attended, second.weight, second.eps)
-        return stream + self.mlp(normed)[0], None  # There is no cross-attention, and so no context.
+        return stream + self.mlp(normed)[0], None  # There is no cross-attention, so there is no context.
 
 
 def _parameter(values: Tensor, sequence_parallel: bool = False, *, expert: bool = False) -> Parameter:
-    """With the marks by which Megatron chooses the ranks that a gradient is summed over."""
+    """Create a parameter with the flags that tell Megatron which ranks to sum its gradient over."""
     parameter: Any = Parameter(values)
     parameter.sequence_parallel, parameter.allreduce = sequence_parallel, not expert
     return parameter

@@ -1,8 +1,7 @@
-"""Lets Megatron-Core, which is written for GPUs, run on a machine that has none.
+"""Patches that let Megatron-Core run on a machine without GPUs.
 
-Guarantees: where CUDA exists nothing is changed (`install` says so by False); where it does not, only Megatron's ways
-of naming a GPU are redirected, none of its arithmetic. Call `install` in each thread that runs Megatron, before
-anything is built: the redirection of tensor functions belongs to a thread.
+The patches redirect only Megatron's GPU references, never its arithmetic, and are skipped if CUDA is
+available.
 """
 
 import contextlib
@@ -19,14 +18,19 @@ _CPU = torch.device("cpu")
 
 
 def install() -> bool:
-    """Redirect GPU names to the CPU in this thread; whether anything was changed."""
+    """Patch torch and Megatron to run on the CPU and return True, or return False if CUDA is available.
+
+    The tensor redirection is thread-local, so call this in each thread that runs Megatron, before building
+    anything.
+    """
     if torch.cuda.is_available():
         return False
     cuda: Any = torch.cuda
     cuda.current_device = lambda: _CPU
     cuda.synchronize = lambda *_: None
     cuda.manual_seed = lambda *_: None
-    cuda.Stream = cuda.current_stream = _NoStream  # A class, since transformers names it in annotations.
+    # This must be a class, because transformers uses it in annotations.
+    cuda.Stream = cuda.current_stream = _NoStream
     cuda.nvtx.range_push = lambda *_: None
     cuda.nvtx.range_pop = lambda *_: None
     _GpuNamesOnCpu().__enter__()
@@ -38,7 +42,7 @@ def install() -> bool:
 
 
 def _import_uncompiled() -> None:
-    """Import Megatron without `torch.compile` and wandb, which double its import time and serve nothing here."""
+    """Import Megatron without `torch.compile` and wandb, which are unused and double its import time."""
     namespace: Any = torch
     original, namespace.compile = torch.compile, _uncompiled
     try:
@@ -49,12 +53,12 @@ def _import_uncompiled() -> None:
 
 
 def _uncompiled(function: Any = None, **options: Any) -> Any:
-    """Stand in for `torch.compile`, as a call or as a decorator with options."""
+    """Act as a no-op `torch.compile`, in both its direct and its decorator-with-options form."""
     return _uncompiled if function is None else function
 
 
 class _NoStream:
-    """Work on a CPU is done when it is called, so there is nothing to wait for."""
+    """A no-op CUDA stream, since CPU operations are synchronous."""
 
     def __init__(self, *_: object, **__: object) -> None: ...
 
@@ -69,14 +73,15 @@ class _NoStream:
 
 
 class _GpuNamesOnCpu(TorchFunctionMode):
-    """While entered: `device="cuda"` means the CPU, `.cuda()` changes nothing."""
+    """A torch function mode that maps `device="cuda"` to the CPU and makes `.cuda()` a no-op."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is torch.Tensor.cuda:
             return args[0]
         if func is torch.Tensor.type and len(args) == 1 and not kwargs:
-            # Megatron's optimizers assert on this text; the one place where a tensor is called what it is not.
+            # Megatron's optimizers assert on this string. This is the only place where a tensor's type is
+            # faked.
             return func(*args).replace("torch.", "torch.cuda.", 1)
         if _is_gpu(kwargs.get("device")):
             kwargs = {**kwargs, "device": _CPU}
@@ -92,7 +97,11 @@ def _is_gpu(device: Any) -> bool:
 
 
 def _adapt_moe_dispatcher() -> None:
-    """It makes arrays of split sizes only while copying them from a GPU, and gloo gathers equal sizes only."""
+    """Patch Megatron's MoE token dispatcher to work on the CPU.
+
+    The dispatcher converts split sizes to arrays only when copying from a GPU, and gloo gathers only equal
+    sizes.
+    """
     from megatron.core import tensor_parallel
     from megatron.core.transformer.moe import token_dispatcher
 
@@ -117,7 +126,10 @@ def _adapt_moe_dispatcher() -> None:
 
 
 def _share_equal_groups() -> None:
-    """Megatron makes dozens of groups, most of the same ranks, and each gloo group has a thread that polls."""
+    """Patch Megatron to reuse process groups that have the same ranks.
+
+    Megatron creates dozens, mostly duplicates, and each gloo group runs a polling thread.
+    """
     from megatron.core import parallel_state
 
     namespace: Any = parallel_state
@@ -138,11 +150,14 @@ def _share_equal_groups() -> None:
 
 
 def _install_rng_tracker() -> None:
-    """Megatron keeps random states per GPU. Nothing drawn matters here (no dropout, weights are loaded)."""
+    """Replace Megatron's per-GPU RNG tracker with a stub.
+
+    Random values do not matter here, because there is no dropout and weights are loaded.
+    """
     from megatron.core.tensor_parallel import random as megatron_random
 
     class OneState(megatron_random.CudaRNGStatesTracker):
-        """Names of states without states."""
+        """An RNG tracker that registers state names but stores no real state."""
 
         def add(self, name: str, seed: int) -> None:
             self._is_initialized = True
@@ -156,8 +171,8 @@ def _install_rng_tracker() -> None:
     namespace: Any = megatron_random
     namespace._CUDA_RNG_STATE_TRACKER = OneState()
     namespace._CUDA_RNG_STATE_TRACKER_INITIALIZED = True
-    # Recomputation saves the GPU's state before a layer and restores it for the second pass.
+    # Recomputation saves the GPU's RNG state before a layer and restores it for the second pass.
     namespace._get_cuda_rng_state = lambda *_, **__: torch.empty(0)
     namespace._set_cuda_rng_state = lambda *_, **__: None
-    # That pass runs inside this context and inside `backward`, for which torch suspends the redirection.
+    # The second pass runs in this context within `backward`, where torch suspends the CPU redirection.
     namespace._fork_rng = _GpuNamesOnCpu

@@ -1,6 +1,7 @@
-"""Builds a sharded Megatron GPT model of a Qwen or Llama and loads Hugging Face weights into it.
+"""Construction of a sharded Megatron GPT model from Qwen or Llama weights in Hugging Face format.
 
-It needs no TransformerEngine (`executor.trainer._megatron.layers`). Ranks are numbered by TP, then CP, DP and PP.
+TransformerEngine is not needed (`executor.trainer._megatron.layers`). The rank order is TP, then CP, DP and
+PP.
 """
 
 from collections.abc import Iterator
@@ -39,7 +40,10 @@ from libra.core.errors import UserError
 
 
 def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
-    """Make Megatron's groups; the default process group must be there."""
+    """Create Megatron's process groups and return this rank's position in them.
+
+    The default process group must exist.
+    """
     parallel_state.initialize_model_parallel(
         tensor_model_parallel_size=config.train_tp_size,
         pipeline_model_parallel_size=config.train_pp_size,
@@ -64,9 +68,10 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
 
 
 class HiddenStateGPT(GPTModel):
-    """Its forward pass ends before the output layer, so that the caller chooses which logits exist at a time.
+    """A GPT model that returns hidden states, so that the caller can compute logits in chunks.
 
-    logits_chunk_tokens: the most that the caller should ask for at once; 0 for no limit.
+    Attributes:
+        logits_chunk_tokens: The maximum tokens per chunk, or 0 for no limit.
     """
 
     shape: ModelShape
@@ -79,15 +84,15 @@ class HiddenStateGPT(GPTModel):
         return hidden_states
 
     def logits(self, rows: Tensor) -> Tensor:
-        """[n, this rank's share of the vocabulary] of hidden states [n, h]; on the last pipeline stage."""
+        """Project hidden states [n, h] onto this rank's vocabulary shard, on the last pipeline stage only."""
         is_tied = self.share_embeddings_and_output_weights
         weight: Any = self.shared_embedding_or_output_weight() if is_tied else self.output_layer.weight
-        # Megatron's wrapper for bfloat16 has widened them to float32, so narrowing loses nothing.
+        # Megatron's bfloat16 wrapper has upcast the rows to float32, so casting back is lossless.
         return functional.linear(copy_to_tensor_model_parallel_region(rows.to(weight.dtype)), weight)
 
 
 def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: str | Path | None) -> Any:
-    """This rank's part of the model as Megatron's schedules take it, with the weights of `folder`; None: random."""
+    """Build this rank's shard of the Megatron model, with weights from `folder`, or random ones if None."""
     on_cpu = not torch.cuda.is_available()
     settings = _settings(shape, config, on_cpu)
     model: Any = HiddenStateGPT(
@@ -99,7 +104,7 @@ def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: 
         pre_process=place.pp_rank == 0,
         post_process=place.is_last_stage,
         share_embeddings_and_output_weights=shape.tied_embeddings,
-        position_embedding_type="none",  # the layers rotate by each packed token's own position
+        position_embedding_type="none",  # The layers apply RoPE with each packed token's own position.
     )
     model.shape = shape
     if not on_cpu:
@@ -112,9 +117,9 @@ def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: 
 
 
 def for_training(model: Any, use_distributed_optimizer: bool = False) -> Any:
-    """`model` with gradient buffers that are summed over data-parallel ranks at the end of a step, in float32.
+    """Wrap a model in Megatron's DDP, with float32 gradient buffers that are reduced once per step.
 
-    The same buffers serve the optimizer whether it is distributed or not.
+    The buffers are the same with or without a distributed optimizer.
     """
     settings = unwrapped(model).config
     wrapped = DistributedDataParallel(
@@ -128,21 +133,24 @@ def for_training(model: Any, use_distributed_optimizer: bool = False) -> Any:
 
 
 def unwrapped(model: Any) -> Any:
-    """The GPTModel inside."""
+    """Return the `GPTModel` inside Megatron's wrappers."""
     while not isinstance(model, GPTModel):
         model = model.module
     return model
 
 
 def named_weights(model: Any) -> Iterator[tuple[str, Tensor]]:
-    """This rank's weights, named with global layer and expert numbers."""
+    """Yield this rank's weights, named with global layer and expert indices."""
     for shard in shards_of(unwrapped(model)):
         yield from shard.matrices()
 
 
 @torch.no_grad()
 def load_hf(model: Any, shape: ModelShape, place: Place, folder: str | Path) -> None:
-    """Copy the weights of `folder` into this rank's part. Raises UserError where one is missing or misshapen."""
+    """Load this rank's weight shards from a Hugging Face model directory.
+
+    A missing or misshapen weight raises `UserError`.
+    """
     files = weight_files(folder)
     with ExitStack() as stack:
         opened: dict[Path, Any] = {}
@@ -172,14 +180,15 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
     dtype = getattr(torch, config.dtype)
     mixture: dict[str, Any] = {}
     if shape.num_experts:
-        # Megatron 0.16 asks this name whether TransformerEngine is there, and forgets to define it where it is not.
+        # Megatron 0.16 checks this name to detect TransformerEngine, but leaves it undefined if that is
+        # missing.
         namespace: Any = moe_utils
         namespace.te_general_gemm = getattr(moe_utils, "te_general_gemm", None)
         mixture = {
             "num_moe_experts": shape.num_experts,
             "moe_ffn_hidden_size": shape.ffn_size,
             "moe_router_topk": shape.experts_per_token,
-            # Softmax over the chosen experts equals softmax over all, normalised over the chosen.
+            # Softmax over the top-k experts equals softmax over all experts, renormalized over the top-k.
             "moe_router_pre_softmax": not shape.normalize_expert_weights,
             "moe_router_load_balancing_type": "none",
             "moe_aux_loss_coeff": 0.0,
@@ -210,7 +219,7 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
         expert_tensor_parallel_size=config.train_etp_size,
         sequence_parallel=config.sequence_parallel and config.train_tp_size > 1,
         variable_seq_lengths=True,
-        moe_token_dispatcher_type="alltoall",  # the only one that takes variable lengths
+        moe_token_dispatcher_type="alltoall",  # The only dispatcher that supports variable lengths.
         pipeline_dtype=dtype,
         params_dtype=dtype,
         bf16=config.dtype == "bfloat16",
@@ -231,7 +240,7 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
 
 
 def _recomputation(config: TrainerConfig, stage_layers: int) -> dict[str, Any]:
-    """`selective` is done by the attention layer itself."""
+    """Return Megatron's full-recomputation settings. The attention layer handles `selective` itself."""
     if config.recompute != "full":
         return {}
     layers = min(config.recompute_layers or stage_layers, stage_layers)

@@ -1,7 +1,7 @@
-"""AdamW with float32 master weights, whose state can be sharded over ranks, kept on the host, and stored compactly.
+"""AdamW with float32 master weights, whose state can be sharded, offloaded and stored compactly.
 
-The update is PyTorch's fused AdamW on the weights' device in every case, so the switches change where bytes lie and
-not the result. Megatron's own optimizers are not used: without TransformerEngine they cannot reload sharded state.
+The update is always PyTorch's fused AdamW on the weights' device, so these options do not change the result.
+Megatron's optimizers are not used, because they cannot reload sharded state without TransformerEngine.
 """
 
 import contextlib
@@ -24,12 +24,12 @@ MASTER: Final = "fp32_param"
 MOMENTS: Final = ("exp_avg", "exp_avg_sq")
 _REMAINDER: Final = "remainder"
 _CHUNK: Final = 2**25
-"""Parameters that are updated at a time. Two chunks of offloaded state are on the GPU at once."""
+"""The number of parameters updated at a time. Two chunks of offloaded state are on the GPU at once."""
 
 
 @dataclass(slots=True, eq=False)
 class Piece:
-    """Rows `start` to `stop` of a shard, and their optimizer state if this rank has it."""
+    """A row range of a parameter shard, with its optimizer state if this rank owns it."""
 
     shard: Shard
     start: int
@@ -39,24 +39,24 @@ class Piece:
 
     @property
     def weight(self) -> Tensor:
-        """A view of the model's own weight."""
+        """A view of these rows of the model's weight."""
         return self.shard.weight.detach()[self.start : self.stop]
 
     @property
     def gradient(self) -> Tensor:
-        """A view of Megatron's float32 gradient buffer."""
+        """A view of these rows of Megatron's float32 gradient buffer."""
         weight: Any = self.shard.weight
         return weight.main_grad[self.start : self.stop]
 
     def master(self, state: dict[str, Tensor]) -> Tensor:
-        """The float32 weights that `state`, on any device, stands for."""
+        """Return the float32 master weights represented by `state`, which may be on any device."""
         if _REMAINDER not in state:
             return state.get(MASTER, self.weight)
         remainder = state[_REMAINDER]
         return self.weight.to(remainder.device).float().view(torch.int32).add_(remainder).view(torch.float32)
 
     def set_master(self, master: Tensor, state: dict[str, Tensor]) -> None:
-        """Write float32 weights into the model and into `state`."""
+        """Write float32 master weights to the model and to the optimizer `state`."""
         if _REMAINDER in state:
             # Ties round away from zero, so that the remainder always fits 16 signed bits.
             rounded = (master.view(torch.int32) + 0x8000).bitwise_and_(-0x10000)
@@ -68,7 +68,11 @@ class Piece:
 
 
 def shares(pieces: Sequence[Piece], fractions: Sequence[float]) -> list[list[Piece]]:
-    """Cut `pieces` between rows into consecutive shares; `fractions` are where each share but the last ends."""
+    """Split a list of parameter row ranges into consecutive partitions, cutting only between rows.
+
+    Args:
+        fractions: The cumulative fraction of all elements at which each partition but the last ends.
+    """
     total, done = sum(piece.weight.numel() for piece in pieces), 0
     ends = [0.0, *(fraction * total for fraction in fractions), total]
     found: list[list[Piece]] = [[] for _ in ends[1:]]
@@ -83,7 +87,7 @@ def shares(pieces: Sequence[Piece], fractions: Sequence[float]) -> list[list[Pie
 
 
 def spread(shards: Sequence[Shard]) -> Iterator[tuple[Any, list[list[Piece]]]]:
-    """Each group of ranks that hold equal shards, with an equal share of these for every member."""
+    """Yield each data-parallel group with its replicated shards split evenly among its ranks."""
     for is_experts in (False, True):
         if same := [Piece(s, 0, len(s.weight)) for s in shards if s.is_experts == is_experts]:
             group = same[0].shard.replica_group
@@ -91,7 +95,10 @@ def spread(shards: Sequence[Shard]) -> Iterator[tuple[Any, list[list[Piece]]]]:
 
 
 class ShardedAdam:
-    """All ranks must construct it and call `step` together. `pieces` are what this rank updates."""
+    """An AdamW optimizer for Megatron models, with optional state sharding and CPU offload.
+
+    All ranks must construct it and call `step` together. `pieces` lists the rows that this rank updates.
+    """
 
     def __init__(self, model: Any, config: OptimizerConfig, chosen: Switches) -> None:
         gpt = unwrapped(model)
@@ -132,22 +139,26 @@ class ShardedAdam:
                 piece.state[name], piece.offloaded = part.view_as(piece.weight), offloaded
 
     def reload_model_params(self) -> None:
-        """Take the master weights from the model."""
+        """Reinitialize the master weights from the model's weights."""
         for piece in self.pieces:
             if piece.weight.dtype != torch.float32:
                 piece.set_master(dither(piece.weight.float(), piece.start), piece.state)
 
     def zero_grad(self) -> None:
-        """Gradients live in the model's buffers, which `zero_grad_buffer` clears."""
+        """Do nothing, because the model's `zero_grad_buffer` clears the gradients."""
 
     @torch.no_grad()
     def step(self) -> tuple[bool, float, None]:
-        """Whether the gradient was finite and so applied, and its norm before clipping; as Megatron's optimizers."""
+        """Apply an AdamW update, unless the gradient is not finite.
+
+        Returns:
+            (whether applied, gradient norm before clipping, None), like Megatron's optimizers.
+        """
         norm = self._gradient_norm()
         if not math.isfinite(norm):
             return False, norm, None
         for number, chunk in enumerate(self._chunks):
-            # On two streams, one chunk returns to the host while the next one arrives.
+            # With two streams, one chunk is copied back to the host while the next is copied to the GPU.
             with torch.cuda.stream(self._streams[number % 2]) if self._streams else contextlib.nullcontext():
                 self._update(chunk, norm)
         if self._streams:
@@ -160,18 +171,18 @@ class ShardedAdam:
         return True, norm, None
 
     def is_original(self, piece: Piece) -> bool:
-        """Of all the ranks that have state for these rows, this is true on one."""
+        """Return whether this rank has the primary copy of these rows' state, which exactly one rank does."""
         shard = piece.shard
         return shard.counts(self._shape) and (self.is_distributed or shard.replica_group.rank() == 0)
 
     def _gradient_norm(self) -> float:
         gradients = [piece.gradient for piece in self.pieces if self.is_original(piece)]
         squares = squared_norm(gradients, self._device)
-        return math.sqrt(squares.item())  # which also waits for the gradients
+        return math.sqrt(squares.item())  # `item` also waits for the gradients.
 
     def _update(self, chunk: list[Piece], norm: float) -> None:
         device = self._device
-        # On a CPU too, offloaded state is copied there and back.
+        # Offloaded state is copied in and out even when training on a CPU.
         states = {
             piece: {k: v.to(device, non_blocking=True, copy=piece.offloaded) for k, v in piece.state.items()}
             for piece in chunk
@@ -186,10 +197,10 @@ class ShardedAdam:
 
 
 def build_optimizer(config: TrainerConfig, chosen: Switches, model: Any) -> ShardedAdam:
-    """The optimizer of a model that is wrapped for training."""
+    """Create the AdamW optimizer for a model wrapped by `for_training`."""
     return ShardedAdam(model, config.optimizer, chosen)
 
 
 def set_rates(optimizer: ShardedAdam, config: OptimizerConfig) -> None:
-    """Take the learning rate, weight decay and Adam's constants from `config`."""
+    """Set the optimizer's learning rate, weight decay and Adam constants from `config`."""
     optimizer.config = config

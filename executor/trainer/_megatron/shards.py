@@ -1,4 +1,4 @@
-"""Where each weight of a rank lies in the whole model, and which ranks hold the rest of it or copies of it."""
+"""The mapping from a rank's parameter shards to the global model and to their process groups."""
 
 import re
 from collections.abc import Iterator
@@ -17,10 +17,12 @@ _EXPERTS: Final = "mlp.experts."
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Shard:
-    """One parameter of this rank.
+    """This rank's shard of one model parameter, with MoE experts stacked along dimension 0.
 
-    layer: its global number, None outside the layers. name: within the layer. is_copy: the output layer of a tied
-    model on the last of several stages. The weights of experts are stacked along a first dimension.
+    Attributes:
+        layer: The global layer index, or None outside the layers.
+        name: The name within the layer.
+        is_copy: Whether this is the last pipeline stage's copy of tied embeddings.
     """
 
     weight: Tensor
@@ -30,37 +32,37 @@ class Shard:
 
     @property
     def is_experts(self) -> bool:
-        """Whether it holds stacked experts."""
+        """Whether the parameter contains stacked MoE experts."""
         return self.name.startswith(_EXPERTS)
 
     @property
     def tensor_group(self) -> Any:
-        """The ranks that cut up each matrix."""
+        """The tensor-parallel process group for this parameter."""
         if self.is_experts:
             return parallel_state.get_expert_tensor_parallel_group()
         return parallel_state.get_tensor_model_parallel_group()
 
     @property
     def replica_group(self) -> Any:
-        """The ranks that hold this very shard."""
+        """The data-parallel group of ranks that have identical copies of this shard."""
         if self.is_experts:
             return parallel_state.get_expert_data_parallel_group()
         return parallel_state.get_data_parallel_group(with_context_parallel=True)
 
     @property
     def first_expert(self) -> int:
-        """Global number of the first stacked expert."""
+        """The global index of this shard's first expert."""
         return parallel_state.get_expert_model_parallel_rank() * len(self.weight)
 
     def full_name(self, expert: int = 0) -> str:
-        """As `executor.trainer._models.mapping` knows it."""
+        """Return the global Megatron parameter name, as used by `executor.trainer._models.mapping`."""
         name = self.name
         if self.is_experts:
             name = f"{_EXPERTS}local_experts.{expert}.{name.removeprefix(_EXPERTS)}.weight"
         return name if self.layer is None else f"decoder.layers.{self.layer}.{name}"
 
     def matrices(self) -> Iterator[tuple[str, Tensor]]:
-        """The weight under its full name, or each expert's view of it."""
+        """Yield the weight with its full name, or one named view per expert for stacked experts."""
         if self.is_experts:
             for expert, matrix in enumerate(self.weight.detach(), self.first_expert):
                 yield self.full_name(expert), matrix
@@ -68,13 +70,16 @@ class Shard:
             yield self.full_name(), self.weight
 
     def counts(self, shape: ModelShape) -> bool:
-        """Whether this is the one place among TP ranks and stages where its values are counted and saved."""
+        """Return whether this shard counts toward the gradient norm and checkpoints.
+
+        Among duplicates across TP ranks and pipeline stages, exactly one counts.
+        """
         is_split = mapping.rule_of(self.full_name(), shape).split is not None
         return not self.is_copy and (is_split or self.tensor_group.rank() == 0)
 
 
 def shards_of(gpt: Any) -> list[Shard]:
-    """The parameters of an unwrapped model, in the same order on all ranks of a stage."""
+    """Return an unwrapped model's parameter shards, in the same order on all ranks of a pipeline stage."""
     numbers = [layer.layer_number - 1 for layer in gpt.decoder.layers]
     return [
         Shard(weight, numbers[int(match[1])], match[2])

@@ -1,6 +1,7 @@
-"""The Megatron backend's custom GPU kernels. A file that holds one imports Triton, so only its trial imports it.
+"""Custom GPU kernels for the Megatron backend.
 
-No kernel is compiled again for another number of tokens, and each takes tensors of more than 2^31 elements.
+Kernel modules import Triton, so only each kernel's startup check imports them. No kernel recompiles for a new
+token count, and all support tensors above 2^31 elements.
 """
 
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from executor.trainer._common import kernels as plain
 
 @dataclass(frozen=True, slots=True)
 class Kernels:
-    """What a model's layers call. Each default stands for the plain path."""
+    """The kernel implementations that a model's layers call. The defaults select plain PyTorch."""
 
     attention: Callable[..., Any] | None = None
     weight_gradients: Callable[..., Any] | None = None

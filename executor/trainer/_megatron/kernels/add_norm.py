@@ -1,4 +1,4 @@
-"""A residual sum and its RMS norm in one Triton kernel."""
+"""A Triton kernel that fuses a residual add with RMSNorm."""
 
 # Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
 # pyright: reportIndexIssue=false
@@ -11,13 +11,15 @@ import triton.language as tl
 from torch import Tensor
 
 _PROGRAMS: Final = 264
-"""Of the backward pass, two for each multiprocessor of an H200. Each sums its own rows' part of a weight gradient."""
+"""The number of Triton programs in the backward pass, two per SM of an H200. Each sums the weight gradient
+over its own rows.
+"""
 
 
 def add_norm(stream: Tensor, branch: Tensor | None, weight: Tensor, eps: float) -> Any:
-    """Return `stream + branch`, and that sum normalised over its last dimension.
+    """Return `stream + branch` and the RMSNorm of that sum over the last dimension.
 
-    Without a branch the sum is `stream`. The backward pass then still adds the two results' gradients in its kernel.
+    If `branch` is None, the sum is `stream`, and the backward kernel still adds both outputs' gradients.
     """
     return _AddNorm.apply(stream.contiguous(), None if branch is None else branch.contiguous(), weight, eps)
 
@@ -67,7 +69,7 @@ def _add_norm_kernel(
     live = columns < width
     at = tl.program_id(0).to(tl.int64) * width + columns
     x = tl.load(stream + at, live, 0.0).to(tl.float32)
-    if adds:  # The norm is that of the rounded sum, which is what the backward pass reads.
+    if adds:  # Normalize the rounded sum, because that is what the backward pass reads.
         rounded = (x + tl.load(branch + at, live, 0.0).to(tl.float32)).to(total.dtype.element_ty)
         tl.store(total + at, rounded, live)
         x = rounded.to(tl.float32)

@@ -1,6 +1,6 @@
-"""Causal attention of a micro-batch's runs, which reads a shared prompt's keys where they lie.
+"""Causal attention over packed sequences that reads shared prompts' keys without copying them.
 
-It keeps only its inputs, its output and a log-sum for each row.
+The backward pass needs only the inputs, the output and each row's log-sum-exp.
 """
 
 from typing import Any, Final
@@ -15,12 +15,17 @@ from executor.trainer._megatron.kernels.query_tiles import query_tiles_kernel
 from executor.trainer._megatron.kernels.schedule import KEY_TILE, OUTPUT_TILE, QUERY_TILE, Schedule, Tile
 
 _HOPPER_LONG_TOKENS: Final = 6144
-"""An H200 reaches 380 TFLOP/s in Triton on ragged runs of up to 4,556 keys. With cuDNN it reaches 434 at 4,096 keys
-and 523 at 8,192, before the cost of padding."""
+"""The sequence length at which Hopper GPUs switch from Triton to cuDNN. On an H200, Triton reaches 380
+TFLOP/s on ragged sequences of up to 4,556 keys. cuDNN reaches 434 at 4,096 keys and 523 at 8,192, excluding
+padding costs.
+"""
 
 
 def attention(query: Tensor, key: Tensor, value: Tensor, sequences: Sequences, scale: float | None) -> Any:
-    """Return [n, heads, d] of a query [n, heads, d] and key and value [n, KV heads, d] that hold whole runs."""
+    """Compute causal attention over packed, unsplit sequences that may share prompts.
+
+    The query and output are [n, heads, d], and key and value are [n, KV heads, d].
+    """
     if sequences.schedule is None:
         is_hopper = torch.cuda.get_device_capability()[0] == 9
         long_tokens = _HOPPER_LONG_TOKENS if is_hopper else CUDNN_FROM_TOKENS
@@ -69,7 +74,7 @@ class _Attention(torch.autograd.Function):
 def _launch(
     kernel: Any, tile: Tile, tensors: tuple[Any, ...], work: Tensor, scale: float, **more: bool
 ) -> None:
-    """tensors: the kernel's first arguments, of which the first two are the queries and the keys."""
+    """Launch a Triton attention kernel on `tensors`, which must start with the queries and keys."""
     (count, heads, size), kv_heads = tensors[0].shape, tensors[1].shape[1]
     sizes = (kv_heads, heads // kv_heads, size, tile.rows, tile.keys)
     kernel[(len(work) * kv_heads,)](

@@ -1,6 +1,6 @@
-"""Attention under context parallelism by an exchange of tokens for heads, as in DeepSpeed-Ulysses (arXiv 2309.14509).
+"""Context-parallel attention by all-to-all exchange, as in DeepSpeed-Ulysses (arXiv 2309.14509).
 
-Each CP rank gets all tokens of its share of the heads, so the kernels see whole runs, as they do without CP.
+Each CP rank gets all tokens for a subset of heads, so the kernels see whole sequences, as without CP.
 """
 
 import math
@@ -16,10 +16,10 @@ from executor.trainer._megatron.kernels.wide import wide
 
 
 def heads_of_a_rank(kv_heads: int, group: int, cp_size: int) -> tuple[int, int]:
-    """Return a CP rank's number of KV heads, and of query heads for each.
+    """Return the number of KV heads per context-parallel rank, and of query heads per KV head there.
 
-    Where the ranks do not divide the KV heads, each of these is copied. Its query heads are divided among the copies,
-    with heads of zeros where that leaves a remainder.
+    If `cp_size` does not divide `kv_heads`, the KV heads are replicated. Their query heads are divided among
+    the copies and zero-padded as needed.
     """
     copies = cp_size // math.gcd(cp_size, kv_heads)
     return kv_heads * copies // cp_size, math.ceil(group / copies)
@@ -28,9 +28,9 @@ def heads_of_a_rank(kv_heads: int, group: int, cp_size: int) -> tuple[int, int]:
 def attend_by_heads(
     attend: Callable[..., Tensor], query: Tensor, key: Tensor, value: Tensor, order: Tensor, ranks: Any
 ) -> Tensor:
-    """Return this rank's tokens of `attend(query, key, value)` over all tokens. All are [n, heads, d].
+    """Run `attend` on all context-parallel ranks' tokens, split by head, and return the local output.
 
-    order: see `Packed.order`. ranks: the CP group.
+    Query, key, value and output are [n, heads, d]. `order` is `Packed.order`, and `ranks` is the CP group.
     """
     kv_heads, group = key.shape[1], query.shape[1] // key.shape[1]
     own_kv_heads, own_group = heads_of_a_rank(kv_heads, group, ranks.size())
@@ -45,7 +45,7 @@ def attend_by_heads(
 
 
 class _Exchange(torch.autograd.Function):
-    """An exchange only moves values, so its gradient is the opposite exchange."""
+    """A differentiable all-to-all between token and head sharding, whose backward pass is the inverse."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, there: Any, back: Any, order: Tensor, ranks: Any) -> Tensor:

@@ -1,6 +1,6 @@
-"""The gradients of attention's keys and values in Triton, for one tile of keys in each program.
+"""A Triton kernel for attention's key and value gradients, with one program per tile of keys.
 
-`query_tiles` explains the rows, and writes their `log_sums` and `deltas`.
+`query_tiles` documents the row layout and writes `log_sums` and `deltas`.
 """
 
 import triton
@@ -26,8 +26,12 @@ def key_tiles_kernel(
     tile_rows: tl.constexpr,
     tile_keys: tl.constexpr,
 ) -> None:
-    """work: for each tile, its first key and the end of that key's run, the first token that attends to it and the
-    end of that token's run, and where its gradients go. Offsets have the dtype of this table.
+    """Compute attention's key and value gradients for one tile of keys.
+
+    Args:
+        work: Five offsets per tile: its first key, the end of that key's segment, the first attending token,
+            the end of that token's segment, and the gradient destination. Offset arithmetic uses this table's
+            dtype.
     """
     head = tl.program_id(0) % kv_heads
     item = work + tl.program_id(0) // kv_heads * 5
@@ -45,7 +49,8 @@ def key_tiles_kernel(
     d_outputs += head * group * size
     log_sums += head * count * group
     deltas += head * count * group
-    clear = tl.minimum(tl.maximum(first_key + tile_keys, first), end)  # Tokens from here on see all its keys.
+    # Tokens from `clear` onward attend to every key in the tile.
+    clear = tl.minimum(tl.maximum(first_key + tile_keys, first), end)
     for unmasked in tl.static_range(2):
         if unmasked:
             low, high = clear * group, end * group

@@ -1,7 +1,7 @@
-"""Attention of one long run by cuDNN, which is faster there than the Triton kernels.
+"""Attention for one long sequence with cuDNN, which beats the Triton kernels at such lengths.
 
-cuDNN's causal mask in torch needs as many queries as keys, so a run's prompt gets queries of zeros. The padded
-copies are made again in the backward pass, and so take no memory in between.
+In torch, cuDNN's causal mask needs as many queries as keys, so a shared prompt gets zero-valued queries.
+Padded copies are rebuilt in the backward pass to save memory.
 """
 
 from typing import Any
@@ -16,9 +16,12 @@ _ATEN: Any = torch.ops.aten
 
 
 def forward(run: Run, query: Tensor, key: Tensor, value: Tensor, output: Tensor, scale: float) -> Any:
-    """Write the run's rows of `output`, and return what `backward` needs. All tensors are [n, heads, d]."""
+    """Write one sequence's cuDNN attention into `output`, and return the state for `backward`.
+
+    All tensors are [n, heads, d].
+    """
     inputs = (_padded(run, query), _padded(run, key, prompt=True), _padded(run, value, prompt=True))
-    # The operator behind `scaled_dot_product_attention`, which would keep its inputs.
+    # Call the operator behind `scaled_dot_product_attention`, which would save its inputs.
     found, *state = _ATEN._scaled_dot_product_cudnn_attention(*inputs, None, True, 0.0, True, scale=scale)
     output[run.first : run.end] = _rows(found)[run.prompt_tokens : run.num_keys]
     return state
@@ -27,9 +30,11 @@ def forward(run: Run, query: Tensor, key: Tensor, value: Tensor, output: Tensor,
 def backward(
     run: Run, state: Any, tensors: tuple[Tensor, ...], gradients: tuple[Tensor, ...], scale: float
 ) -> None:
-    """Write the gradient of the run's queries, and add those of its keys and values.
+    """Write one sequence's query gradient, and accumulate its key and value gradients.
 
-    tensors: query, key, value, output and the output's gradient. gradients: of the first three.
+    Args:
+        tensors: The query, key, value, output and output gradient.
+        gradients: The query, key and value gradient buffers.
     """
     query, key, value, output, d_output = tensors
     log_sums, query_ends, key_ends, most_queries, most_keys, seed, offset = state[:7]
@@ -47,7 +52,10 @@ def backward(
 
 
 def _padded(run: Run, tensor: Tensor, prompt: bool = False) -> Tensor:
-    """Return [1, heads, length, d]: the prompt's rows or zeros, the run's rows, and zeros up to a round length."""
+    """Return a sequence's rows as [1, heads, length, d], zero-padded to a rounded length for cuDNN.
+
+    The shared prompt's rows are prepended if `prompt`, and zeros otherwise.
+    """
     rows, extra = tensor[run.first : run.end], cudnn_padding(run.num_keys)
     if run.prompt_tokens or extra:
         before = tensor[run.prompt_first : run.prompt_end]
