@@ -76,9 +76,8 @@ class Handover:
             await loads
         finally:
             loads.cancel()
-        for (
-            receiver
-        ) in receivers:  # Finish last: only at this point is the buffers' memory free for the KV cache.
+        # Finish last: only at this point is the buffers' memory free for the KV cache.
+        for receiver in receivers:
             receiver.finish()
 
     def _ranks_of(self, receivers: list[Receiver]) -> list[int]:

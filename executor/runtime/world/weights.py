@@ -149,9 +149,8 @@ class PublishedWeights:
         self._told: dict[ReplicaId, int] = {}  # The version of each replica's latest load.
         self._packing = packing
         self._num_restarts = 0
-        self._rescued: int | None = (
-            None  # The version saved to disk for direct sync before a trainer restart.
-        )
+        # The version saved to disk for direct sync before a trainer restart.
+        self._rescued: int | None = None
         self.turns = TrainerTurns()
         self._info: list[tuple[str, str, list[int]]] = []
         rng = np.random.default_rng(0)

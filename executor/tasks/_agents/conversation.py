@@ -248,9 +248,8 @@ class Conversation(ActionReader):
             error: Why the agent produced no reward, if it failed.
         """
         session = self.session
-        for (
-            call
-        ) in session.undelivered:  # A response that the agent never received cannot have affected its reward.
+        # A response that the agent never received cannot have affected its reward.
+        for call in session.undelivered:
             for turn, _, _ in call.prepared.turns:
                 start, end = episode.turn_spans[turn]
                 episode.turn_sequences[turn].generated[start:end] = [False] * (end - start)
