@@ -1,1 +1,1 @@
-"""Real vLLM engines: their processes, their HTTP interface, and the `RolloutEngines` port over them."""
+"""Process management, HTTP clients and the `RolloutEngines` implementation for real vLLM engines."""

@@ -1,8 +1,8 @@
-"""Runs the turns of training and of evaluations on one engine, and judges it by its silence and by trial turns.
+"""Execution of training and evaluation turns on one engine, with detection of engine faults.
 
-A failed turn may be the engine's fault or its own, as with a prompt that no engine takes. A trial tells them apart,
-so that a broken engine costs no trajectory and a bad prompt no restart. Every failure is followed by a short trial.
-Before a turn is given up, the turn itself is the trial, on this engine and then on the others.
+A turn can fail because of the engine or because of its own prompt. Test requests tell the two apart, so that
+a broken engine loses no trajectory and a bad prompt causes no restart. A short test request follows every
+failure. Before a turn is abandoned, its request is replayed on this engine and then on the others.
 """
 
 import asyncio
@@ -20,15 +20,18 @@ from libra.core._continuation import ENDED
 
 
 class AttemptCut(EngineTimeout):
-    """A time limit has ended an attempt on an engine that works. The turn goes on after the tokens that it has."""
+    """A request timed out on a healthy engine. The turn resumes from the tokens received so far."""
 
 
 class Attempts:
-    """The attempts at turns on one engine. suspect: see `RealReplica`.
+    """Runs generation requests on one engine, and determines whether failures are the engine's fault.
+
+    Args:
+        suspect: Triggers a health check (`RealReplica.suspect`).
 
     Attributes:
-        fault: Why the engine must serve no more; empty while it may.
-        passes_elsewhere: Tries a request on the run's other engines, and returns whether one has completed it.
+        fault: Why the engine must stop serving, or "" if it is healthy.
+        passes_elsewhere: Tries a request on the other engines, and returns whether any completed it.
     """
 
     def __init__(
@@ -44,7 +47,7 @@ class Attempts:
 
     @contextlib.contextmanager
     def paused(self) -> Generator[None]:
-        """Expect no tokens while the engine loads weights, which has a deadline of its own."""
+        """Suspend the no-token timeout during a weight load, which has its own deadline."""
         self._paused_at, self._silence.is_paused = asyncio.get_running_loop().time(), True
         try:
             yield
@@ -52,7 +55,11 @@ class Attempts:
             self._past_pauses_s, self._silence.is_paused = self._paused_s(), False
 
     async def run(self, generation: Generation) -> GenerateResult:
-        """Make one attempt at a turn. Raises `EngineError`, which the caller should `judge` unless it is a cut."""
+        """Run one generation request under the request and no-token timeouts.
+
+        Raises:
+            EngineError: On failure. Call `judge` next, unless the error is an `AttemptCut`.
+        """
         silence, loop, limit = self._silence, asyncio.get_running_loop(), asyncio.timeout(None)
         began_at, paused_before_s, messages_before = loop.time(), self._paused_s(), silence.num_messages
         try:
@@ -68,19 +75,19 @@ class Attempts:
             why = f"no token for {self._config.silence_timeout_s:g} s (executor.engines.silence_timeout_s)"
             if not silence.is_total:
                 raise AttemptCut(f"{self._client.base_url}: {why}") from None
-            self.fault = self.fault or f"it has sent {why}"  # A trial would only wait as long again.
+            self.fault = self.fault or f"it has sent {why}"  # A test request would only repeat the same wait.
             raise EngineTimeout(f"{self._client.base_url}: {why}") from None
 
     async def judge(self, generation: Generation, error: str, *, is_last_try: bool = False) -> bool:
-        """Judge the engine after a failed attempt. If it is at fault, the caller is cancelled with the replica.
+        """Test whether a failed request was the engine's fault, and return whether to grant an extra retry.
+
+        If the engine is at fault, its replica is shut down, which cancels the caller.
 
         Args:
-            generation: The attempt.
-            error: What the engine said.
-            is_last_try: Whether the turn would now be given up.
+            is_last_try: Whether the turn would otherwise be abandoned.
 
         Returns:
-            Whether the turn is cleared, because a repeat of its request has passed. It then deserves another try.
+            True if the request was replayed successfully on this engine.
         """
         request = generation.request
         await self._suspect()
@@ -94,7 +101,7 @@ class Attempts:
         return False
 
     async def trial(self, request: GenerateRequest) -> str:
-        """Generate a copy of a request and discard its tokens. Return the error, or "" if there is none."""
+        """Run a copy of a request as a test, discarding its tokens. Return the error message, or "" on success."""
         copy = replace(request, request_id=f"trial-{uuid.uuid4().hex}")
         try:
             return await self._outcome(self._client.open(copy))
@@ -107,7 +114,7 @@ class Attempts:
             await self._suspect()
 
     async def _short_trial(self, dp_rank: int | None) -> str:
-        """Return why the engine fails even a turn of three tokens, or "" once it has passed one."""
+        """Send three-token test requests, and return "" once one succeeds, or else the reason for failure."""
         fault = ""
         for _ in range(self._config.lost_after_failures):
             if fault:
@@ -123,7 +130,10 @@ class Attempts:
         return f"its turns keep failing: {fault}"
 
     async def _outcome(self, trial: Generation) -> str:
-        """Return "" if the trial ends properly or only runs out of time. Raises EngineError."""
+        """Run a test request, and return "" if it ends normally or times out on a healthy engine.
+
+        An abnormal finish returns a message. Other failures raise `EngineError`.
+        """
         try:
             reason = (await self.run(trial)).finish_reason
         except AttemptCut:
@@ -131,6 +141,6 @@ class Attempts:
         return "" if reason in ENDED else f"a turn ended with {reason}"
 
     def _paused_s(self) -> float:
-        """Return the length of all pauses so far."""
+        """Return the total time spent paused for weight loads."""
         current_s = asyncio.get_running_loop().time() - self._paused_at if self._silence.is_paused else 0.0
         return self._past_pauses_s + current_s

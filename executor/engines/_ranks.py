@@ -1,7 +1,7 @@
-"""Gives each trajectory one attention rank of a data-parallel engine.
+"""Sticky assignment of trajectories to the attention ranks of a data-parallel engine.
 
-vLLM would choose a rank for every request anew, and a turn finds its trajectory's cached context only on the rank
-that served the turn before.
+vLLM would pick a rank for each request, but a trajectory's context is cached only on the rank that served its
+previous turn.
 """
 
 from collections import OrderedDict
@@ -10,11 +10,11 @@ from typing import Final
 from libra.core.ids import TrajectoryId
 
 _REMEMBERED: Final = 1 << 16
-"""Trajectories whose rank is kept. The engine has long evicted the context of an older one."""
+"""The number of trajectories whose rank is remembered. Older contexts have long been evicted from the engine."""
 
 
 class RankBalancer:
-    """A trajectory's first turn goes to the rank with the fewest turns, and equal ranks take turns."""
+    """Pins each new trajectory to the data-parallel rank with the fewest turns, breaking ties round-robin."""
 
     def __init__(self, num_ranks: int) -> None:
         self._num_turns = [0] * num_ranks
@@ -22,7 +22,7 @@ class RankBalancer:
         self._ranks: OrderedDict[TrajectoryId, int] = OrderedDict()
 
     def enter(self, trajectory_id: TrajectoryId) -> int | None:
-        """Count a turn, and return its rank; None for an engine that has only one."""
+        """Record the start of a trajectory's turn and return its rank, or None for a single-rank engine."""
         count = len(self._num_turns)
         if count == 1:
             return None
@@ -38,6 +38,6 @@ class RankBalancer:
         return rank
 
     def leave(self, rank: int | None) -> None:
-        """Count a turn on this rank as ended."""
+        """Record that a turn on `rank` has ended."""
         if rank is not None:
             self._num_turns[rank] -= 1

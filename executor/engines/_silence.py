@@ -1,4 +1,4 @@
-"""Detects an engine that has turns in flight and sends no tokens, and a single turn that is stuck."""
+"""A watchdog for engines and individual requests that stop producing tokens."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ from typing import Final
 from executor.engines._http.client import EngineClient, Generation
 
 _LOOKS: Final = 10
-"""A silence is counted in looks and not in seconds, so that a stall of the driver uses up only one of them."""
+"""The number of checks per timeout. Counting checks instead of seconds means that a driver stall uses up only one."""
 
 
 @dataclass(slots=True)
@@ -20,10 +20,10 @@ class _Watched:
 
 
 class Silence:
-    """Expires the time limits of an engine's attempts once they have been silent for `limit_s`.
+    """A watchdog that times out an engine's requests after `limit_s` without tokens.
 
-    The engine's silence adds up over attempts, so aborting and resending its turns does not hide it. A turn that has
-    no token yet may be queued behind others, and waits for as long as those advance.
+    The engine's silent time accumulates across requests, so aborting and resending them does not hide a hang.
+    A request with no tokens yet may be queued, so it keeps waiting while others make progress.
 
     Attributes:
         is_paused: Whether the engine is loading weights, which does not count as silence.
@@ -38,17 +38,17 @@ class Silence:
 
     @property
     def is_total(self) -> bool:
-        """Whether the whole engine has been silent for `limit_s`."""
+        """Whether the engine has sent no tokens for any request in `limit_s`."""
         return self._num_quiet >= _LOOKS
 
     @property
     def num_messages(self) -> int:
-        """The number of the engine's messages, without the errors and aborts of attempts that got no token."""
+        """The number of messages the engine has streamed, excluding errors and aborts of requests with no tokens."""
         return self._client.num_messages - self._num_empty
 
     @contextlib.contextmanager
     def watching(self, generation: Generation, limit: asyncio.Timeout) -> Generator[None]:
-        """Watch an attempt while the block runs it."""
+        """Monitor a request within the `with` block, and expire `limit` if its tokens stop arriving."""
         self._watched[generation] = _Watched(limit)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._period_s, self._look)

@@ -1,4 +1,4 @@
-"""What can go wrong between the driver and an engine, as types: no exception of the HTTP library leaves this package.
+"""Exceptions for engine failures, which replace all exceptions of the HTTP library.
 
 Every message is one line and begins with the engine's address or the replica's name.
 """
@@ -7,19 +7,19 @@ from libra.core.errors import UserError
 
 
 class EngineError(Exception):
-    """An engine did not do what was asked of it."""
+    """The base class for failed requests to an engine."""
 
 
 class EngineUnreachable(EngineError):
-    """No connection, or it broke off: the engine is gone, going, or was never there."""
+    """The connection to the engine failed or was dropped."""
 
 
 class EngineTimeout(EngineError):
-    """The engine is there but did not answer within the time given."""
+    """The engine did not respond in time."""
 
 
 class RequestRefused(EngineError):
-    """The engine answered with an error. `status` is that of HTTP."""
+    """The engine returned an error, with the HTTP code in `status`."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -27,17 +27,19 @@ class RequestRefused(EngineError):
 
 
 class PromptTooLong(RequestRefused):
-    """The prompt leaves no room for a single token in the model's context."""
+    """The prompt fills the model's context, so no token can be generated."""
 
 
 class FeatureMissing(EngineError):
-    """The engine has no such endpoint; the message names it and the flag that would bring it."""
+    """The engine lacks a required endpoint. The message says which, and how to enable it."""
 
 
 class LoadFailed(EngineError):
-    """A weight refresh went wrong at `stage`.
+    """An engine's weight update failed at `stage`.
 
-    torn: weights may be partly replaced, so that the engine must not serve; else it serves the old ones.
+    Attributes:
+        torn: Whether the weights may be partly replaced, so the engine must not serve. Otherwise it keeps
+            serving the old weights.
     """
 
     def __init__(self, message: str, stage: str, torn: bool, late: bool) -> None:
@@ -48,4 +50,4 @@ class LoadFailed(EngineError):
 
 
 class EngineStartError(UserError):
-    """An engine did not come up. First line: which and why; then the last lines of its log."""
+    """An engine failed to start. The message gives the engine, the reason and the tail of its log."""

@@ -1,10 +1,9 @@
-"""`MigrateTrajectory` between real engines: park at the source, fetch at the target, delete.
+"""KV cache migration between real engines, through temporary files.
 
-Guarantees: what is copied is what the source's prefix cache holds; afterwards it lies in the target's prefix cache,
-like any prefix that nobody references. Both engines are asked to generate one token after the trajectory's context,
-which is thrown away: at the source it finds the blocks, at the target it takes them up. So a copy costs a prefill of
-what the source has forgotten, and waits its turn in both queues. Weights stand still meanwhile: copies and loads of a
-replica exclude each other. On disk lies at most the KV of `AT_ONCE` contexts.
+Both engines generate one throwaway token after the trajectory's context. The source writes out the blocks in
+its prefix cache, and the target loads them into its own as an unreferenced prefix. A copy therefore waits in
+both queues and costs a prefill of whatever the source has evicted. Copies and weight loads on a replica are
+mutually exclusive. At most `AT_ONCE` contexts are on disk at a time.
 """
 
 import asyncio
@@ -27,27 +26,32 @@ from libra.core.ids import ActionId, FailureKind
 
 AT_ONCE: Final = 2
 TIMEOUT_S: Final = 120.0
-"""Of each of the two requests; a queue of long turns may lie before it."""
+"""The timeout for each of a copy's two requests, which may queue behind long turns."""
 _NOTE_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.005
 _FIRST: Final = -(10**9)
-"""Priority before all turns, where the engine orders by it."""
+"""A priority ahead of all turns, for engines that use priority scheduling."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """Tokens that the target has taken, and the size of their KV."""
+    """The number of tokens whose KV cache the target replica loaded, and its size."""
 
     num_tokens: int
     num_bytes: int
 
 
 class Refused(Exception):
-    """It cannot be done; why in one line."""
+    """A KV cache copy is not possible. The message gives the reason in one line."""
 
 
 class KvMover:
-    """folder: shared with the engines; None where KV is not transferred. by_priority: engines order by it."""
+    """Copies a trajectory's KV cache between replicas.
+
+    Args:
+        folder: A directory shared with the engines, or None if KV transfer is off.
+        by_priority: Whether the engines use priority scheduling.
+    """
 
     def __init__(self, folder: Path | None, around: Surroundings, tasks: Tasks, *, by_priority: bool) -> None:
         self._folder = folder
@@ -65,7 +69,7 @@ class KvMover:
         target: Life,
         token_ids: Sequence[int],
     ) -> None:
-        """Begin, or say why not. token_ids: the trajectory's context."""
+        """Start copying the KV cache of the context `token_ids`, or emit `ActionFailed` if that is impossible."""
         refusal = self._refusal(source, target)
         if refusal:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, refusal))
@@ -78,7 +82,7 @@ class KvMover:
                 life.add_task(task)
 
     def _refusal(self, source: Life, target: Life) -> str:
-        """Why KV cannot be copied between these at all; empty if it can."""
+        """Return why KV cache can never be copied between these replicas, or "" if it can."""
         if self._folder is None:
             return "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
         if source.plan.tp != target.plan.tp:
@@ -93,7 +97,10 @@ class KvMover:
         target: Life,
         token_ids: Sequence[int],
     ) -> None:
-        """To its end, by one event. Cancelled where a replica goes down: then somebody else ends it."""
+        """Copy the KV cache, then emit `TrajectoryMigrated` or `ActionFailed`.
+
+        If either replica goes down, this task is cancelled and the replica's teardown fails the action.
+        """
         first, second = sorted((source, target), key=lambda life: life.plan.replica_id)
         try:
             async with first.loading, second.loading, self._room:
@@ -106,7 +113,7 @@ class KvMover:
         except (EngineError, TimeoutError, OSError) as error:
             for life in (source, target):
                 if life.replica is not None:
-                    await life.replica.suspect()  # if it is lost, this ends with it
+                    await life.replica.suspect()  # If the replica is lost, this task is cancelled.
             self._end(action_id, source, target)
             message = (str(error).strip().splitlines() or [type(error).__name__])[0]
             self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, message))
@@ -139,7 +146,7 @@ class KvMover:
         for replica in (sender, receiver):
             if not (await replica.client.features()).generate:
                 raise Refused(f"{replica.name}: no /inference/v1/generate; start it with --enable-scale-out")
-        # One token is generated after them.
+        # Leave room for the one generated token.
         context = tuple(token_ids[: min(source.max_model_len, target.max_model_len) - 1])
         try:
             parked = await self._ask(sender, context, PARK, name)
@@ -167,7 +174,7 @@ class KvMover:
         return await replica.client.generate(request, TIMEOUT_S)
 
     async def _notes(self, name: str, tp: int) -> list[kv_files.Note]:
-        """Every rank has written its part."""
+        """Wait until every source rank has written its KV shard, and return their metadata."""
         assert self._folder is not None
         async with asyncio.timeout(_NOTE_TIMEOUT_S):
             while True:

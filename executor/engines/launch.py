@@ -1,7 +1,7 @@
-"""How an engine comes to be: launched on a node, or already there.
+"""Launchers that start vLLM engines on nodes or attach to externally started ones.
 
-Guarantees: a launched engine has a port of its own and a log file per replica; `stop` returns when nothing of it is
-left and its port is free again.
+Each launched engine has its own port, and each replica its own log file. `stop` returns once the engine has
+fully exited and its port is free.
 """
 
 import asyncio
@@ -28,9 +28,11 @@ _CAUSE_LINES = 400
 
 @dataclass(frozen=True, slots=True)
 class ReplicaPlan:
-    """What a replica is made of. gpus: indices on its node, empty on CPU.
+    """The TP size and placement of one rollout replica.
 
-    paused_cache_bytes: the KV cache on each GPU of a colocated replica that pauses instead of sleeping.
+    Attributes:
+        gpus: GPU indices on the node, empty on CPU.
+        paused_cache_bytes: The KV cache size per GPU of a colocated replica that pauses instead of sleeping.
     """
 
     replica_id: ReplicaId
@@ -41,50 +43,49 @@ class ReplicaPlan:
 
 
 class RunningEngine(Protocol):
-    """An engine that was launched; it need not be healthy yet."""
+    """A handle to a launched engine, which may not be healthy yet."""
 
     @property
     def base_url(self) -> str:
-        """Where it listens."""
+        """The engine's HTTP address."""
         ...
 
     async def wait(self) -> int:
-        """Wait until its process ends; the exit status. Never returns for an engine of somebody else."""
+        """Wait for the engine process to exit and return its status. Never returns for an external engine."""
         ...
 
     async def stop(self, grace_s: float) -> None:
-        """End it and wait until it is gone. Harmless where it is."""
+        """Stop the engine and wait for it to exit. Does nothing if it has already exited."""
         ...
 
     def log_tail(self, num_lines: int) -> str:
-        """The last lines that it wrote, under a line that names the file; empty where there are none."""
+        """Return the last lines of the engine's log under a header with its path, or "" if there are none."""
         ...
 
 
 class EngineLauncher(Protocol):
-    """Launches the engine of a replica, as often as it is started.
-
-    loads_model: the engine that `launch` gives has the model of `model_path`; else it has whatever it has.
-    launches_more: also replicas that were not planned when the run began.
-    """
+    """The interface for launching a replica's engine on each start or restart."""
 
     @property
     def loads_model(self) -> bool:
-        """See the class."""
+        """Whether `launch` loads `model_path`. Otherwise the engine may have any weights."""
         ...
 
     @property
     def launches_more(self) -> bool:
-        """See the class."""
+        """Whether replicas can be added beyond those planned at the start of the run."""
         ...
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> RunningEngine:
-        """Launch it, without waiting for it to be healthy. Raises UserError."""
+        """Launch an engine without waiting for it to become healthy. Raises `UserError` on failure."""
         ...
 
 
 class LaunchedEngine:
-    """A process on a node. keeps_draft: see `EngineCommand`."""
+    """A handle to an engine process that Libra started on a node.
+
+    `keeps_draft` means that its speculative draft model must survive sleep.
+    """
 
     def __init__(self, process: Process, node: Node, port: int, keeps_draft: bool = False) -> None:
         self.keeps_draft = keeps_draft
@@ -95,27 +96,27 @@ class LaunchedEngine:
 
     @property
     def base_url(self) -> str:
-        """See `RunningEngine`."""
+        """The engine's HTTP address."""
         return self._base_url
 
     async def wait(self) -> int:
-        """See `RunningEngine`."""
+        """Wait for the process to exit and return its status."""
         return await self.process.wait()
 
     async def wait_for_node(self) -> None:
-        """Return when the engine's node answers or is lost. A node without a heartbeat always answers."""
+        """Wait until the engine's node responds or is declared lost. Returns at once if the node has no heartbeat."""
         if is_alive := getattr(self._node, "is_alive", None):
             await is_alive()
 
     async def stop(self, grace_s: float) -> None:
-        """See `RunningEngine`."""
+        """Stop the process and release its port."""
         try:
             await self.process.stop(grace_s)
         finally:
             await self._node.give_back(self._port)
 
     def log_tail(self, num_lines: int) -> str:
-        """See `RunningEngine`."""
+        """Return the log's last lines, preceded by any root cause that they refer to."""
         tail = self.process.log_tail(num_lines)
         if not tail:
             return ""
@@ -124,7 +125,7 @@ class LaunchedEngine:
 
 
 def _root_cause(log: str) -> str:
-    """The engine core's error, which the API server's own traceback pushes out of the last lines."""
+    """Extract the engine core's error from a log whose tail shows only the API server's traceback."""
     errors = re.findall(r"(?:^| )([\w.]+(?:Error|Exception): .*)", log, re.MULTILINE)
     return next((f"{error.rstrip('. ')}; " for error in reversed(errors) if _SEE_ABOVE not in error), "")
 
@@ -155,11 +156,13 @@ class VllmLauncher:
         engine_of: Callable[[int], EngineConfig] | None = None,
         attention_dp: AttentionDp = (),
     ) -> None:
-        """dedicated: the memory share of each replica of a colocated run that has its GPUs to itself.
+        """Configure how engines are launched.
 
-        seed: None gives every launch a random one, so that engines differ on requests without a seed.
-        engine_of: the settings of each TP size, in place of `engine`.
-        attention_dp: the sizes of replicas that have data-parallel attention, each with its ranks.
+        Args:
+            seed: If None, each launch gets a random seed, so that engines differ on unseeded requests.
+            dedicated: The GPU memory fraction of each replica that has its own GPUs in a colocated run.
+            engine_of: Returns the settings for a TP size, overriding `engine`.
+            attention_dp: (GPU count, DP ranks) pairs for replicas with data-parallel attention.
         """
         self._ranks = dict(attention_dp)
         self._dedicated = dedicated or {}
@@ -179,15 +182,15 @@ class VllmLauncher:
         self._free_memory: Callable[[], Awaitable[None]] | None = None
 
     def free_memory_first(self, free_memory: Callable[[], Awaitable[None]]) -> None:
-        """From now on, await `free_memory` before launching an engine on the trainer's GPUs."""
+        """Register a callback to await before launching an engine on the trainer's GPUs."""
         self._free_memory = free_memory
 
     def set_memory_share(self, share: float) -> None:
-        """Give this share of each GPU to the engines that are launched from now on, except the dedicated ones."""
+        """Set the GPU memory fraction for future engine launches, except on dedicated GPUs."""
         self._gpu_memory_utilization = share
 
     def command(self, plan: ReplicaPlan, model_path: str, host: str, port: int) -> EngineCommand:
-        """Return what starts this replica's engine."""
+        """Return the command that launches this replica's engine."""
         spec = EngineSpec(
             model_path=model_path,
             tp=plan.tp,
@@ -207,7 +210,7 @@ class VllmLauncher:
         return engine_command(self._installed, config, self._engine_of(plan.tp), spec)
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> LaunchedEngine:
-        """See `EngineLauncher`."""
+        """Start vLLM on the replica's node, without waiting for it to become healthy."""
         if self._free_memory is not None and plan.replica_id not in self._dedicated:
             await self._free_memory()
         node = self._launcher.node(plan.node_id)
@@ -226,31 +229,31 @@ class VllmLauncher:
 
 
 class StaticEngine:
-    """An engine that somebody else started and will stop."""
+    """A handle to an engine that is started and stopped outside Libra."""
 
     def __init__(self, base_url: str) -> None:
         self._base_url = base_url
 
     @property
     def base_url(self) -> str:
-        """See `RunningEngine`."""
+        """The engine's HTTP address."""
         return self._base_url
 
     async def wait(self) -> int:
-        """See `RunningEngine`."""
+        """Wait forever, since an external process cannot be observed."""
         await asyncio.Event().wait()
         return 0
 
     async def stop(self, grace_s: float) -> None:
-        """Nothing: it is not ours."""
+        """Do nothing, since Libra does not own the engine."""
 
     def log_tail(self, num_lines: int) -> str:
-        """Nothing: its log is elsewhere."""
+        """Return "", since an external engine's log is unavailable."""
         return ""
 
 
 class StaticLauncher:
-    """Gives replica i the i-th of the addresses."""
+    """A launcher that maps replica i to the already running engine at `endpoints[i]`."""
 
     loads_model = False
     launches_more = False
@@ -265,5 +268,5 @@ class StaticLauncher:
         self._endpoints = tuple(endpoints)
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> StaticEngine:
-        """See `EngineLauncher`."""
+        """Return a handle to the replica's external engine."""
         return StaticEngine(self._endpoints[plan.replica_id])

@@ -1,4 +1,4 @@
-"""What the driver holds of replicas over their lives: the engine of the moment, what it is about, and its GPUs."""
+"""The driver's state for each replica across restarts: its current engine, work in flight and GPUs."""
 
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
@@ -18,32 +18,37 @@ from libra.core.ids import ActionId, NodeId, ReplicaId, WeightVersion
 
 
 class Life:
-    """`replica` is None while it is down, starting included. Turns are in the order in which they were sent."""
+    """The driver's state for one rollout replica, kept across engine restarts.
+
+    Attributes:
+        replica: The running engine, or None while it is down or starting.
+        turns: The turns in flight, in submission order.
+    """
 
     def __init__(self, plan: ReplicaPlan, max_num_seqs: int, dp: int = 1) -> None:
-        """max_num_seqs: of each of its `dp` attention ranks."""
+        """Create the state of a stopped replica. `max_num_seqs` applies to each of the `dp` attention ranks."""
         self.plan = plan
         self.max_num_seqs = dp * max_num_seqs
         self.dp = dp
         self.ranks = RankBalancer(dp)
         self.replica: RealReplica | None = None
         self.starting = False
-        self.sleeps = False  # from the order to sleep until it is awake again
-        self.paused_for: WeightVersion | None = None  # the weights that it is loading
-        self.going: asyncio.Task[Any] | None = None  # the end of the life before
+        self.sleeps = False  # True from the sleep command until the replica is awake again.
+        self.paused_for: WeightVersion | None = None  # The weight version being loaded.
+        self.going: asyncio.Task[Any] | None = None  # The task that stops the previous engine.
         self.loading = asyncio.Lock()
         self.slots = SlotLedger(self.max_num_seqs)
         self.turns: dict[ActionId, Turn] = {}
-        self.pending: set[ActionId] = set()  # loads and drains
+        self.pending: set[ActionId] = set()  # Unfinished actions, such as weight loads and drains.
         self.drains: list[ActionId] = []
-        self.tasks: set[asyncio.Task[Any]] = set()  # that end with the replica
-        self.watch: asyncio.Task[Any] | None = None  # the one of them that checks its health
-        self.hold: asyncio.Task[Any] | None = None  # the last one that kept its weights as they are
+        self.tasks: set[asyncio.Task[Any]] = set()  # Cancelled when the replica goes down.
+        self.watch: asyncio.Task[Any] | None = None  # The health check task, also in `tasks`.
+        self.hold: asyncio.Task[Any] | None = None  # The latest task that pinned the weight version.
         self.max_model_len = 0
         self.kv_capacity_tokens = -1
 
     def check_start(self, action: StartReplica) -> None:
-        """Raise UserError where it cannot be started now."""
+        """Raise `UserError` if the replica is running or starting, or if `action` changes its TP size or node."""
         if self.replica is not None or self.starting:
             raise UserError("it is running or starting")
         if (action.tp, action.node_id) != (self.plan.tp, self.plan.node_id):
@@ -53,12 +58,12 @@ class Life:
             )
 
     async def wait_gone(self) -> None:
-        """Until nothing is left of the engine before."""
+        """Wait until the replica's previous engine has fully exited."""
         if self.going is not None:
             await asyncio.wait({self.going})
 
     def begin(self, replica: RealReplica, model: ModelInfo) -> None:
-        """A healthy engine serves from now on."""
+        """Attach a newly started, healthy engine and reset the per-engine state."""
         self.replica, self.sleeps, self.paused_for = replica, False, None
         self.loading = asyncio.Lock()
         self.slots = SlotLedger(self.max_num_seqs)
@@ -68,12 +73,12 @@ class Life:
         self.kv_capacity_tokens = model.kv_capacity_tokens
 
     def add_task(self, task: "asyncio.Task[Any]") -> None:
-        """It ends with the replica."""
+        """Register a task to cancel when the replica goes down."""
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
     def ready_event(self, action_id: ActionId) -> ev.ReplicaReady:
-        """It accepts turns."""
+        """Build the event announcing that the replica accepts turns."""
         assert self.replica is not None
         return ev.ReplicaReady(
             action_id,
@@ -87,7 +92,10 @@ class Life:
         )
 
     def end(self) -> tuple[list[Turn], list[ActionId]]:
-        """It is down: its turns and pending actions, in order, which are the caller's to end from now on."""
+        """Cancel the tasks of a replica that has gone down, and return its turns and pending actions in order.
+
+        The caller must report these as failed.
+        """
         turns, pending = list(self.turns.values()), sorted(self.pending)
         self.turns, self.pending, self.drains = {}, set(), []
         current = asyncio.current_task()
@@ -99,10 +107,15 @@ class Life:
 
 
 class Lives(dict[ReplicaId, Life]):
-    """All replicas by id, also those that are gone.
+    """The state of every rollout replica by id, including stopped and lost ones.
 
-    gpus: by node, indices of the GPUs that replicas may have; empty on a CPU. `allowed` holds them, and follows the
-    trainer's changes (`executor.sharing.swap.gpus`). launches_more: see `EngineLauncher`.
+    Args:
+        gpus: The GPU indices that replicas may use on each node, empty on CPU.
+        launches_more: Whether replicas beyond `plans` can be started.
+
+    Attributes:
+        allowed: A copy of `gpus` that is updated when the trainer's GPUs change
+            (`executor.sharing.swap.gpus`).
     """
 
     def __init__(
@@ -124,7 +137,7 @@ class Lives(dict[ReplicaId, Life]):
         return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1))
 
     def begin_start(self, action: StartReplica) -> Life:
-        """The replica is starting, on GPUs that no other has. Raises UserError where that cannot be."""
+        """Mark a replica as starting and assign it free GPUs. Raises `UserError` if it cannot start."""
         life = self.get(action.replica_id)
         if life is None:
             if not self._launches_more:
@@ -137,7 +150,7 @@ class Lives(dict[ReplicaId, Life]):
         return life
 
     def _gpus_for(self, life: Life) -> tuple[int, ...]:
-        """Those that it had, if they are free."""
+        """Choose free GPUs for a replica, preferring the ones it had before."""
         if not self.allowed:
             return ()
         free = self.free_gpus(life.plan.node_id)
@@ -150,7 +163,7 @@ class Lives(dict[ReplicaId, Life]):
         return tuple(free[: life.plan.tp])
 
     def free_gpus(self, node_id: NodeId) -> list[int]:
-        """Those that neither the trainer nor a running or starting replica has, ascending."""
+        """Return the node's GPUs, sorted, that neither the trainer nor a running or starting replica uses."""
         taken = {gpu for life in self._on(node_id) if life.replica or life.starting for gpu in life.plan.gpus}
         return sorted(self.allowed[node_id] - taken)
 
@@ -158,12 +171,12 @@ class Lives(dict[ReplicaId, Life]):
         return [life for life in self.values() if life.plan.node_id == node_id]
 
     async def wait_room(self, life: Life) -> None:
-        """Until nothing is left of engines that were on its GPUs, or of its own before."""
+        """Wait until the replica's previous engine and all earlier engines on its GPUs have exited."""
         await life.wait_gone()
         await self.wait_vacated(life.plan.node_id, life.plan.gpus)
 
     async def wait_vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
-        """Until nothing is left of engines that were on these GPUs."""
+        """Wait until all stopping engines on these GPUs have exited."""
         for life in self._on(node_id):
             if not set(gpus).isdisjoint(life.plan.gpus):
                 await life.wait_gone()

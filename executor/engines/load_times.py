@@ -1,4 +1,4 @@
-"""Warns of a weight sync that has become slow, long before it reaches its deadline."""
+"""Warnings about weight syncs that have become slow, long before they time out."""
 
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -9,20 +9,20 @@ from libra.core.ids import ReplicaId
 
 _FACTOR: Final = 5
 _LEAST_S: Final = 10.0
-"""A shorter load is not worth a warning, however fast the others were."""
+"""The duration below which a weight load never triggers a warning."""
 _FEWEST_LOADS: Final = 3
 _MOST_LOADS: Final = 50
 
 
 class LoadTimes:
-    """Compares each load, with its wake-up if there is one, with the replica's own recent ones."""
+    """Warns if a replica's weight load, including any wake-up, is much slower than its recent median."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._recent_s: defaultdict[ReplicaId, deque[float]] = defaultdict(lambda: deque(maxlen=_MOST_LOADS))
 
     def add(self, replica_id: ReplicaId, duration_s: float) -> None:
-        """Take in a load that has succeeded."""
+        """Record a successful weight load's duration, and warn if it is unusually long."""
         recent_s = self._recent_s[replica_id]
         if len(recent_s) >= _FEWEST_LOADS and duration_s > max(_LEAST_S, _FACTOR * median(recent_s)):
             self._warn(

@@ -1,8 +1,8 @@
 """The lifecycle of one engine: launch, health checks, in-place weight updates and shutdown.
 
-A failed launch leaves no process and reports the end of the log. A weight update checks the engine's features before
-pausing it. It leaves one complete version, old or new, or reports the weights as torn. Every wait has a deadline, and
-errors name the stage and the engine.
+A failed launch leaves no process and reports the log's tail. A weight update checks the engine's endpoints
+before pausing it. It either leaves one complete version, old or new, or reports the weights as partly
+replaced. Every wait has a deadline, and errors identify the stage and the engine.
 """
 
 import asyncio
@@ -33,10 +33,13 @@ from libra.core.ids import ReplicaId, WeightVersion
 
 
 class Refresh:
-    """`pause`, `replace`, `finish`, in this order. joined: the engine has met the trainer's group before.
+    """One in-place weight update of an engine: call `pause`, `replace` and `finish` in order.
 
-    asleep: the refresh wakes it, weights first, so that the KV cache takes its memory after the load has freed it.
-    empties_cache: its workers can be told to return the GPU memory that torch has cached, before that.
+    Args:
+        joined: Whether the engine has already joined the trainer's process group.
+        asleep: Whether to wake the engine. Weights wake first, so that the KV cache is allocated after the
+            load frees its memory.
+        empties_cache: Whether workers can release torch's cached GPU memory before the KV cache wakes.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Refresh:
         self.stage = "check"
 
     async def pause(self) -> None:
-        """See that it can be done, and make the engine stand still."""
+        """Check that the engine supports the update, then pause it or, if it is asleep, wake only its weights."""
         features = await self._client.features()
         features.need(self._client.base_url, "pause")
         if not self._keep_prefix_cache:
@@ -70,7 +73,8 @@ class Refresh:
                 raise FileNotFoundError(f"no *.safetensors in {self._update.path}")
         elif isinstance(self._update, JointUpdate) and self._update.colocated:
             features.need(self._client.base_url, "reload")
-            if not self._asleep:  # It has just started, and its KV cache leaves no room for the handover.
+            # The engine has just started, and its KV cache leaves no memory for the weight transfer.
+            if not self._asleep:
                 self.stage, self._asleep = "sleep", True
                 await self._client.sleep()
         elif isinstance(self._update, BroadcastUpdate | JointUpdate):
@@ -83,9 +87,9 @@ class Refresh:
         await self._client.pause("keep")
 
     async def replace(self) -> None:
-        """Put the new weights in the place of the old ones.
+        """Load the new weights into the engine.
 
-        A waking engine generates nothing yet, so it gets its version tag meanwhile, which saves a round trip.
+        A waking engine is not generating yet, so its version tag is set concurrently to save a round trip.
         """
         if self._asleep and (await self._client.features()).weight_versions:
             await together(self._load(), self._client.set_version(self._version))
@@ -135,7 +139,10 @@ class Refresh:
         )
 
     async def finish(self) -> None:
-        """Stamp, forget what old weights have computed, go on."""
+        """Set the version tag, clear the stale prefix cache unless it is kept, and resume generation.
+
+        A sleeping engine only wakes its KV cache.
+        """
         if self._asleep:
             self.stage = "wake-up of the KV cache"
             if self._empties_cache:
@@ -153,7 +160,7 @@ class Refresh:
 
 
 async def together(*awaitables: Awaitable[object]) -> None:
-    """All of them; the first failure ends the others and is raised."""
+    """Run awaitables concurrently. On the first failure, cancel the rest and raise the error."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         await asyncio.gather(*tasks)
@@ -166,7 +173,7 @@ async def together(*awaitables: Awaitable[object]) -> None:
 async def _outside_of(
     limit: asyncio.Timeout, load: Callable[[EngineClient], Awaitable[DiskUpdate | None]], client: EngineClient
 ) -> DiskUpdate | None:
-    """Stop the clock of a deadline during a joint transfer, so that another engine's delay cannot use it up."""
+    """Run `load` with the `limit` timer suspended, so that waiting for other engines cannot cause a timeout."""
     clock = asyncio.get_running_loop().time
     left_s = (limit.when() or 0.0) - clock()
     limit.reschedule(None)
@@ -180,11 +187,14 @@ _POLL_S: Final = 1.0
 _SUSPECT_PAUSE_S: Final = 0.2
 _RESUME_TIMEOUT_S: Final = 10.0
 _HARMLESS: Final = ("check", "pause")
-"""Stages of a refresh after which the old weights are still whole."""
+"""The weight update stages in which a failure leaves the old weights intact."""
 
 
 class RealReplica:
-    """Start it once; a restart is a new object. `now`: seconds on the run's clock."""
+    """One vLLM engine, with its startup, health checks, weight updates and shutdown.
+
+    A restart needs a new instance. `now` returns the run's clock in seconds.
+    """
 
     def __init__(
         self,
@@ -212,28 +222,29 @@ class RealReplica:
 
     @property
     def name(self) -> str:
-        """For messages."""
+        """A description of the replica for messages."""
         where = f" at {self._client.base_url}" if self._client is not None else ""
         return f"replica {self.plan.replica_id} (tp {self.plan.tp}){where}"
 
     @property
     def client(self) -> EngineClient:
-        """Valid once it is up."""
+        """The engine's HTTP client, available after `start`."""
         if self._client is None:
             raise RuntimeError(f"{self.name} has not been started")
         return self._client
 
     @cached_property
     def attempts(self) -> Attempts:
-        """Runs and judges its turns. Valid once it is up."""
+        """The helper that runs requests on this engine and diagnoses their failures, available after `start`."""
         return Attempts(self.client, self._config, self.suspect)
 
-    # -- coming up ----------------------------------------------------------------------------------------
+    # Startup
 
     async def start(self, model_path: str, version: WeightVersion) -> ModelInfo:
-        """Launch it from a model folder that holds `version`; returns when it is healthy and stamped.
+        """Launch the engine from `model_path`, wait until it is healthy, and tag its weights as `version`.
 
-        Raises EngineStartError (a UserError), after which nothing of it is left.
+        Raises:
+            EngineStartError: On failure, after stopping the engine.
         """
         try:
             engine = self._engine = await self._launcher.launch(self.plan, model_path)
@@ -277,10 +288,13 @@ class RealReplica:
         tail = self._engine.log_tail(_LOG_LINES) if self._engine is not None else ""
         return f"{self.name}: {what}" + (f"; {tail}" if tail else "")
 
-    # -- being there --------------------------------------------------------------------------------------
+    # Health checks and shutdown
 
     async def watch(self) -> str:
-        """Returns when the replica is lost, with the reason. One caller, from `start` to the end."""
+        """Run health checks until the replica is lost, then return the reason.
+
+        Exactly one task must run this for as long as the replica serves.
+        """
         assert self._died is not None
         failures = 0
         while True:
@@ -304,14 +318,17 @@ class RealReplica:
                     continue
                 failures += 1
                 if isinstance(engine := self._engine, LaunchedEngine):
-                    await engine.wait_for_node()  # A silent node is judged by its own heartbeat.
+                    await engine.wait_for_node()  # An unresponsive node is detected by its own heartbeat.
             if self._died.done():
                 return self._story(f"its engine ended with status {self._died.result()}")
             if failures >= self._config.lost_after_failures:
                 return self._story(f"{failures} health checks in a row failed")
 
     async def suspect(self) -> None:
-        """A request could not reach it: returns if it proves healthy, and never if it is lost."""
+        """Trigger a health check after a failed request, and wait until it passes.
+
+        This never returns if the replica is lost.
+        """
         acquitted = asyncio.get_running_loop().create_future()
         self._acquitted.append(acquitted)
         self._suspected.set()
@@ -324,7 +341,7 @@ class RealReplica:
                 future.set_result(None)
 
     async def stop(self, grace_s: float | None = None) -> None:
-        """End it; returns when nothing of it is left. Harmless where nothing is."""
+        """Stop the engine, if it is running, and wait until it has fully exited."""
         engine, self._engine = self._engine, None
         try:
             if engine is not None:
@@ -337,14 +354,17 @@ class RealReplica:
             await leave()
 
     async def sleep(self, deadline_s: float) -> None:
-        """Free its GPUs; the next `load_weights` wakes it. Raises EngineError."""
+        """Put the engine to sleep to free its GPUs, until the next `load_weights` wakes it.
+
+        Raises `EngineError` on failure.
+        """
         try:
             await asyncio.wait_for(self.client.sleep(), deadline_s)
         except TimeoutError:
             raise EngineTimeout(f"no answer within {deadline_s:g} s{self._log_note()}") from None
         self.asleep = True
 
-    # -- new weights --------------------------------------------------------------------------------------
+    # Weight updates
 
     async def load_weights(
         self,
@@ -355,11 +375,17 @@ class RealReplica:
         keep_prefix_cache: bool = False,
         on_paused: Callable[[], None] = lambda: None,
     ) -> float:
-        """Refresh in place: pause, new weights, stamp, prefix cache, resume. Returns when it stopped stepping.
+        """Update the engine's weights in place, and return the time at which it paused.
 
-        deadline_s: of all stages together, except a joint transfer. on_paused: called once it stands still. Turns
-        under way go on afterwards; unless `keep_prefix_cache`, their KV is computed again under the new weights.
-        Raises LoadFailed.
+        Turns in flight resume afterwards. Their KV cache is recomputed unless `keep_prefix_cache` is set.
+
+        Args:
+            deadline_s: The time limit for all stages together, excluding a transfer shared with other
+                replicas.
+            on_paused: Called once the engine has paused.
+
+        Raises:
+            LoadFailed: If a stage fails or times out.
         """
         if isinstance(update, BroadcastUpdate) and update.sender != self._sender:
             self._joined, self._sender = False, update.sender
@@ -407,7 +433,12 @@ class RealReplica:
 
 @dataclass(frozen=True, slots=True)
 class VersionBringer:
-    """deadline_s: of one load, all stages together. on_loaded: told how long each successful one took."""
+    """Loads published weight versions into replicas and verifies them.
+
+    Attributes:
+        deadline_s: The time limit for all stages of one load.
+        on_loaded: Called with the duration of each successful load.
+    """
 
     weights: WeightSource
     deadline_s: float
@@ -417,7 +448,10 @@ class VersionBringer:
     async def __call__(
         self, replica: RealReplica, version: WeightVersion, on_paused: Callable[[], None] = lambda: None
     ) -> float:
-        """Returns when the engine stopped stepping. on_paused: called once it stands still. Raises LoadFailed."""
+        """Load `version` into a replica, and return the time at which its engine paused.
+
+        Calls `on_paused` at that time. Raises `LoadFailed` on failure.
+        """
         replica_id, clock = replica.plan.replica_id, asyncio.get_running_loop().time
         try:
             update = await self.weights.update(replica_id, version, replica.plan.tp)
@@ -440,12 +474,18 @@ class VersionBringer:
         return paused_s
 
     async def catch_up(self, replica: RealReplica) -> None:
-        """Load until it is awake with the newest weights, even if they come meanwhile. Raises LoadFailed."""
+        """Load weights until the replica is awake with the newest version, even one published meanwhile.
+
+        Raises `LoadFailed` on failure.
+        """
         while replica.asleep or replica.version < self.weights.published_version():
             await self(replica, self.weights.published_version())
 
     async def from_folder(self, replica: RealReplica, path: str, version: WeightVersion) -> None:
-        """Load a folder into an engine of somebody else, which may hold anything. Raises LoadFailed."""
+        """Load weights from disk into an externally started engine, whose current weights are unknown.
+
+        Raises `LoadFailed` on failure.
+        """
         await replica.load_weights(version, DiskUpdate(path), deadline_s=self.deadline_s)
         await self._verify(replica, version)
 

@@ -1,9 +1,4 @@
-"""The serving engines as the controller meets them: the `RolloutEngines` port over real ones.
-
-Guarantees: every method returns at once and what it started ends as exactly one event; a turn that was aborted or
-lost hands over the tokens that had arrived; a replica is down before anybody hears of it, so that the answer to its
-loss may be to start it again. Everything happens on one event loop.
-"""
+"""The `RolloutEngines` implementation for real vLLM engines."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -37,17 +32,25 @@ from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVe
 
 
 class VllmEngines:
-    """See the module.
+    """Executes the controller's rollout actions on real vLLM engines, all on one event loop.
 
-    load_deadline_s: of one weight refresh, all stages. fail: called with a defect (an exception that is nobody's
-    input); it must end the run. kv_folder: through which engines hand KV over, or None. gpus: see `Lives`.
-    before_launch: frees what a colocated trainer has placed on a replica's GPUs. attention_dp: see `VllmLauncher`.
+    Action methods return immediately, and the work they start ends in exactly one event. Aborted and lost
+    turns keep the tokens received. A replica is marked down before its loss is reported, so a policy can
+    respond by restarting it.
+
+    Args:
+        load_deadline_s: The time limit for all stages of one weight update.
+        fail: Called with an exception caused by a bug. It must end the run.
+        kv_folder: The directory for KV cache transfers, or None.
+        gpus: The GPU indices that replicas may use on each node.
+        before_launch: Frees a colocated trainer's memory on a replica's GPUs.
+        attention_dp: (GPU count, DP ranks) pairs for replicas with data-parallel attention.
     """
 
     last_failure = ""
-    """Why a replica was last lost, or did not come back."""
+    """The reason for the latest replica loss or failed restart."""
     has_lost_contact = False
-    """Whether a replica was lost for more than its failing turns, so that its node may be failing."""
+    """Whether a replica was lost for a reason other than a diagnosed engine fault, so its node may be failing."""
 
     def __init__(
         self,
@@ -102,9 +105,10 @@ class VllmEngines:
         )
 
     async def boot(self) -> None:
-        """Start the replicas that are there when the run begins, all at once, and report them in their order.
+        """Start the initial replicas concurrently, then emit `ReplicaReady` for each in order.
 
-        Raises EngineStartError (a UserError) for the first that fails; the others are stopped then.
+        Raises:
+            EngineStartError: If any replica fails to start. The others are stopped.
         """
         lives = list(self._lives.values())
         self._all_started = asyncio.Barrier(len(lives) or 1)
@@ -124,25 +128,26 @@ class VllmEngines:
 
     @property
     def lives(self) -> Lives:
-        """All replicas, with their GPUs."""
+        """The state of every replica, including its GPUs."""
         return self._lives
 
     @property
     def last_turn_error(self) -> str:
-        """The engine's error in the last turn that has failed, or an empty string."""
+        """The engine error from the most recent failed turn, or ""."""
         return self._server.last_error
 
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
-        """The client of a replica that is up; None while it is down."""
+        """Return a replica's HTTP client, or None if the replica is down."""
         replica = self._lives[replica_id].replica
         return replica.client if replica is not None else None
 
     def hold(
         self, replica_id: ReplicaId, version: WeightVersion, work: Callable[[RealReplica], Awaitable[None]]
     ) -> asyncio.Task[None] | None:
-        """Run `work` while the replica serves exactly `version`, loading that first if it has an older one.
+        """Run `work` with the replica pinned to weight `version`, loading it first if the replica is older.
 
-        Loads wait meanwhile. Returns the task, which is cancelled if the replica goes down, or None if it is down.
+        Other weight loads wait meanwhile. Returns the task, which is cancelled if the replica goes down, or
+        None if it is already down.
         """
         life = self._lives.get(replica_id)
         if life is None or (replica := life.replica) is None:
@@ -166,27 +171,27 @@ class VllmEngines:
         return task
 
     def is_held(self, replica_id: ReplicaId) -> bool:
-        """Return whether work from `hold` keeps the replica from loading weights and from sleeping."""
+        """Return whether a task started by `hold` is blocking the replica's weight loads and sleep."""
         life = self._lives.get(replica_id)
         return life is not None and life.hold is not None and not life.hold.done()
 
-    # -- port ---------------------------------------------------------------------------------------------
+    # Actions: turns and weights
 
     def submit(self, action_id: ActionId, action: act.SubmitTurn) -> None:
-        """See `RolloutEngines`."""
+        """Send a turn to its replica, then emit `TurnFinished` or `TurnFailed`."""
         self._server.submit(self._lives[action.replica_id], action_id, action)
 
     def abort(self, action: act.AbortTurn) -> None:
-        """See `RolloutEngines`. A turn that has ended already is left alone."""
+        """Abort a turn, unless it has already ended."""
         self._server.abort(action)
 
     def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
-        """See `RolloutEngines`, and `executor.engines.kv_mover` for how."""
+        """Copy a trajectory's KV cache between replicas, using `executor.engines.kv_mover`."""
         context = self._turns.context_of(action.trajectory_id)
         self._mover.start(action_id, action, self._lives[action.source], self._lives[action.target], context)
 
     def load_weights(self, action_id: ActionId, action: act.LoadWeights) -> None:
-        """See `RolloutEngines`. A second load waits for the first."""
+        """Load new weights into a replica, after any earlier load finishes."""
         self._on_replica(action.replica_id, action_id, partial(self._load, action=action))
 
     def _on_replica(
@@ -195,7 +200,7 @@ class VllmEngines:
         action_id: ActionId,
         work: Callable[[Life, RealReplica, ActionId], Coroutine[Any, Any, None]],
     ) -> None:
-        """Run `work` for an action, which fails if the replica is down or goes down meanwhile."""
+        """Run `work` as a background task for an action, which fails if the replica is or goes down."""
         life = self._lives[replica_id]
         if life.replica is None:
             self._emit(_down(action_id))
@@ -232,21 +237,21 @@ class VllmEngines:
     async def _load_failed(
         self, life: Life, replica: RealReplica, action_id: ActionId, error: LoadFailed
     ) -> None:
-        await replica.suspect()  # an engine that died meanwhile is a loss, and no failed sync
+        await replica.suspect()  # An engine that died meanwhile counts as lost, not as a failed weight sync.
         self._note(str(error))
-        if error.late:  # So is one that hangs. The action then fails with its replica.
+        if error.late:  # A hung engine also counts as lost, which fails the action.
             replica.attempts.fault = replica.attempts.fault or str(error)
             self._lose(life, replica, str(error))
             return
         life.pending.discard(action_id)
-        if error.torn or replica.asleep:  # It has no whole version, or not the one that it should have.
+        if error.torn or replica.asleep:  # Its weights are incomplete or the wrong version.
             self._lose(life, replica, str(error))
         self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
 
-    # -- port: colocation ---------------------------------------------------------------------------------
+    # Actions: colocation
 
     def put_to_sleep(self, action_id: ActionId, action: act.SleepReplica) -> None:
-        """See `RolloutEngines`. It waits for cache copies and for an evaluation that use the replica."""
+        """Abort a replica's turns and put it to sleep, once its KV copies and evaluation have finished."""
         self._on_replica(action.replica_id, action_id, self._sleep)
 
     async def _sleep(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
@@ -268,7 +273,7 @@ class VllmEngines:
         self._emit(ev.ReplicaStopped(action_id, life.plan.replica_id))
 
     def wake(self, action_id: ActionId, action: act.WakeReplica) -> None:
-        """See `RolloutEngines`."""
+        """Wake a replica with the latest weights, then emit `ReplicaReady`."""
         self._on_replica(action.replica_id, action_id, self._wake)
 
     async def _wake(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
@@ -283,14 +288,14 @@ class VllmEngines:
         self._emit(life.ready_event(action_id))
 
     async def wait_vacated(self) -> None:
-        """Wait until the engines of lost replicas have exited: a loss is reported before their memory is free."""
+        """Wait for lost replicas' engines to exit, since a loss is reported before their memory is freed."""
         for life in list(self._lives.values()):
             await life.wait_gone()
 
-    # -- port: life of a replica --------------------------------------------------------------------------
+    # Actions: replica lifecycle
 
     def start(self, action_id: ActionId, action: act.StartReplica) -> None:
-        """See `RolloutEngines`. The replica comes up with the published weights."""
+        """Start a replica with the latest weights, then emit `ReplicaReady` or `ActionFailed`."""
         try:
             life = self._lives.begin_start(action)
         except UserError as error:
@@ -312,7 +317,7 @@ class VllmEngines:
         self._serve(life, replica, model, action_id)
 
     async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
-        """A healthy engine with the newest published weights, also if they were published meanwhile."""
+        """Start a healthy engine with the newest weights, including any published during startup."""
         replica_id, is_ours = life.plan.replica_id, self._launcher.launches_more
         doing = (
             f"starting vLLM at {layout_name(life.plan.tp, life.dp)}"
@@ -336,7 +341,8 @@ class VllmEngines:
             if not self._launcher.loads_model:
                 await self._bring_version.from_folder(replica, path, version)
             if self._all_started is not None:
-                # One transfer then serves all, and no gather disturbs an engine that is measuring its free memory.
+                # Wait for the other engines, so that one transfer serves them all and the trainer's weight
+                # gather does not disturb an engine that is measuring its free memory.
                 await self._all_started.wait()
             await self._bring_version.catch_up(replica)
         except BaseException as error:
@@ -359,7 +365,8 @@ class VllmEngines:
             if life is failed or life.replica is None or life.sleeps:
                 continue
             trial = self._tasks.spawn(life.replica.attempts.trial(replace(request, dp_rank=None)))
-            life.add_task(trial)  # It holds off that replica's sleep, and is cancelled if that one goes down.
+            # The trial delays that replica's sleep, and is cancelled if the replica goes down.
+            life.add_task(trial)
             try:
                 await asyncio.wait([trial])
             finally:
@@ -374,7 +381,7 @@ class VllmEngines:
         self._lose(life, replica, why.splitlines()[0])
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
-        """See `RolloutEngines`."""
+        """Emit `ReplicaDrained` once the replica has no turns left."""
         life = self._lives[action.replica_id]
         if life.replica is None:
             self._emit(_down(action_id))
@@ -390,10 +397,10 @@ class VllmEngines:
             self._emit(ev.ReplicaDrained(action_id, life.plan.replica_id))
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
-        """See `RolloutEngines`."""
+        """Abort a replica's turns and stop its engine, then emit `ReplicaStopped`."""
         life = self._lives.get(action.replica_id)
         replica = None if life is None else life.replica
-        if life is None or replica is None:  # it has gone, or its start was refused
+        if life is None or replica is None:  # The replica is already down, or its start was rejected.
             self._emit(_down(action_id))
             return
         life.replica = None
@@ -406,7 +413,7 @@ class VllmEngines:
         self._emit(ev.ReplicaStopped(action_id, life.plan.replica_id))
 
     def lose(self, replica_id: ReplicaId) -> bool:
-        """Kill a replica now, as a fault would. False if it was down already."""
+        """Kill a replica to simulate a failure. Return False if it was already down."""
         life = self._lives[replica_id]
         if life.replica is None:
             return False
@@ -424,25 +431,29 @@ class VllmEngines:
         self._take_down(life, FailureKind.REPLICA_LOST, message, spares_turns=bool(replica.attempts.fault))
 
     def _take_down(self, life: Life, kind: FailureKind, message: str, spares_turns: bool = False) -> None:
-        """End all that the replica was about. It is down already: an answer may start it again meanwhile.
+        """Fail all turns and pending actions of a replica.
 
-        spares_turns: the engine is known to be at fault, so this counts as no failure of its turns.
+        The replica must already be marked down, since a policy may react by restarting it.
+
+        Args:
+            spares_turns: Report the turns as aborted, because the engine is known to be at fault.
         """
         turns, pending = life.end()
         self._server.take_down(turns, FailureKind.ABORTED if spares_turns else kind)
-        for other in self._lives.values():  # a migration is pending at two replicas
+        for other in self._lives.values():  # A migration is pending on both of its replicas.
             other.pending.difference_update(pending)
         for action_id in pending:
             self._emit(ev.ActionFailed(action_id, kind, message))
 
-    # -- polling and the end ------------------------------------------------------------------------------
+    # Metrics and shutdown
 
     async def sample(
         self, on_metrics: Callable[[ReplicaId, RealReplica, int, EngineMetrics], None] = lambda *_: None
     ) -> None:
-        """Poll every replica that is up; ends as one `MetricsSampled` of those that answered.
+        """Poll the running replicas' metrics, and emit one `MetricsSampled` for those that respond.
 
-        on_metrics: gets each of those, with its TP size and its answer.
+        Args:
+            on_metrics: Called with each responding replica, its TP size and its metrics.
         """
         up = [(replica_id, life.replica) for replica_id, life in self._lives.items() if life.replica]
         answers = await asyncio.gather(
@@ -468,7 +479,7 @@ class VllmEngines:
             )
 
     async def close(self) -> None:
-        """The run is over: end all turns and engines without an event; returns when nothing is left."""
+        """Cancel all turns and stop all engines without emitting events, and wait for them to exit."""
         gone = [life.going for life in self._lives.values() if life.going is not None]
         replicas = [life.replica for life in self._lives.values() if life.replica is not None]
         for life in self._lives.values():

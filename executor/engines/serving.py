@@ -1,7 +1,7 @@
-"""Sends, awaits and aborts turns, as background tasks whose exceptions reach the driver.
+"""Background tasks that send, await and abort turns, and pass their exceptions to the driver.
 
-Each turn ends with exactly one event, after its tokens are stored. A failed turn waits until its engine has been
-judged, so the loss of the replica is reported first.
+Each turn ends with exactly one event, after its tokens are stored. A failed turn waits for its engine's
+health check, so that a replica loss is reported first.
 """
 
 import asyncio
@@ -34,28 +34,28 @@ from libra.core.ports import Emit, turn_unserved
 
 
 class Tasks:
-    """fail: called with the exception of a task that raised one."""
+    """A set of background asyncio tasks whose exceptions are passed to `fail`."""
 
     def __init__(self, fail: Callable[[BaseException], None]) -> None:
         self._fail = fail
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        """Run it beside the others."""
+        """Start a coroutine as a tracked background task."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._done)
         return task
 
     def cancel(self, but: Collection["asyncio.Task[Any]"] = ()) -> None:
-        """Cancel all others than the caller's own and those named."""
+        """Cancel all tasks except the current one and those in `but`."""
         current = asyncio.current_task()
         for task in list(self._tasks):
             if task is not current and task not in but:
                 task.cancel()
 
     async def all_ended(self) -> None:
-        """Wait for all but the caller's own."""
+        """Wait for all tasks except the current one to finish."""
         current = asyncio.current_task()
         await asyncio.gather(*(task for task in self._tasks if task is not current), return_exceptions=True)
 
@@ -66,15 +66,19 @@ class Tasks:
 
 
 _ABORT_PATIENCE_S: Final = (0.2, 1.0, 3.0)
-"""An abort that overtakes its own request has no effect, so it is repeated; then the connection is closed."""
+"""The waits after each abort attempt, before the connection is closed. Aborts are repeated because one that
+arrives before its request has no effect.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What the engines' port is given by the driver.
+    """The callbacks that the driver provides to the rollout engines.
 
-    now: seconds since the start of the run. note: gets a line for the person who watches, such as why a replica was
-    lost. is_last_try: whether the recovery policy would drop this trajectory if its turn failed now.
+    Attributes:
+        now: Returns seconds since the start of the run.
+        note: Logs a line for the user, such as why a replica was lost.
+        is_last_try: Returns whether the recovery policy would drop a trajectory if its turn failed now.
     """
 
     now: Callable[[], float]
@@ -103,9 +107,14 @@ def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> Gener
 
 
 class TurnServer:
-    """after_end: called when a turn has ended and been told of. drafts: None without group drafts.
+    """Sends turns to engines, stores their tokens and emits their completion or failure events.
 
-    last_error: the engine's error in the last turn that has failed.
+    Args:
+        after_end: Called after a turn's final event is emitted.
+        drafts: Shares output within a group for speculative decoding, or None if disabled.
+
+    Attributes:
+        last_error: The engine error from the most recent failed turn.
     """
 
     def __init__(
@@ -137,9 +146,9 @@ class TurnServer:
         self._by_action: dict[ActionId, tuple[Life, Turn]] = {}
 
     def submit(self, life: Life, action_id: ActionId, action: act.SubmitTurn) -> None:
-        """See `RolloutEngines`."""
+        """Send a turn to the replica in the background, then emit `TurnFinished` or `TurnFailed`."""
         replica, now_s = life.replica, self._now()
-        if replica is None:  # it died while the action was under way
+        if replica is None:  # The replica died while the action was in flight.
             self._emit(turn_unserved(action_id, action, FailureKind.REPLICA_LOST, now_s, now_s))
             return
         prompt = self._turns.prompt_of(action.trajectory_id)
@@ -169,7 +178,8 @@ class TurnServer:
             self._turns.engine_text,
             prompt.is_quoted,
         )
-        if turn.continuation.reach_tokens and prompt.routed_experts_from is None:  # An abort may lose those.
+        # Do not abort a request for routed experts early, because they could be lost.
+        if turn.continuation.reach_tokens and prompt.routed_experts_from is None:
             generation.on_data = partial(self._watch_for_split_stop, replica, turn)
         life.turns[action_id] = turn
         life.slots.enter(action_id, request.priority, now_s)
@@ -189,7 +199,10 @@ class TurnServer:
         return bool(names)
 
     def _watch_for_split_stop(self, replica: RealReplica, turn: Turn) -> None:
-        """Free the engine of a request that runs on after a stop string of which it has seen only the end."""
+        """Abort a request once it completes a stop string that began in an earlier request.
+
+        The engine sees only the end of that string, so it would keep generating.
+        """
         count = turn.continuation.split_stop(turn.generation.token_ids_from(0))
         if count is not None:
             turn.generation.on_data = None
@@ -197,19 +210,20 @@ class TurnServer:
             self._tasks.spawn(_ask_to_abort(replica, turn))
 
     def abort(self, action: act.AbortTurn) -> None:
-        """See `RolloutEngines`. A turn that has ended already is left alone."""
+        """Abort a turn, unless it has already ended."""
         life, turn = self._by_action.get(action.submit_id, (None, None))
         if life is not None and turn is not None and life.replica is not None and not turn.aborting:
             turn.aborting = True
             self._tasks.spawn(self._abort(life, life.replica, turn))
 
     async def _run(self, life: Life, replica: RealReplica, turn: Turn) -> None:
-        """A turn to its end. Cancelled where somebody else has ended it."""
+        """Run a turn's request and emit its result. This task is cancelled if other code ends the turn first."""
         try:
             result = await replica.attempts.run(turn.generation)
         except PromptTooLong:
             self._end_badly(life, turn, FailureKind.PROMPT_TOO_LONG)
-        except AttemptCut:  # A turn that stays whole starts again, and would be cut for ever.
+        # A turn that cannot be resumed restarts from scratch, so it would time out forever.
+        except AttemptCut:
             self._end_badly(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
         except EngineError as error:
             await self._after_error(life, replica, turn, error)
@@ -234,7 +248,11 @@ class TurnServer:
             self._after_end(life)
 
     async def _after_error(self, life: Life, replica: RealReplica, turn: Turn, error: EngineError) -> None:
-        """Judge the engine, and end the attempt. One that has brought tokens is no failure of its trajectory."""
+        """Check the engine's health after a request error, then emit `TurnFailed`.
+
+        A request that produced usable tokens is reported as aborted, so it does not count against its
+        trajectory.
+        """
         self.last_error, trajectory_id = str(error), turn.action.trajectory_id
         has_advanced = bool(_kept_part(turn).token_ids)
         is_last_try = not has_advanced and self._is_last_try(trajectory_id)
@@ -249,7 +267,7 @@ class TurnServer:
         self._end_badly(life, turn, FailureKind.ABORTED if has_advanced or is_cleared else kind)
 
     async def _with_call(self, replica: RealReplica, turn: Turn, result: GenerateResult) -> GenerateResult:
-        """The result with the call that the engine finds in it. A parser that fails costs no turn."""
+        """Add the tool call that the engine's parser finds to the result. A parser error does not fail the turn."""
         request = self._turns.parse_request(turn.action.trajectory_id, result)
         if request is None:
             return result
@@ -258,7 +276,8 @@ class TurnServer:
             return replace(result, call=await replica.client.parse_call(request))
         except EngineError as error:
             if isinstance(error, EngineUnreachable):
-                await replica.suspect()  # if it is lost, the turn ends on another one, which can parse it
+                # If the replica is lost, the turn finishes on another replica, which can parse it.
+                await replica.suspect()
             if replica.name not in self._failed_parsers:
                 self._failed_parsers.add(replica.name)
                 self._note(f"{replica.name}: calls are read from the text when its parser fails: {error}")
@@ -280,7 +299,7 @@ class TurnServer:
         self._after_end(life)
 
     def take_down(self, turns: list[Turn], kind: FailureKind) -> None:
-        """Their replica is down: end them, in this order."""
+        """Cancel the turns of a replica that is down, and report them as failed in the given order."""
         for turn in turns:
             del self._by_action[turn.action_id]
             if turn.task is not None:
@@ -289,7 +308,7 @@ class TurnServer:
             self._report_failure(turn, kind)
 
     def _report_failure(self, turn: Turn, kind: FailureKind) -> None:
-        """Hand over what there is of it, then tell."""
+        """Store a turn's partial output, then emit `TurnFailed`."""
         if self._drafts is not None:
             self._drafts.end(turn, turn.settled(turn.generation.so_far()).token_ids)
         result = _kept_part(turn)
@@ -297,7 +316,7 @@ class TurnServer:
         self._emit(turn.failed_event(result, kind, self._now()))
 
     def _forget(self, life: Life, turn: Turn) -> float | None:
-        """It has ended; when it left the engine's queue."""
+        """Stop tracking an ended turn, and return the estimated time at which it left the engine's queue."""
         del life.turns[turn.action_id]
         del self._by_action[turn.action_id]
         life.ranks.leave(turn.generation.request.dp_rank)
@@ -305,25 +324,29 @@ class TurnServer:
 
 
 def _kept_part(turn: Turn) -> GenerateResult:
-    """Return the part of an unfinished attempt after which the next one continues."""
+    """Return the part of an interrupted request's output that the retry continues from."""
     result = turn.settled(turn.generation.so_far())
     if turn.stays_whole:
         return replace(result.first_tokens(0, "broken"), routed_experts=None)
-    # The next attempt must not go on after the turn's last token.
+    # Drop the final token, so that the retry does not generate past the end of the turn.
     return result.without_last_token() if result.finish_reason in ENDED else result
 
 
 async def _ask_to_abort(replica: RealReplica, turn: Turn) -> None:
-    with contextlib.suppress(EngineError):  # Its limit ends it too, as does closing the connection.
+    # The request also ends at its limit, or when the connection closes.
+    with contextlib.suppress(EngineError):
         await replica.client.abort(turn.generation.request.request_id)
 
 
 def _failure_of(turn: Turn, result: GenerateResult) -> FailureKind | None:
-    """Return why a turn whose request has ended is not complete, or None if it is. result: a settled one."""
+    """Return why a finished request left its turn incomplete, or None if the turn is complete.
+
+    `result` must come from `Turn.settled`.
+    """
     reason = result.finish_reason
     lacks_experts = turn.generation.request.routed_experts_from is not None and result.routed_experts is None
     if reason not in (PAUSED, "abort", "error", "broken") and not lacks_experts:
         return None
-    # vLLM 0.26 sends no last message for a turn that is aborted without a new token.
+    # vLLM 0.26 sends no final message for a request that is aborted without a new token.
     is_error = reason == "error" or (reason == "broken" and not turn.aborting)
     return FailureKind.ENGINE_ERROR if is_error else FailureKind.ABORTED

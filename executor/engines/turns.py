@@ -1,7 +1,8 @@
-"""One turn on a real engine: its queueing time and the event that ends it.
+"""Bookkeeping for turns on real engines: queue times, weight versions and final events.
 
-Engines do not report when a request leaves their queue, so the driver mirrors the queue from `max_num_seqs`. That is
-exact unless KV cache or token budget delay admission; the time of the first token bounds it.
+Not all engines report when a request leaves their queue, so the driver mirrors the queue from `max_num_seqs`.
+This is exact unless the KV cache or token budget delays admission. The first token's arrival gives an upper
+bound.
 """
 
 import asyncio
@@ -22,7 +23,10 @@ from libra.core.ids import ActionId, FailureKind, NextStep, TrajectoryId, Weight
 
 
 class SlotLedger:
-    """Keys are requests under way; the lowest (priority, arrival) waiting gets the next free slot."""
+    """A mirror of an engine's request queue, used to estimate when each request starts running.
+
+    A free slot goes to the waiting request with the lowest (priority, arrival).
+    """
 
     def __init__(self, num_slots: int) -> None:
         self._free = num_slots
@@ -32,7 +36,7 @@ class SlotLedger:
         self._queued: set[int] = set()
 
     def enter(self, key: int, priority: int, now_s: float) -> None:
-        """A request was sent."""
+        """Record a sent request, which takes a free slot or joins the queue."""
         if self._free > 0:
             self._free -= 1
             self._started_s[key] = now_s
@@ -42,7 +46,7 @@ class SlotLedger:
         self._queued.add(key)
 
     def leave(self, key: int, now_s: float) -> float | None:
-        """It has ended; when it had started, None if it never did."""
+        """Remove an ended request and return its start time, or None if it never left the queue."""
         if key in self._queued:
             self._queued.discard(key)
             return None
@@ -57,7 +61,7 @@ class SlotLedger:
         return started_s
 
     def has_started(self, key: int) -> bool:
-        """Whether it has left the queue."""
+        """Return whether the request has left the queue and is running."""
         return key in self._started_s
 
 
@@ -66,47 +70,58 @@ NO_VERSION = WeightVersion(-1)
 
 @dataclass(frozen=True, slots=True)
 class TurnOutcome:
-    """What the environment does after a turn. tool_name: empty where the episode ends."""
+    """What the environment does after a turn. `tool_name` is empty if the episode ends."""
 
     next_step: NextStep
     tool_name: str = ""
 
 
 class TurnStore(Protocol):
-    """Who knows the episodes' tokens. Called from the event loop, and must not block it."""
+    """The interface to the store of each trajectory's tokens. Methods must not block the event loop."""
 
     def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
-        """What to ask of the engine; asked once for each submitted turn. max_tokens fits into the context."""
+        """Return the prompt and sampling settings for a turn, with `max_tokens` fitted to the context.
+
+        This is called once per submitted turn.
+        """
         ...
 
     def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
-        """Its tokens so far; the next turn's prompt begins with them."""
+        """Return the trajectory's tokens so far, which are a prefix of its next prompt."""
         ...
 
     def engine_text(self, token_ids: Sequence[int]) -> str:
-        """The text of tokens in which an engine looks for stop strings."""
+        """Decode tokens into the text that an engine searches for stop strings."""
         ...
 
     def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
-        """What the engine's parser is to read of a turn that `result` completes; None for nothing. Keeps nothing."""
+        """Return the tool-call parsing request for a completed turn, or None if not needed. Has no side effects."""
         ...
 
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
-        """The whole turn; before its `TurnFinished`. Every token's weight version is filled in."""
+        """Store a completed turn and return the environment's next step.
+
+        This is called before `TurnFinished` is emitted, with every token's weight version filled in.
+        """
         ...
 
     def on_turn_failed(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> None:
-        """What there is of a turn that was aborted or lost, to be kept; before its `TurnFailed`."""
+        """Store the partial output of an aborted or lost turn, before `TurnFailed` is emitted."""
         ...
 
     def after_turn(self, trajectory_id: TrajectoryId, turn: int) -> None:
-        """Its `TurnFinished` has been emitted: the environment goes on."""
+        """Let the environment continue, after `TurnFinished` has been emitted."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A weight load that the turn went through: after how many messages, to which version, and at which cost."""
+    """A record of a weight load that happened while a turn was generating.
+
+    Attributes:
+        num_messages: The number of stream messages received before the load.
+        recomputed: Whether the turn's KV cache was recomputed.
+    """
 
     num_messages: int
     version: WeightVersion
@@ -115,10 +130,13 @@ class Mark:
 
 @dataclass(slots=True, eq=False)
 class Turn:
-    """A turn under way. version: that of the weights that served when it was sent.
+    """A generation turn in flight on an engine.
 
-    parsing: all its tokens are here, and the engine's parser reads them. is_limited: the action's `max_tokens`
-    is less than the turn may have. stays_whole: its sampling cannot be continued, so a cut keeps no token.
+    Attributes:
+        version: The weight version at submission.
+        parsing: Whether generation is complete and the engine is parsing tool calls.
+        is_limited: Whether the action's `max_tokens` is below the turn's own budget.
+        stays_whole: Whether sampling cannot be resumed, so an interruption discards all tokens.
     """
 
     action_id: ActionId
@@ -136,7 +154,10 @@ class Turn:
     continuation: Continuation = field(default_factory=Continuation)
 
     def settled(self, result: GenerateResult) -> GenerateResult:
-        """The tokens of the result that belong to the turn, with their versions and the turn's finish reason."""
+        """Return the result with per-token weight versions and the finish reason of the whole turn.
+
+        Tokens generated past the turn's end, such as after a stop string, are removed.
+        """
         if self.stays_whole:
             return self.stamped(result)
         max_tokens = inf if self.is_limited else self.generation.request.max_tokens
@@ -144,18 +165,19 @@ class Turn:
         return self.stamped(result).first_tokens(count, reason)
 
     def is_paused(self, result: GenerateResult) -> bool:
-        """Whether only its request has ended, as at the action's `max_tokens`, and it has to be continued."""
+        """Return whether the request ended but the turn must continue, such as at the action's `max_tokens`."""
         return self.settled(result).finish_reason == PAUSED
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
-        """New weights come under it now; recomputed: its KV is computed again."""
+        """Record a weight load during this turn, and whether it recomputes the turn's KV cache."""
         if not self.parsing:
             self.marks.append(Mark(self.generation.num_messages, version, recomputed))
 
     def stamped(self, result: GenerateResult) -> GenerateResult:
-        """The result with the weight version of each token, from the loads seen where the engine tells none.
+        """Return the result with a weight version for each token.
 
-        A mark lies where the driver had read so far, up to a message before where the engine was.
+        If the engine reported none, they are inferred from the recorded weight loads. An inferred boundary is
+        the driver's position in the stream, up to one message behind the engine.
         """
         if not result.token_ids or (result.version_spans and -1 not in result.versions()):
             return result
@@ -170,7 +192,7 @@ class Turn:
         return replace(result, version_spans=tuple(spans))
 
     def _costs(self, result: GenerateResult) -> tuple[int, int]:
-        """Tokens computed again because of loads, and how often that was."""
+        """Return the number of tokens recomputed because of weight loads, and the number of such loads."""
         recomputed = [mark for mark in self.marks if mark.recomputed]
         tokens = sum(self.prompt_tokens + _tokens_at(result, mark.num_messages) for mark in recomputed)
         return tokens, len(recomputed)
@@ -178,7 +200,7 @@ class Turn:
     def finished_event(
         self, result: GenerateResult, outcome: TurnOutcome, started_s: float | None
     ) -> ev.TurnFinished:
-        """It has all its tokens. started_s: when the driver thinks that it left the queue."""
+        """Build the `TurnFinished` event. `started_s` is the driver's estimate of when the turn left the queue."""
         first_s = result.first_token_at if result.first_token_at >= 0 else result.ended_at
         if result.queue_s is not None:
             started_s = self.submitted_s + result.queue_s
@@ -207,7 +229,7 @@ class Turn:
         )
 
     def failed_event(self, result: GenerateResult, kind: FailureKind, now_s: float) -> ev.TurnFailed:
-        """It ended early."""
+        """Build the `TurnFailed` event for a turn that ended early."""
         started_s = first_s = min(result.first_token_at, now_s) if result.token_ids else -1.0
         if result.queue_s is not None:
             started_s = min(self.submitted_s + result.queue_s, first_s)
@@ -240,7 +262,7 @@ def _tokens_at(result: GenerateResult, num_messages: int) -> int:
 
 
 def _versions(result: GenerateResult) -> tuple[WeightVersion, WeightVersion, int]:
-    """Of the first token, of the last, and the sum over all."""
+    """Return the weight versions of the first and last tokens, and their sum over all tokens."""
     versions = result.versions()
     if not versions:
         return NO_VERSION, NO_VERSION, 0

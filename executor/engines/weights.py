@@ -1,6 +1,6 @@
-"""Where engines get their weights from: what the executor's weight sync offers them.
+"""The interface through which weight sync delivers new weights to engines.
 
-Each kind of `WeightUpdate` leaves a running engine serving one whole version.
+Every kind of `WeightUpdate` leaves a running engine with one complete version.
 """
 
 from collections.abc import Awaitable, Callable
@@ -15,16 +15,19 @@ from libra.core.ids import ReplicaId, WeightVersion
 
 @dataclass(frozen=True, slots=True)
 class DiskUpdate:
-    """Read them from a folder of HF safetensors that the engine's machine sees."""
+    """A weight update from a folder of Hugging Face safetensors that the engine's host can read."""
 
     path: str
 
 
 @dataclass(frozen=True, slots=True)
 class Packing:
-    """bucket_bytes: 0 for tensor by tensor. at_init: the engine is told when it joins, not with each update.
+    """How tensors are packed into buckets for a weight broadcast.
 
-    splits: buckets are cut at exactly `bucket_bytes`, through tensors, as vLLM expects from 0.35 on.
+    Attributes:
+        bucket_bytes: The bucket size, or 0 to send tensors individually.
+        at_init: Whether the engine gets these settings when it joins the group, instead of with each update.
+        splits: Whether tensors are split to fill buckets exactly, as vLLM expects since 0.35.
     """
 
     bucket_bytes: int = 0
@@ -32,15 +35,18 @@ class Packing:
     splits: bool = False
 
     def fields(self, *, init: bool) -> dict[str, object]:
-        """What to add to the request for joining, or to that for an update."""
+        """Return the packing fields for the engine's group initialization request if `init`, else for an update."""
         if not self.bucket_bytes or init != self.at_init:
             return {}
-        # With two buffers, vLLM before 0.33 can overwrite one while it still copies a MoE's experts out of it.
+        # With two buffers, vLLM before 0.33 can overwrite one while still copying MoE experts out of it.
         return {"packed": True, "packed_buffer_size_bytes": self.bucket_bytes, "packed_num_buffers": 1}
 
     @classmethod
     def for_engines(cls, installed: Installed | None) -> "Packing":
-        """The format that this vLLM receives. Unknown and untested versions get single tensors, which all take."""
+        """Return the packing format that the installed vLLM accepts.
+
+        Unknown and untested versions get unpacked tensors, which all versions accept.
+        """
         if installed is not None and installed.device is Device.CPU:
             return cls(BUCKET_BYTES)
         if installed is None or installed.release is None or not installed.is_tested:
@@ -52,17 +58,21 @@ UNPACKED = Packing()
 
 
 async def _stay() -> None:
-    """There is no group to leave."""
+    """Do nothing, for an update with no process group to leave."""
 
 
 @dataclass(frozen=True, slots=True)
 class BroadcastUpdate:
-    """Take them from the trainer, rank 0 of a group that it shares with this replica's workers.
+    """A weight update that the trainer broadcasts, as rank 0 of a group with one replica's workers.
 
-    join, send: the trainer's side of the rendezvous and of the broadcast; each runs while the engine does its own.
-    join is called once for each `sender`, which counts the trainer's restarts. dtypes: names of torch types.
-    Tensors go in this order. done: called when the load has ended, however it did. leave: frees the trainer's
-    side of the group, and aborts its transfer, once the engine has stopped.
+    Attributes:
+        join: The trainer's side of the rendezvous, run concurrently with the engine's, once per `sender`.
+        send: The trainer's side of the broadcast, run while the engine receives.
+        names: The tensor names, in transfer order.
+        dtypes: The torch dtype names.
+        done: Called after the load, even if it fails.
+        sender: The trainer's restart count.
+        leave: Aborts the trainer's transfer and frees its side of the group, after the engine stops.
     """
 
     master_address: str
@@ -82,11 +92,14 @@ class BroadcastUpdate:
 
 @dataclass(frozen=True, slots=True)
 class JointUpdate:
-    """Take them in one transfer with the other replicas that wait: a broadcast, or a colocated trainer's handover.
+    """A weight update shared by all waiting replicas: one broadcast, or a colocated trainer's handover.
 
-    load: called once the engine stands still. It has deadlines of its own, since it also waits for the others, and
-    returns a folder if the engine has to load that instead. colocated: the engine must first free its KV cache.
-    done, leave: as for `BroadcastUpdate`.
+    Attributes:
+        load: Runs the transfer once the engine is paused, and may return a `DiskUpdate` to load instead. It
+            has its own deadlines, since it waits for other replicas.
+        done: Called after the load, even if it fails.
+        colocated: Whether the engine must free its KV cache first.
+        leave: As in `BroadcastUpdate`.
     """
 
     load: Callable[[EngineClient], Awaitable[DiskUpdate | None]]
@@ -97,9 +110,14 @@ class JointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotUpdate:
-    """Copy them from a snapshot of the model (`executor.sharing.colocation.snapshot`). Runs use a `JointUpdate`.
+    """A weight update from a shared-memory snapshot (`executor.sharing.colocation.snapshot`).
 
-    release: frees that memory. fall_back(why): gives the same weights on disk, if the engine cannot map it.
+    Training runs use `JointUpdate` instead.
+
+    Attributes:
+        release: Frees the snapshot's memory.
+        fall_back: Takes the reason why the engine cannot map the snapshot, and returns the same weights on
+            disk.
     """
 
     snapshot: str
@@ -111,20 +129,23 @@ WeightUpdate: TypeAlias = DiskUpdate | BroadcastUpdate | JointUpdate | SnapshotU
 
 
 class WeightSource(Protocol):
-    """The published weights."""
+    """The interface through which engines obtain the trainer's published weights."""
 
     def launch_from(self) -> tuple[str, WeightVersion]:
-        """Folder of a whole HF model that an engine can be launched from, and the version in it."""
+        """Return a complete Hugging Face model folder to launch engines from, and its weight version."""
         ...
 
     def published_version(self) -> WeightVersion:
-        """The newest version that engines may load."""
+        """Return the newest weight version that engines may load."""
         ...
 
     async def update(self, replica_id: ReplicaId, version: WeightVersion, tp: int) -> WeightUpdate:
-        """How this replica of `tp` GPUs gets that version. Raises UserError where it cannot be had any more."""
+        """Return the update that delivers `version` to a replica with `tp` GPUs.
+
+        Raises `UserError` if that version is no longer available.
+        """
         ...
 
     async def verify(self, replica_id: ReplicaId, version: WeightVersion, client: EngineClient) -> None:
-        """Whether the engine serves that version indeed, if that is to be checked. Raises UserError if not."""
+        """Raise `UserError` if verification is enabled and the engine is not serving `version`."""
         ...

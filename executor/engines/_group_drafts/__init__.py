@@ -1,1 +1,4 @@
-"""The driver's side of group drafts, which `libra/cost/serving/_group_drafts.py` describes."""
+"""The driver's side of group drafts: speculative decoding from other rollouts' output.
+
+`libra/cost/serving/_group_drafts.py` describes the method.
+"""

@@ -1,4 +1,4 @@
-"""Cuts the output of turns into chunks while they run, and delivers the chunks to the engines' pools."""
+"""Streaming of turns' output, in chunks, to the engines' token pools for speculative drafting."""
 
 import asyncio
 import base64
@@ -21,7 +21,7 @@ _TIMEOUT_S: Final = 120.0
 
 
 def request_suffix(prompt: TurnPrompt) -> str:
-    """Return the end of a request's id, from which the engine's workers read its prompt."""
+    """Return the request id suffix that tells the engine's workers which prompt the request belongs to."""
     return f".prompt{_number_of(prompt)}"
 
 
@@ -39,7 +39,7 @@ class _Engine:
 
 @dataclass(slots=True)
 class _Stream:
-    """The output of a running turn. tokens: a window of context, and then those that are in no chunk yet."""
+    """The buffered output of a running turn. `tokens` is a context window followed by tokens not yet chunked."""
 
     group_id: int
     prompt: int
@@ -50,7 +50,12 @@ class _Stream:
 
 
 class DraftExchange:
-    """spawn: runs a background task until the run ends. note: gets a line for the user."""
+    """Shares each rollout's tokens with the engines that serve its group, for use as speculative drafts.
+
+    Args:
+        spawn: Starts a background task that may last until the run ends.
+        note: Logs a line for the user.
+    """
 
     def __init__(
         self, spawn: Callable[[Coroutine[Any, Any, None]], "asyncio.Task[Any]"], note: Callable[[str], None]
@@ -62,7 +67,7 @@ class DraftExchange:
         self._ticking: asyncio.Task[Any] | None = None
 
     async def prepare(self, replica: RealReplica) -> None:
-        """Have an engine that has just started allocate its pool. Raises EngineStartError."""
+        """Make a newly started engine allocate its draft token pool. Raises `EngineStartError` on failure."""
         try:
             problem = await _send(replica, b"")
         except EngineError as error:
@@ -73,7 +78,7 @@ class DraftExchange:
             )
 
     def begin(self, life: Life, replica: RealReplica, turn: Turn, prompt: TurnPrompt) -> None:
-        """Follow a turn that has been sent."""
+        """Start collecting a submitted turn's output for use as drafts."""
         self._ticking = self._ticking or self._spawn(self._tick())
         if replica not in self._engines:
             self._engines[replica] = _Engine(life)
@@ -84,12 +89,12 @@ class DraftExchange:
         self._history.share(stream.group_id, stream.prompt, stream.outbox, [])
 
     def end(self, turn: Turn, token_ids: Sequence[int]) -> None:
-        """Share the rest of a turn that has finished or failed, given all of its output."""
+        """Share the remaining tokens of a finished or failed turn. `token_ids` is its full output."""
         stream = self._streams.pop(turn)
         self._cut(stream, token_ids[stream.num_tokens :], 1)
 
     def _cut(self, stream: _Stream, token_ids: Sequence[int], least: int) -> None:
-        """Append tokens to a stream, and share its chunks that have at least `least` tokens."""
+        """Append tokens to a turn's buffer, and share every chunk that has at least `least` new tokens."""
         tokens, chunks = stream.tokens, []
         tokens += token_ids
         stream.num_tokens += len(token_ids)
@@ -120,7 +125,7 @@ class DraftExchange:
         try:
             problem = await _send(replica, engine.outbox.take())
         except EngineUnreachable as error:
-            await replica.suspect()  # if it is lost, this task ends with it
+            await replica.suspect()  # If the replica is lost, this task is cancelled.
             problem = str(error)
         except EngineError as error:
             problem = str(error)
@@ -133,7 +138,7 @@ class DraftExchange:
 
 
 async def _send(replica: RealReplica, chunks: bytes) -> str:
-    """Return why the engine did not store the chunks, or "". Raises EngineError."""
+    """Send draft token chunks to an engine, and return an error message or "". May raise `EngineError`."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             return await replica.client.call_workers(

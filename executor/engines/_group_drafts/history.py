@@ -1,6 +1,6 @@
-"""Keeps the chunks that groups have sampled, and queues them for the replicas that serve each group.
+"""Storage of each group's sampled token chunks, and their queues to the replicas that serve the group.
 
-Memory is bounded throughout. What does not fit is dropped, oldest first, which only loses drafts.
+Memory is bounded. The oldest data is dropped first, which only loses speculative drafts.
 """
 
 from collections import OrderedDict, deque
@@ -11,13 +11,13 @@ from typing import Final
 _HISTORY_BYTES: Final = 2**27
 _BACKLOG_BYTES: Final = 2**22
 _DELIVERY_BYTES: Final = 2**19
-"""An engine indexes this much at once, with about 50 MB of temporary tensors."""
+"""The size of one delivery. An engine indexes it at once, using about 50 MB of temporary tensors."""
 _GROUP_OVERHEAD_BYTES, _CHUNK_OVERHEAD_BYTES = 1024, 48
-"""Python's objects count too, or short outputs would exceed the bound."""
+"""Python's object overhead, counted so that short outputs cannot exceed the memory bound."""
 
 
 class Outbox:
-    """The chunks that wait for one engine."""
+    """A bounded queue of draft token chunks awaiting delivery to one engine."""
 
     def __init__(self) -> None:
         self._chunks: deque[bytes] = deque()
@@ -25,7 +25,7 @@ class Outbox:
         self.num_bytes = 0
 
     def put(self, chunks: Iterable[bytes]) -> None:
-        """Queue chunks, unless the engine is gone."""
+        """Queue chunks, dropping the oldest on overflow. Does nothing after `close`."""
         for chunk in chunks if self._is_open else ():
             self._chunks.append(chunk)
             self.num_bytes += len(chunk)
@@ -33,7 +33,7 @@ class Outbox:
             self.num_bytes -= len(self._chunks.popleft())
 
     def take(self) -> bytes:
-        """Remove and return the oldest chunks, as many as one delivery holds."""
+        """Remove and return the oldest chunks, enough for one delivery."""
         taken = bytearray()
         while self._chunks and len(taken) < _DELIVERY_BYTES:
             taken += self._chunks.popleft()
@@ -41,14 +41,14 @@ class Outbox:
         return bytes(taken)
 
     def close(self) -> None:
-        """Free the chunks of an engine that is gone, and take no more."""
+        """Discard all queued and future chunks, because the engine is gone."""
         self._chunks.clear()
         self._is_open, self.num_bytes = False, 0
 
 
 @dataclass(slots=True)
 class _Group:
-    """earlier: the id of the group before it with the same prompt, or -1."""
+    """The token chunks sampled by one GRPO group. `earlier` is the previous group with the same prompt, or -1."""
 
     prompt: int
     earlier: int
@@ -58,7 +58,7 @@ class _Group:
 
 
 class History:
-    """Holds the groups that were active most recently."""
+    """An LRU cache of the token chunks that each GRPO group has sampled, for speculative drafting."""
 
     def __init__(self, max_bytes: int = _HISTORY_BYTES) -> None:
         self._max_bytes = max_bytes
@@ -67,9 +67,10 @@ class History:
         self._num_bytes = 0
 
     def share(self, group_id: int, prompt: int, outbox: Outbox, chunks: list[bytes]) -> None:
-        """Note that an engine serves a group, and queue the chunks that it has sampled for all that do.
+        """Subscribe an engine's outbox to a group, and queue the new chunks for all of the group's subscribers.
 
-        An engine that is new to the group first gets the prompt's last epoch, and what the group has so far.
+        A new subscriber first receives the chunks from the prompt's previous epoch and the group's chunks so
+        far.
         """
         group = self._groups.get(group_id)
         if group is None:

@@ -1,1 +1,1 @@
-"""The HTTP interface of one engine."""
+"""The HTTP client and wire format for one vLLM engine."""

@@ -1,8 +1,8 @@
 """The HTTP client of one engine: streamed generation, control endpoints and Prometheus metrics.
 
-It sends and receives token ids, never text, and chooses endpoints by the engine's `features`. Every failure except
-cancellation is a one-line `EngineError` that begins with the engine's address. `so_far` returns the tokens and
-log-probs received, also after a failure. Times come from the caller's clock.
+It exchanges token ids, never text, and picks endpoints from the engine's `features`. Every failure except
+cancellation is a one-line `EngineError` that begins with the engine's address. `Generation.so_far` returns
+the tokens and log-probs received, even after a failure. Timestamps use the caller's clock.
 """
 
 import asyncio
@@ -47,9 +47,10 @@ from executor.tasks.environments.base import ParsedCall
 
 @dataclass(frozen=True, slots=True)
 class EngineMetrics:
-    """Gauges now, and totals since the engine started. Gauges keep their last value while it is paused.
+    """An engine's current gauges and its counters since startup.
 
-    kv_used_fraction lies in 0..1; prefix_queries and prefix_hits count tokens. The last four count speculation.
+    Gauges keep their last value while the engine is paused. `kv_used_fraction` is between 0 and 1.
+    `prefix_queries` and `prefix_hits` count tokens. The last four fields describe speculative decoding.
     """
 
     num_running: int
@@ -67,7 +68,7 @@ class EngineMetrics:
 
 
 def read_metrics(text: str) -> EngineMetrics:
-    """Sums over the ranks behind one address, and the mean of their caches' use; 0 for what is not there."""
+    """Parse vLLM's Prometheus metrics, summing over ranks but averaging KV usage. Missing metrics are 0."""
     totals = {name: 0.0 for name in _FIELDS.values()}
     by_position: dict[str, int] = {}
     for sample in _samples(text, *totals, _BY_POSITION):
@@ -86,12 +87,12 @@ def read_metrics(text: str) -> EngineMetrics:
 
 
 def _num_ranks(text: str) -> int:
-    """The data-parallel ranks that report under one address."""
+    """Return the number of data-parallel ranks in a Prometheus metrics page."""
     return max(1, sum(1 for _ in _samples(text, _FIELDS["kv_used_fraction"])))
 
 
 def kv_capacity_tokens(text: str) -> int:
-    """Tokens of KV cache that the engine has; -1 where it does not tell."""
+    """Return the KV cache capacity in tokens from a Prometheus metrics page, or -1 if it is not reported."""
     for sample in _samples(text, "vllm:cache_config_info"):
         with suppress(KeyError, ValueError):
             return int(sample.labels["num_gpu_blocks"]) * int(sample.labels["block_size"])
@@ -99,9 +100,9 @@ def kv_capacity_tokens(text: str) -> int:
 
 
 def _samples(text: str, *names: str) -> Iterator[Sample]:
-    """Yield the well-formed samples of these metrics.
+    """Yield the well-formed samples of the named Prometheus metrics.
 
-    Only their lines are parsed: the page has hundreds of histogram lines, which would stall the driver's loop.
+    Other lines are skipped, because parsing hundreds of histogram lines would stall the driver's event loop.
     """
     for line in text.splitlines():
         if line.startswith(names):
@@ -128,14 +129,16 @@ _BY_POSITION = "vllm:spec_decode_num_accepted_tokens_per_pos_total"
 
 CONNECT_TIMEOUT_S: Final = 10.0
 _IDLE_S: Final = 2.0
-"""An idle connection is let go before the server loses patience with it (5 s for uvicorn): a request on one that is
-being closed fails, and a POST must not be repeated blindly."""
+"""The keep-alive timeout. It is below the server's (5 s for uvicorn), because a request on a closing
+connection fails and a POST cannot safely be retried.
+"""
 
 
 def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSession:
-    """A session for all engines: as many connections as there are turns, no overall time limit of its own.
+    """Create the HTTP session for all engines, with no connection limit and no overall timeout.
 
-    patience_s: how long a request keeps trying to connect to a silent host.
+    Args:
+        patience_s: How long a request keeps trying to connect to an unresponsive host.
     """
     return aiohttp.ClientSession(
         connector=PatientConnector(patience_s, limit=0, keepalive_timeout=_IDLE_S),
@@ -146,7 +149,7 @@ def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSess
 
 
 class EngineHttp:
-    """Calls to one address. num_messages: of all turns that it has streamed."""
+    """Low-level HTTP calls to one engine. `num_messages` counts the messages streamed across all turns."""
 
     def __init__(self, base_url: str, session: aiohttp.ClientSession) -> None:
         self.base_url = base_url.rstrip("/")
@@ -164,7 +167,7 @@ class EngineHttp:
         params: Mapping[str, str] | None = None,
         dp_rank: int | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """A response with status 200, its content still to be read inside the block. Raises `EngineError`."""
+        """Send a request and yield the successful response with its body unread. Raises `EngineError` on failure."""
         headers = None if dp_rank is None else {RANK_HEADER: str(dp_rank)}
         try:
             async with (
@@ -192,7 +195,7 @@ class EngineHttp:
         params: Mapping[str, str] | None = None,
         dp_rank: int | None = None,
     ) -> bytes:
-        """The whole answer. Raises `EngineError`."""
+        """Send a request and return the response body. Raises `EngineError` on failure."""
         async with self.open(
             method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank
         ) as response:
@@ -208,7 +211,7 @@ class EngineHttp:
         params: Mapping[str, str] | None = None,
         dp_rank: int | None = None,
     ) -> Any:
-        """The whole answer as JSON, None where it is empty. Raises `EngineError`."""
+        """Send a request and return the parsed JSON, or None for an empty body. Raises `EngineError` on failure."""
         raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank)
         try:
             return json.loads(raw) if raw else None
@@ -225,22 +228,27 @@ def _refusal(where: str, status: int, raw: bytes) -> RequestRefused:
 
 
 def first_line(error: BaseException) -> str:
-    """What an exception says, in one line."""
+    """Return the first line of an exception's message, or its type name."""
     lines = str(error).strip().splitlines()
     return lines[0] if lines else type(error).__name__
 
 
 _DATA = b"data: "
 _NO_DATA = (b":", b"event:", b"id:", b"retry:")
-"""Comments and fields that a proxy may add. Any other message is kept, since a damaged one may have held tokens."""
+"""Prefixes of SSE comments and fields that a proxy may add. All other messages are kept, since a corrupt one
+may have contained tokens.
+"""
 _DONE = b"[DONE]"
 _NAN = float("nan")
 
 
 class Generation:
-    """Made by `EngineClient.open`. Cancelling `run` closes the connection, upon which the engine gives it up.
+    """One streaming generation request, created by `EngineClient.open`.
 
-    on_data: called whenever more of the stream has arrived.
+    Cancelling `run` closes the connection, which makes the engine abort the request.
+
+    Attributes:
+        on_data: Called whenever stream data arrives.
     """
 
     def __init__(
@@ -264,15 +272,22 @@ class Generation:
 
     @property
     def num_messages(self) -> int:
-        """Messages so far; `GenerateResult.message_ends` tells how many tokens they held."""
+        """The number of stream messages received. `GenerateResult.message_ends` maps them to token counts."""
         return len(self._messages)
 
     def token_ids_from(self, first_message: int) -> tuple[int, ...]:
-        """Return the tokens that have arrived from this message on. Those of the last message may be missing."""
+        """Return the tokens received from stream message `first_message` onward.
+
+        The last message's tokens may be missing.
+        """
         return read_messages(self._messages[first_message:], self._http.base_url)["token_ids"]
 
     async def run(self, timeout_s: float | None = None) -> GenerateResult:
-        """Generate to the end. Raises `EngineError`; EngineUnreachable also where the stream breaks off."""
+        """Send the request and stream the response until generation ends.
+
+        Raises:
+            EngineError: On failure. A truncated stream raises `EngineUnreachable`.
+        """
         self.submitted_at = self._now()
         complete = False
         async with self._http.open(
@@ -283,7 +298,7 @@ class Generation:
                     complete = self._take(data) or complete
                     if self.on_data is not None:
                         self.on_data()
-            else:  # an engine that does not stream here
+            else:  # The engine did not stream this response.
                 self._messages.append(await response.read())
                 self._http.num_messages += 1
                 complete = True
@@ -303,7 +318,7 @@ class Generation:
         return result
 
     def so_far(self) -> GenerateResult:
-        """What has arrived; `finish_reason` is `broken` where the end has not."""
+        """Return the output received so far, with `finish_reason` set to `broken` if it is incomplete."""
         fields = self._fields()
         fields.pop("error", None)
         return self._result(fields)
@@ -327,7 +342,7 @@ class Generation:
         return fields
 
     def _take(self, data: bytes) -> bool:
-        """Cut into messages; whether the end mark was among them."""
+        """Split incoming bytes into SSE messages, store them, and return whether `[DONE]` arrived."""
         rest = self._rest
         rest += data
         done = False
@@ -351,14 +366,19 @@ _GENERATE = GENERATE.path
 _COMPLETIONS = "/v1/completions"
 _TRIAL = GenerateRequest("route-trial", (0,), 3, temperature=0.0, ignore_eos=True)
 _TRIAL_TIMEOUT_S = 300.0
-"""An engine's first request with log-probs compiles kernels."""
+"""A long timeout, because an engine's first request with log-probs compiles kernels."""
 _HEALTH_TIMEOUT_S = 10.0
 _CALL_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """What an engine serves. kv_capacity_tokens: -1 where it does not tell. num_ranks: data-parallel ones."""
+    """The model and limits that an engine reports.
+
+    Attributes:
+        kv_capacity_tokens: -1 if not reported.
+        num_ranks: The number of data-parallel ranks.
+    """
 
     name: str
     max_model_len: int
@@ -367,10 +387,14 @@ class ModelInfo:
 
 
 class EngineClient:
-    """Speaks to the engine at `base_url`. The session is the caller's, to share and to close.
+    """An HTTP client for the vLLM engine at `base_url`.
 
-    fallback: after `prepare`, why Libra's token route failed on an engine that has it; else empty.
-    keeps_memory: where it would sleep, it only pauses.
+    Args:
+        session: Owned by the caller, who may share it and must close it.
+        keeps_memory: Make `sleep` only pause the engine.
+
+    Attributes:
+        fallback: After `prepare`, why Libra's token endpoint failed on an engine that has it, or "".
     """
 
     def __init__(
@@ -391,20 +415,20 @@ class EngineClient:
         self._choosing = asyncio.Lock()
         self.fallback = ""
 
-    # -- what it is ---------------------------------------------------------------------------------------
+    # Status and capabilities
 
     async def health(self, timeout_s: float = _HEALTH_TIMEOUT_S) -> None:
-        """Return if it is up and its engine process lives. Raises `EngineError`."""
+        """Raise `EngineError` unless the server and its engine process are running."""
         await self._http.read("GET", "/health", timeout_s=timeout_s)
 
     async def features(self) -> Features:
-        """What it offers; asked once."""
+        """Return which optional endpoints the engine supports. The result is cached."""
         if self._features is None:
             self._features = from_openapi(await self._json("GET", "/openapi.json"))
         return self._features
 
     async def model_info(self) -> ModelInfo:
-        """Which model, how long a context, how large a KV cache; asked once."""
+        """Return the engine's model name, context length and KV cache size. The result is cached."""
         if self._model is None:
             models = (await self._json("GET", "/v1/models"))["data"]
             if not models:
@@ -420,19 +444,19 @@ class EngineClient:
         return self._model
 
     async def metrics(self, timeout_s: float = _HEALTH_TIMEOUT_S) -> EngineMetrics:
-        """Its counters now."""
+        """Fetch the engine's current metrics."""
         text = await self._http.read("GET", "/metrics", timeout_s=timeout_s)
         return read_metrics(text.decode(errors="replace"))
 
-    # -- turns --------------------------------------------------------------------------------------------
+    # Generation
 
     @property
     def num_messages(self) -> int:
-        """The messages of all its turns so far."""
+        """The number of stream messages received across all requests."""
         return self._http.num_messages
 
     async def prepare(self) -> ModelInfo:
-        """Learn what it is and offers; before the first `open`."""
+        """Fetch the engine's features and model info, and choose a generation endpoint. Call this before `open`."""
         features, model = await self.features(), await self.model_info()
         async with self._choosing:
             if self._transport is None:
@@ -441,7 +465,7 @@ class EngineClient:
         return model
 
     async def _try_token_route(self) -> bool:
-        """Generate three tokens by Libra's route, which depends on vLLM's internals."""
+        """Return whether Libra's token endpoint, which relies on vLLM internals, can generate three tokens."""
         request = _new_trial()
         try:
             result = await self._open(BATCHED, request).run(_TRIAL_TIMEOUT_S)
@@ -459,24 +483,28 @@ class EngineClient:
         return Generation(self._http, transport.path, transport.body(request), request, self._now)
 
     def open(self, request: GenerateRequest) -> Generation:
-        """A turn, not yet sent: `run` it. After `prepare`."""
+        """Create a generation request, which is sent by calling its `run`. Requires `prepare`."""
         if self._transport is None:
             raise RuntimeError("prepare() comes before open()")
         return self._open(self._transport, request)
 
     def open_trial(self, dp_rank: int | None) -> Generation:
-        """A turn of three tokens, which any working engine completes."""
+        """Create an unsent three-token test request that any healthy engine can complete."""
         return self.open(replace(_new_trial(), dp_rank=dp_rank))
 
     async def generate(self, request: GenerateRequest, timeout_s: float | None = None) -> GenerateResult:
-        """Generate a turn to its end. PromptTooLong, RequestRefused, EngineUnreachable, EngineTimeout."""
+        """Run a generation request to completion.
+
+        May raise `PromptTooLong`, `RequestRefused`, `EngineUnreachable` or `EngineTimeout`.
+        """
         await self.prepare()
         return await self.open(request).run(timeout_s)
 
     async def abort(self, request_id: str) -> None:
-        """End a turn early: its open `generate` returns with `abort` and the tokens so far.
+        """Abort a request, so that its `generate` call returns the tokens so far with finish reason `abort`.
 
-        Without effect on a turn that has ended, or has not yet reached the engine (then ask again).
+        This has no effect if the request has ended or has not reached the engine yet. Retry in the latter
+        case.
         """
         features = await self.features()
         transport = self._transport or stock_transport(features, "")
@@ -490,14 +518,17 @@ class EngineClient:
         await self._http.read("POST", "/abort_requests", timeout_s=_CALL_TIMEOUT_S, body=body)
 
     async def parse_call(self, request: ParseRequest) -> ParsedCall | None:
-        """The first tool call that its parser finds; None also where it has no parser. Raises `EngineError`."""
+        """Return the first tool call that the engine's parser finds, or None if there is no call or no parser.
+
+        Raises `EngineError` on failure.
+        """
         await self._need("derender")
         return first_call(await self._json("POST", DERENDER, derender_body(request)), self.base_url)
 
     async def score(
         self, token_ids: Sequence[int], request_id: str = "score", dp_rank: int | None = None
     ) -> list[float]:
-        """Log-prob of each token but the first, given those before it, under the weights that it serves now."""
+        """Return the log-prob of each token after the first, under the engine's current weights."""
         if (await self.features()).generate:
             path, body = _GENERATE, score_body(token_ids, request_id)
         else:
@@ -506,25 +537,30 @@ class EngineClient:
         answer = await self._http.json("POST", path, timeout_s=_CALL_TIMEOUT_S, body=body, dp_rank=dp_rank)
         return read_scores(answer, token_ids)
 
-    # -- weights ------------------------------------------------------------------------------------------
+    # Weights
 
     async def pause(
         self, mode: Literal["keep", "wait", "abort"] = "keep", timeout_s: float | None = None
     ) -> None:
-        """Stop stepping. keep: requests freeze and go on at `resume`; wait: once none runs; abort: they end."""
+        """Pause generation on the engine.
+
+        Args:
+            mode: `keep` freezes running requests until `resume`, `wait` lets them finish, and `abort` ends
+                them.
+        """
         await self._need("pause")
         params = {"mode": mode, "clear_cache": "false"}
         await self._http.read("POST", "/pause", timeout_s=timeout_s, params=params)
 
     async def resume(self) -> None:
-        """Go on."""
+        """Resume generation after `pause`."""
         await self._need("pause")
         await self._http.read("POST", "/resume", timeout_s=_CALL_TIMEOUT_S)
 
     async def sleep(self) -> None:
-        """Discard weights and KV cache, and free their GPU memory. On a CPU it only stops and forgets its cache.
+        """Discard the engine's weights and KV cache to free their GPU memory.
 
-        So does an engine that `keeps_memory`.
+        On CPU, or with `keeps_memory`, the engine only pauses and clears its cache.
         """
         if self._keeps_memory:
             await self._need("pause")
@@ -536,25 +572,25 @@ class EngineClient:
         await self._http.read("POST", "/sleep", timeout_s=None, params={"level": "2"})
 
     async def wake(self, part: Literal["weights", "kv_cache"]) -> None:
-        """Allocate one part again, with arbitrary content. It resumes serving as soon as it has both."""
+        """Reallocate a sleeping engine's weights or KV cache, uninitialized. Serving resumes once it has both."""
         if not self._keeps_memory:
             await self._http.read("POST", "/wake_up", timeout_s=None, params={"tags": part})
         elif part == "kv_cache":
             await self.resume()
 
     async def load_snapshot(self, snapshot: str) -> str:
-        """Load the weights that a colocated trainer shares. Returns why a worker could not map them, or ""."""
+        """Load weights from a colocated trainer's shared memory. Return why a worker could not map them, or ""."""
         return await self.call_workers("libra_load_snapshot", snapshot=snapshot)
 
     async def call_workers(self, method: str, **arguments: str) -> str:
-        """Call a method of Libra's worker extension on every worker. Returns the first error they report, or ""."""
+        """Call a method of Libra's worker extension on every worker, and return the first error, or ""."""
         await self._need("reload")
         body = {"method": method, "kwargs": arguments}
         results = (await self._json("POST", "/collective_rpc", body, None))["results"]
         return next((result["error"] for result in results if result), "")
 
     async def reload_from_disk(self, path: str, timeout_s: float | None = None) -> None:
-        """Replace the weights by those of a HF folder that the engine's machine sees. Pause it before."""
+        """Load weights from a Hugging Face folder that the engine's host can read. Pause the engine first."""
         await self._need("reload")
         body = {"method": "reload_weights", "kwargs": {"weights_path": path}}
         await self._http.read("POST", "/collective_rpc", timeout_s=timeout_s, body=body)
@@ -568,7 +604,7 @@ class EngineClient:
         timeout_s: float | None = None,
         more: Mapping[str, object] | None = None,
     ) -> None:
-        """Join the trainer's group; returns once the trainer (rank 0) and all workers have."""
+        """Make the engine join the weight transfer group, and wait for the trainer (rank 0) and all workers."""
         await self._need("transfer")
         info = {
             "master_address": master_address,
@@ -588,9 +624,9 @@ class EngineClient:
         timeout_s: float | None = None,
         more: Mapping[str, object] | None = None,
     ) -> None:
-        """Take what the trainer broadcasts meanwhile, in this order, and stamp it. Pause it before.
+        """Receive the trainer's concurrent weight broadcast, in the order of `names`, and tag it as `version`.
 
-        dtypes: names of torch types, `float32`.
+        Pause the engine first. `dtypes` are torch dtype names, such as `float32`.
         """
         await self._need("transfer")
         info = {
@@ -604,24 +640,24 @@ class EngineClient:
         await self._json("POST", "/finish_weight_update", {"weight_version": str(version)}, timeout_s)
 
     async def set_version(self, version: int) -> None:
-        """Stamp the weights that it serves; tokens made from now on carry it."""
+        """Set the weight version that the engine attaches to subsequently generated tokens."""
         await self._need("weight_versions")
         await self._json("POST", "/update_weight_version", {"new_version": str(version)})
 
     async def version(self) -> int:
-        """The stamp, -1 if there is none."""
+        """Return the engine's weight version, or -1 if none is set."""
         await self._need("weight_versions")
         return read_version((await self._json("GET", "/weight_info"))["weight_version"])
 
     async def reset_prefix_cache(self, running_too: bool = True) -> None:
-        """Forget cached KV, offloaded too. running_too: also that of turns under way, which are computed again."""
+        """Clear the prefix cache, including offloaded KV. With `running_too`, running requests are recomputed."""
         await self._need("reset_cache")
         params = {"reset_running_requests": "true" if running_too else "false", "reset_external": "true"}
         answer = await self._json("POST", "/reset_prefix_cache", params=params)
         if isinstance(answer, dict) and answer.get("success") is False:
             raise RequestRefused(f"{self.base_url}: its prefix cache is in use and was not reset", 200)
 
-    # -- inside -------------------------------------------------------------------------------------------
+    # Helpers
 
     async def _need(self, *names: str) -> None:
         (await self.features()).need(self.base_url, *names)
@@ -642,18 +678,18 @@ def _new_trial() -> GenerateRequest:
 
 
 def _payload(body: Any) -> aiohttp.Payload | None:
-    """Encode a JSON body. For a long prompt's token ids, `to_json` is four times as fast as `json.dumps`."""
+    """Encode a JSON body with `to_json`, which is four times as fast as `json.dumps` on long token lists."""
     if body is None:
         return None
     try:
         data = to_json(body)
-    except PydanticSerializationError:  # Text with a lone surrogate is not UTF-8, and needs escapes.
+    except PydanticSerializationError:  # A lone surrogate is not valid UTF-8 and must be escaped.
         data = json.dumps(body).encode()
     return aiohttp.BytesPayload(data, content_type="application/json")
 
 
 async def is_up(client: EngineClient, timeout_s: float = _HEALTH_TIMEOUT_S) -> bool:
-    """Whether it answers that it is healthy."""
+    """Return whether the engine passes a health check."""
     try:
         await client.health(timeout_s)
     except EngineError:

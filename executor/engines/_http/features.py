@@ -1,7 +1,8 @@
-"""Detects an engine's optional endpoints from its `/openapi.json`, which omits disabled ones, and reads tool calls.
+"""Detection of an engine's optional endpoints, and parsing of tool calls.
 
-Turns are generated as token ids. vLLM's derender endpoint runs the engine's own tool-call parser on them afterwards.
-Only the call is used; the context keeps the generated tokens.
+Endpoints are read from `/openapi.json`, which omits disabled ones. Turns are generated as token ids, and
+vLLM's derender endpoint then runs the engine's tool-call parser on them. Only the parsed call is used, and
+the context keeps the generated tokens.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,14 +18,17 @@ DERENDER: Final = "/v1/chat/completions/derender"
 
 @dataclass(frozen=True, slots=True)
 class ParseRequest:
-    """What a model said in one turn, and the tools that it was offered, in the form of OpenAI's API."""
+    """The input to a tool-call parser: one turn's generated tokens, and the available tools in OpenAI format."""
 
     token_ids: Sequence[int]
     tools: Sequence[Mapping[str, Any]]
 
 
 def derender_body(request: ParseRequest) -> dict[str, Any]:
-    """For `DERENDER`. Parsers read the chat's tools, not its messages."""
+    """Build the request body for vLLM's derender endpoint, which parses tool calls from token ids.
+
+    The chat message is a placeholder, since parsers read only the tools.
+    """
     return {
         "generate_response": {"choices": [{"index": 0, "token_ids": list(request.token_ids)}]},
         "chat_request": {
@@ -36,7 +40,10 @@ def derender_body(request: ParseRequest) -> dict[str, Any]:
 
 
 def first_call(answer: Any, base_url: str) -> ParsedCall | None:
-    """Of a chat response, with the later ones in it; None where it has none. Else raises RequestRefused."""
+    """Return a chat response's first tool call, with any later calls attached, or None if it has none.
+
+    Raises `RequestRefused` if the response is malformed.
+    """
     match answer:
         case {"choices": [{"message": {"tool_calls": [first, *later]}}]}:
             if call := _call_of(first):
@@ -60,13 +67,21 @@ _NEWER = "use a vLLM that has it"
 
 @dataclass(frozen=True, slots=True)
 class Features:
-    """One field for each thing the executor asks for.
+    """The optional vLLM endpoints that an engine supports.
 
-    generate: token ids in and out (`/inference/v1/generate`), else `/v1/completions` serves. weight_versions: it
-    tells which weights made each token. abort, abort_any: end one request early, by the paths of scale-out and dev
-    mode. pause, reload (from disk), transfer (from the trainer), reset_cache: parts of an in-place refresh.
-    derender: it makes a chat response, with tool calls, of token ids. sleep: it frees its GPU on request.
-    token_route: Libra's own route for turns runs inside it.
+    Attributes:
+        generate: Token-in, token-out generation (`/inference/v1/generate`). `/v1/completions` is the
+            fallback.
+        weight_versions: Reporting which weights generated each token.
+        abort: Aborting a request through the scale-out API.
+        abort_any: Aborting a request through the dev-mode API.
+        pause: Pausing for in-place weight updates.
+        reload: Loading weights from disk.
+        transfer: Receiving weights from the trainer.
+        reset_cache: Clearing the prefix cache.
+        derender: Converting token ids to a chat response with tool calls.
+        sleep: Freeing GPU memory on request.
+        token_route: Libra's own generation endpoint.
     """
 
     generate: bool = False
@@ -83,11 +98,11 @@ class Features:
     token_route: bool = False
 
     def missing(self, *names: str) -> list[str]:
-        """One line for each of the named features that is absent: what is missing and the mend."""
+        """Return a message for each named feature that the engine lacks, with how to enable it."""
         return [f"no {_WHAT[name]}; {_MEND[name]}" for name in names if not getattr(self, name)]
 
     def need(self, base_url: str, *names: str) -> None:
-        """FeatureMissing where one is absent."""
+        """Raise `FeatureMissing` if the engine lacks any of the named features."""
         missing = self.missing(*names)
         if missing:
             raise FeatureMissing(f"{base_url}: {missing[0]}")
@@ -143,6 +158,6 @@ _PATHS = {
 
 
 def from_openapi(document: Mapping[str, Any]) -> Features:
-    """The features that an engine's own description shows."""
+    """Detect an engine's features from its OpenAPI schema."""
     paths = document.get("paths", {})
     return Features(**{name: all(path in paths for path in wanted) for name, wanted in _PATHS.items()})

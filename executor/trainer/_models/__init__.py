@@ -1,1 +1,1 @@
-"""Reads and writes Hugging Face model folders."""
+"""Reading and writing of Hugging Face model folders."""

@@ -1,4 +1,7 @@
-"""Read a model of any family for the FSDP backend, before transformers does. Loads no torch."""
+"""Inspection of any model family for the FSDP backend, before transformers loads the model.
+
+This module does not import torch.
+"""
 
 import hashlib
 import json
@@ -17,19 +20,28 @@ from libra.cost.model_config import QUANTIZATION_KEYS, QUANTIZED, ModelConfig, U
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}
-"""Largest difference between the trainer's and an engine's log-probs that counts as rounding: of any probed token in
-float32, and of the mean over them in bfloat16, where single tokens of a pretrained model differ by 1 and more."""
+"""The largest trainer-engine log-prob difference that counts as rounding error, by dtype. It applies per
+token in float32, and to the mean in bfloat16, because there single tokens of a pretrained model differ by 1
+or more.
+"""
 PROBE_TOKENS: Final = 96
-"""So many tokens at the end of a probe are compared, and a long probe reaches so far beyond a window."""
+"""The number of tokens compared at the end of a test sequence. A long test sequence also extends this far
+past an attention window.
+"""
 _LONGEST_WINDOW: Final = 1024
-"""Probes pass no longer window, because an engine holds all their logits, and eager attention all their scores."""
+"""The longest attention window that test sequences exceed. An engine stores all their logits, and eager
+attention all their scores.
+"""
 _CPU_PARAM_TOKENS: Final = 4 * 10**9
-"""On CPUs, probes are cut to this product of tokens and parameters, which takes about half a second."""
+"""The limit on tokens times parameters for a test sequence on CPU, which takes about half a second."""
 _LIMIT: Final = re.compile(r"window(_size)?$|chunk_size$|original_max_position|index_topk")
 
 
 def read_any_model(config: ModelConfig) -> tuple[Model, int]:
-    """Return the priced text model, approximate for an unlisted family, and its longest context. Raises UserError."""
+    """Return the text model's sizes for the cost model, and its maximum context length.
+
+    The sizes are approximate for an unknown model family. Raises `UserError` for an unsupported model.
+    """
     text, name = _families.text_part(config), Path(config.source).parent.name
     for key in QUANTIZATION_KEYS:
         if text.fields.get(key) is not None:
@@ -52,7 +64,14 @@ def read_any_model(config: ModelConfig) -> tuple[Model, int]:
 
 
 def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: bool) -> int:
-    """Return the length of a probe that passes the windows, chunks and original context that training passes."""
+    """Return the length of the random test sequence used to check that a model's log-probs are correct.
+
+    The sequence is longer than every attention window, chunk size and original context length in the model's
+    config that training would exceed, up to a size cap.
+
+    Args:
+        longest: The maximum sequence length in training.
+    """
     reach = (
         _LONGEST_WINDOW if on_gpus else min(_LONGEST_WINDOW, max(32, _CPU_PARAM_TOKENS // model.num_params))
     )
@@ -62,7 +81,7 @@ def probe_tokens(folder: str | Path, longest: int, model: Model, *, on_gpus: boo
 
 
 def short_tokens(length: int) -> int:
-    """Return the length of the short probe that stands beside a long one."""
+    """Return the length of the short test sequence that accompanies a long one of `length` tokens."""
     return max(2, min(length, PROBE_TOKENS) // 2)
 
 
@@ -75,18 +94,18 @@ def _limits(fields: Any) -> Iterator[int]:
 
 
 def random_sample(rng: np.random.Generator, vocab_size: int, length: int) -> Sample:
-    """Return a probe of random tokens."""
+    """Return a sample of random tokens for comparing log-probs."""
     tokens = rng.integers(0, vocab_size, length).astype(np.int32)
     return Sample(-1, -1, tokens, np.arange(length) > 0, np.zeros(length, np.float32), 0.0)
 
 
 def weights_digest(folder: Path, files: str = "model*.safetensors") -> str:
-    """Return a digest of each stored tensor's name and of its middle 4 KiB, whatever files hold them."""
+    """Hash the name and middle 4 KiB of each tensor in a folder, independently of sharding."""
     return digest_of_tensors(folder.glob(files))
 
 
 def digest_of_tensors(files: Iterable[Path]) -> str:
-    """Return `weights_digest` of these safetensors files."""
+    """Hash the name and middle 4 KiB of each tensor in these safetensors files."""
     samples: dict[str, bytes] = {}
     for path in files:
         with path.open("rb") as file:

@@ -1,4 +1,4 @@
-"""Identifies the weights that a run starts from, which are also its KL reference. Loads no torch."""
+"""Fingerprints of a run's initial weights, which are also its KL reference. Does not import torch."""
 
 from pathlib import Path
 
@@ -9,13 +9,16 @@ from libra.core.errors import UserError
 
 
 def base_digest(model: Path) -> str:
-    """Return a digest of the weights in a model's folder, or "" while some are still to be downloaded."""
+    """Return a hash of a model folder's weights, or "" if some are not downloaded yet."""
     files = [model / name for name in shard_names(model)]
     return digest_of_tensors(files) if all(map(Path.exists, files)) else ""
 
 
 def check_base(checkpoint: Path, stored: str | None, found: str, model: str | Path) -> None:
-    """Raise UserError if the checkpoint's digest and that of the model are both known, and differ."""
+    """Raise `UserError` if the checkpoint was trained from different base weights than `model`.
+
+    The check is skipped if either digest is unknown.
+    """
     if stored and found and stored != found:
         raise UserError(
             f"{checkpoint}: was trained from other weights than {model} holds",

@@ -1,6 +1,7 @@
-"""Name the optional packages without which transformers computes a model's layers in plain PyTorch.
+"""Detection of missing kernel packages, without which transformers falls back to plain PyTorch.
 
-They are read from transformers' own code for the model, so no family has to be listed. Importing this loads no torch.
+Package names come from transformers' source for the model, so no list of families is needed. Importing this
+module does not import torch.
 """
 
 import importlib
@@ -17,7 +18,7 @@ _DISTRIBUTIONS: Final = {"fla": "flash-linear-attention"}
 
 
 def missing_kernels(folder: str | Path) -> tuple[str, ...]:
-    """Return a note that names the packages which this model would use and this interpreter cannot import."""
+    """Return a warning that lists the model's optional kernel packages that cannot be imported, if any."""
     auto: Any = importlib.import_module("transformers.models.auto.configuration_auto")
     config, models = ModelConfig.read(Path(folder)), Path(auto.__file__).parents[1]
     types = {str(each.fields.get("model_type")) for each in (config, _families.text_part(config))}
@@ -40,6 +41,6 @@ def _imports(package: str) -> bool:
         importlib.import_module(package)
     except (
         Exception
-    ):  # A build for another torch fails in many ways, and transformers falls back on all of them.
+    ):  # A build for another torch version can raise anything, and transformers always falls back.
         return False
     return True

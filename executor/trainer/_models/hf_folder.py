@@ -1,4 +1,4 @@
-"""Writes weights as a Hugging Face folder. A folder under its final name is complete."""
+"""Atomic saving of weights as a Hugging Face model folder."""
 
 import errno
 import json
@@ -18,11 +18,11 @@ from libra.system import atomic
 
 _FILE_BYTES = 3 * 10**9
 _EARLIER_TRAINING = ("trainer_state.json", "_results.json")
-"""Endings of the logs and scores that some models are published with; they do not describe the new weights."""
+"""Filename suffixes of training logs and scores that ship with some models and do not describe the new weights."""
 
 
 def write_hf(weights: dict[str, Tensor], model_path: str | Path, folder: str | Path) -> None:
-    """Write `folder` with the weights and the small files of `model_path`; replaces one of that name."""
+    """Save the weights with the config and tokenizer of `model_path` to `folder`, replacing it if present."""
     stream_hf(weights, iter(weights.values()), model_path, folder)
     write_own_stop_tokens(Path(folder))
 
@@ -34,9 +34,11 @@ def stream_hf(
     folder: str | Path,
     dtype: str = "",
 ) -> None:
-    """The same, with one file's weights on the host at a time.
+    """Save a Hugging Face model folder, keeping only one shard in host memory at a time.
 
-    described: names, shapes and dtypes of `tensors`. dtype: the model's, by default that of the first tensor.
+    Args:
+        described: The names, shapes and dtypes of `tensors`.
+        dtype: The dtype for config.json, by default the first tensor's.
     """
     final, source = Path(folder), Path(model_path)
     partial = atomic.begin_folder(final)
@@ -51,7 +53,7 @@ def stream_hf(
             save_file(
                 {name: next(tensors).to("cpu", copy=True) for name in names}, partial / file, {"format": "pt"}
             )
-        except SafetensorError as error:  # how safetensors reports a full disk
+        except SafetensorError as error:  # Safetensors reports a full disk this way.
             raise OSError(errno.EIO, str(error), str(final)) from error
     if len(files) > 1:
         index = {
@@ -66,13 +68,14 @@ def stream_hf(
     if config.get("text_config"):
         config["text_config"] |= {"dtype": dtype, "torch_dtype": dtype}
     (partial / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
-    for shard in partial.glob("*.safetensors"):  # safetensors ignores the umask and writes for the owner only
+    # Safetensors ignores the umask and gives access only to the owner.
+    for shard in partial.glob("*.safetensors"):
         shutil.copymode(partial / "config.json", shard)
     atomic.commit_folder(final, overwrite=True)
 
 
 def copy_small_files(source: Path, target: Path, prefixes: tuple[str, ...] = ("",)) -> None:
-    """Copy a model's configuration, tokenizer and chat templates, or those whose paths have one of the prefixes."""
+    """Copy a model's config, tokenizer and chat template files, optionally filtered by path prefix."""
     for path in (*source.iterdir(), *source.glob("additional_chat_templates/*")):
         wanted = path.suffix in SMALL_FILE_SUFFIXES and not path.name.endswith(
             (".index.json", ADAPTER_CONFIG, *_EARLIER_TRAINING)

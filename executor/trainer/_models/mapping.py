@@ -1,7 +1,7 @@
-"""Names and layouts of one model's weights in Hugging Face's and in Megatron's terms, both ways.
+"""Conversion of weight names and layouts between Hugging Face and Megatron.
 
-Guarantees: going there and back is equal to the bit, for any tensor-parallel size; nothing is computed, only cut and
-joined. Megatron names here carry global layer numbers (its own start at 0 in each pipeline stage).
+Tensors are only split and concatenated, so a round trip is bit-exact at any TP size. Megatron names here use
+global layer numbers, whereas Megatron itself starts at 0 in each pipeline stage.
 """
 
 import re
@@ -35,10 +35,12 @@ _PLAIN = {
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """How one Megatron weight is made.
+    """A rule for building one Megatron weight from Hugging Face weights.
 
-    hf_names: what it is made from, in order. split: dimension that tensor-parallel ranks share out, None: each holds
-    it whole. layout: `qkv` interleaves by KV group, `gate_up` stacks both per rank.
+    Attributes:
+        hf_names: The source weights, in order.
+        split: The dimension sharded across TP ranks, or None if replicated.
+        layout: `qkv` interleaves the sources by KV group, and `gate_up` stacks them per rank.
     """
 
     hf_names: tuple[str, ...]
@@ -47,10 +49,10 @@ class Rule:
 
 
 def rule_of(name: str, shape: ModelShape) -> Rule:
-    """The rule of the Megatron weight `name`. Raises KeyError for a name that no supported model has."""
+    """Return the conversion rule for the Megatron weight `name`, or raise `KeyError` if it is unknown."""
     if name in _ENDS:
         hf_name, split = _ENDS[name]
-        # A tied model has one weight; a last pipeline stage holds a copy of it as its output layer.
+        # With tied embeddings, the last pipeline stage uses a copy of the embedding as its output layer.
         return Rule((_ENDS[EMBEDDING][0] if shape.tied_embeddings and name == OUTPUT else hf_name,), split)
     match = _LAYER.fullmatch(name)
     if match is None:
@@ -60,7 +62,7 @@ def rule_of(name: str, shape: ModelShape) -> Rule:
         hf_name, split = _PLAIN[rest]
         return Rule((f"{layer}.{hf_name}",), split)
     if rest.startswith("self_attention.linear_qkv."):
-        kind = rest.removeprefix("self_attention.linear_qkv.")  # weight or bias
+        kind = rest.removeprefix("self_attention.linear_qkv.")  # "weight" or "bias".
         return Rule(tuple(f"{layer}.self_attn.{x}_proj.{kind}" for x in "qkv"), 0, "qkv")
     expert = _EXPERT.fullmatch(rest)
     ffn, part = (
@@ -76,7 +78,7 @@ def rule_of(name: str, shape: ModelShape) -> Rule:
 def to_megatron(
     rule: Rule, weights: Sequence[Tensor], shape: ModelShape, tp_rank: int = 0, tp_size: int = 1
 ) -> Tensor:
-    """This rank's part of a Megatron weight, out of the Hugging Face weights `rule.hf_names`."""
+    """Build this TP rank's shard of a Megatron weight from the Hugging Face weights in `rule.hf_names`."""
     if rule.layout == "gate_up":
         return torch.cat([weight.chunk(tp_size)[tp_rank] for weight in weights])
     if rule.layout == "qkv":
@@ -87,7 +89,7 @@ def to_megatron(
 
 
 def to_hf(rule: Rule, parts: Sequence[Tensor], shape: ModelShape) -> dict[str, Tensor]:
-    """The Hugging Face weights, out of all ranks' parts of a Megatron weight, in order of rank."""
+    """Rebuild Hugging Face weights from all TP shards of a Megatron weight, given in rank order."""
     if rule.layout == "gate_up":
         halves = [part.chunk(2) for part in parts]
         tensors = [torch.cat([half[i] for half in halves]) for i in (0, 1)]

@@ -1,7 +1,8 @@
-"""Reads a model's architecture from a Hugging Face folder and rejects what cannot be trained exactly. Loads no torch.
+"""Reading and validation of a Hugging Face model's architecture. Does not import torch.
 
-RoPE scaling (Llama 3 and YaRN) is computed here and applied to Megatron's plain rotary embedding, because Megatron
-fixes most Llama 3 parameters and its YaRN interface differs between releases.
+Models that cannot be trained exactly are rejected. RoPE scaling (Llama 3 and YaRN) is computed here and
+applied to Megatron's plain rotary embedding, because Megatron hard-codes most Llama 3 parameters and its YaRN
+interface differs between releases.
 """
 
 import json
@@ -33,8 +34,11 @@ _KEYS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class RopeScaling:
-    """Frequencies that make fewer than `slow_turns` rotations over the original context are divided by `factor`,
-    those that make more than `fast_turns` are kept, and those in between are blended."""
+    """The parameters of Llama 3 or YaRN RoPE scaling.
+
+    Frequencies with fewer than `slow_turns` rotations over the original context are divided by `factor`.
+    Those with more than `fast_turns` are unchanged, and the rest are interpolated.
+    """
 
     kind: Literal["llama3", "yarn"]
     factor: float
@@ -44,14 +48,14 @@ class RopeScaling:
 
     @property
     def score_factor(self) -> float:
-        """Multiplies attention scores. YaRN scales both queries and keys, hence the square."""
+        """The multiplier for attention scores, squared because YaRN scales both queries and keys."""
         return (1 + 0.1 * math.log(self.factor)) ** 2 if self.kind == "yarn" else 1.0
 
     def frequency_factors(self, theta: float, head_dim: int) -> NDArray[np.float64]:
-        """What each of a head's `head_dim / 2` plain frequencies is multiplied by."""
+        """Return the multiplier for each of the `head_dim / 2` unscaled RoPE frequencies."""
         pairs = np.arange(head_dim // 2)
         most_turns, decay = self.original_length_tokens / math.tau, 2 * math.log(theta) / head_dim
-        if self.kind == "llama3":  # blends linearly in rotations, YaRN in the index of the pair
+        if self.kind == "llama3":  # Llama 3 interpolates linearly in rotations, YaRN in the pair index.
             turns = most_turns * np.exp(-decay * pairs)
             return np.interp(turns, [self.slow_turns, self.fast_turns], [1 / self.factor, 1.0])
         first = max(math.floor(math.log(most_turns / self.fast_turns) / decay), 0)
@@ -60,7 +64,10 @@ class RopeScaling:
 
 
 def read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
-    """The base and the scaling, in the layout of transformers 4 or 5. Raises UserError for any other scaling."""
+    """Read the RoPE base and scaling from a config in the format of transformers 4 or 5.
+
+    Raises `UserError` for unsupported scaling.
+    """
     rope = config.section("rope_scaling" if config.fields.get("rope_scaling") else "rope_parameters")
     kind = str(rope.fields.get("rope_type", rope.fields.get("type", "default")))
     if kind not in _KEYS:
@@ -87,12 +94,12 @@ def read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
 
 
 SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
-"""Of the files that go with the weights: configuration, tokenizer, chat template."""
+"""The suffixes of a model's config, tokenizer and chat template files."""
 TOKENIZER_PREFIXES: Final = (
     *("tokenizer", "special_tokens_map", "added_tokens", "vocab", "merges"),
     *("chat_template", "additional_chat_templates"),
 )
-"""The beginnings of the names of a tokenizer's files and its chat templates."""
+"""The filename prefixes of tokenizer files and chat templates."""
 _SINGLE, _INDEX = "model.safetensors", "model.safetensors.index.json"
 _EMBEDDING, _OUTPUT = "model.embed_tokens.weight", "lm_head.weight"
 _FLOATS: Final = ("F64", "F32", "F16", "BF16")
@@ -100,9 +107,13 @@ _FLOATS: Final = ("F64", "F32", "F16", "BF16")
 
 @dataclass(frozen=True, slots=True)
 class ModelShape:
-    """Sizes of a decoder. `num_experts` 0: dense, with `ffn_size` its width; else that of one expert.
+    """The architecture sizes of a decoder model.
 
-    layered: the priced model, where only the FSDP backend can train it; the fields that Megatron reads are then void.
+    Attributes:
+        ffn_size: The MLP width, per expert in an MoE model.
+        num_experts: 0 for a dense model.
+        layered: The cost model's description, set if only the FSDP backend can train the model. The
+            Megatron-specific fields are then placeholders.
     """
 
     num_layers: int
@@ -126,7 +137,7 @@ class ModelShape:
 
     @property
     def priced(self) -> Model:
-        """The same shape as the cost model has it."""
+        """This architecture as a `Model` for the cost model."""
         return self.layered or Model(
             name="the model",
             num_layers=self.num_layers,
@@ -146,11 +157,14 @@ class ModelShape:
 
     @property
     def num_params(self) -> int:
-        """All weights; a tied embedding counts once."""
+        """The total parameter count, with tied embeddings counted once."""
         return self.priced.num_params
 
     def weight_shapes(self) -> Iterator[tuple[str, tuple[int, ...]]]:
-        """The Hugging Face name and shape of every weight. `executor.testing.tiny_model` draws them in this order."""
+        """Yield the Hugging Face name and shape of every weight.
+
+        `executor.testing.tiny_model` initializes weights in this order.
+        """
         hidden, q_rows, kv_rows = (
             self.hidden_size,
             self.num_heads * self.head_dim,
@@ -181,9 +195,13 @@ class ModelShape:
 
 
 def read_shape(folder: str | Path, *, fsdp: bool = False) -> ModelShape:
-    """The shape of the model in `folder`. Raises UserError where it is absent, of another kind, or inconsistent.
+    """Read and validate the architecture of the model in `folder`.
 
-    fsdp: accept any family, and leave it to transformers to compare the weights with config.json.
+    Args:
+        fsdp: Accept any model family, and let transformers check the weights against config.json.
+
+    Raises:
+        UserError: If the model is missing, unsupported or inconsistent.
     """
     path = Path(folder)
     if not path.is_dir():
@@ -201,7 +219,7 @@ def read_shape(folder: str | Path, *, fsdp: bool = False) -> ModelShape:
 
 
 def refuse_adapter(folder: str | Path) -> None:
-    """Raise UserError if an adapter lies beside the weights, since some loaders would apply it and others not."""
+    """Raise `UserError` if the model folder contains a PEFT adapter, since only some loaders would apply it."""
     if (Path(folder) / ADAPTER_CONFIG).exists():
         raise UserError(
             f"model {folder}: has a peft adapter",
@@ -213,7 +231,7 @@ def refuse_adapter(folder: str | Path) -> None:
 
 
 def float32_weights(folder: str | Path) -> set[str]:
-    """Return the names of the weights that a model keeps in float32 beside narrower ones."""
+    """Return the names of the float32 weights in a model that also has 16-bit weights."""
     headers = checked_headers(Path(folder)).values()
     dtypes = {name: dtype for header in headers for name, (dtype, _) in header.items()}
     is_mixed = not {"F16", "BF16"}.isdisjoint(dtypes.values())
@@ -221,7 +239,7 @@ def float32_weights(folder: str | Path) -> set[str]:
 
 
 def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> ModelShape:
-    """The shape that a config.json describes. Raises UserError, which names the folder `path`."""
+    """Build a `ModelShape` from a parsed config.json, or raise a `UserError` that mentions the folder `path`."""
     reader = ModelConfig(config, path / "config.json")
     if fsdp:
         return layered_shape(*read_any_model(reader))
@@ -239,13 +257,20 @@ def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> Mod
 
 
 def layered_shape(model: Model, max_length_tokens: int) -> ModelShape:
-    """Return the shape of a model that transformers builds, so that only its priced sizes matter."""
+    """Return the `ModelShape` of a model that transformers builds for the FSDP backend.
+
+    Only the cost model's sizes matter, so the Megatron-specific fields get placeholders.
+    """
     void = {"normalize_expert_weights": False, "rope_theta": 0.0, "norm_epsilon": 0.0}
     return shape_with(model, max_length_tokens=max_length_tokens, layered=model, **void)
 
 
 def shape_with(model: Model, **unpriced: Any) -> ModelShape:
-    """Return a priced model as the trainer's shape. unpriced: the fields that no cost depends on."""
+    """Convert the cost model's `Model` to the trainer's `ModelShape`.
+
+    Args:
+        unpriced: The remaining `ModelShape` fields, which do not affect cost.
+    """
     return ModelShape(
         num_layers=model.num_layers,
         hidden_size=model.hidden,
@@ -264,7 +289,7 @@ def shape_with(model: Model, **unpriced: Any) -> ModelShape:
 
 
 def weight_files(folder: str | Path) -> dict[str, Path]:
-    """Name of every weight in `folder`, with the file that holds it. Raises UserError where there are none."""
+    """Map each weight name in `folder` to its safetensors file. Raises `UserError` if there are no such files."""
     path = Path(folder)
     if (path / _INDEX).exists():
         return {name: path / file for name, file in _weight_map(path / _INDEX).items()}
@@ -274,7 +299,7 @@ def weight_files(folder: str | Path) -> dict[str, Path]:
 
 
 def shard_names(folder: Path) -> list[str]:
-    """The files that should hold the weights, whether or not they exist."""
+    """Return the names of the model's expected weight files, whether or not they exist."""
     return sorted(set(_weight_map(folder / _INDEX).values())) if (folder / _INDEX).exists() else [_SINGLE]
 
 
@@ -286,7 +311,7 @@ def _weight_map(index: Path) -> dict[str, str]:
 
 
 def checked_headers(path: Path) -> dict[Path, dict[str, tuple[str, tuple[int, ...]]]]:
-    """Return the header of each weight file. Raises UserError unless all are whole and unquantised."""
+    """Return each weight file's header. Raises `UserError` if any file is incomplete or quantized."""
     files = weight_files(path)
     headers = {file: read_header(file) for file in sorted(set(files.values()))}
     for name, file in files.items():
@@ -298,20 +323,21 @@ def checked_headers(path: Path) -> dict[Path, dict[str, tuple[str, tuple[int, ..
 
 
 def _check_weights(path: Path, shape: ModelShape) -> None:
-    """Every shard is there and whole, and holds only unquantised weights that the trainer would load."""
+    """Check that every shard is complete and contains only unquantized weights that match `shape`."""
     files = weight_files(path)
     if _EMBEDDING not in files:
         raise UserError(f"model {path}: its weights lack {_EMBEDDING}; use a complete model")
     headers = checked_headers(path)
     wanted = dict(shape.weight_shapes())
-    wanted[_OUTPUT] = wanted[_EMBEDDING]  # some tied models store the copy
+    wanted[_OUTPUT] = wanted[_EMBEDDING]  # Some models with tied embeddings store this copy.
     fix = "use config and weights of one model"
     if (rows := headers[files[_EMBEDDING]][_EMBEDDING][1][0]) != shape.vocab_size:
         raise UserError(
             f"model {path}: config.json says vocab_size {shape.vocab_size}, its embedding has {rows} rows; {fix}"
         )
     for name, file in files.items():
-        if name.endswith("rotary_emb.inv_freq"):  # old Llama files store it; every loader recomputes it
+        # Old Llama files store this, but every loader recomputes it.
+        if name.endswith("rotary_emb.inv_freq"):
             continue
         if name not in wanted:
             raise UserError(
@@ -324,7 +350,7 @@ def _check_weights(path: Path, shape: ModelShape) -> None:
 
 
 def check_vocabulary(path: Path, shape: ModelShape) -> None:
-    """The tokenizer's ids must fit the vocabulary of config.json."""
+    """Raise `UserError` if the tokenizer has ids outside the vocabulary size in config.json."""
     tokenizer = path / "tokenizer.json"
     if not tokenizer.exists():
         return

@@ -1,7 +1,8 @@
-"""Attention's output and its queries' gradient in Triton, for one tile of rows in each program.
+"""A Triton kernel for the attention output and the query gradient, with one tile of rows per program.
 
-A row is one query head of one token. The rows of a token that share a key head are neighbours in a tile. A run's
-keys are numbered from the start of its prompt, and read where they lie. Exponents and log-sums have base 2.
+A row is one query head of one token. A token's rows that share a KV head are adjacent. Each packed segment
+(`Run`) numbers its keys from the start of its shared prompt and reads them in place. Exponents and
+log-sum-exps use base 2.
 """
 
 import triton
@@ -28,9 +29,13 @@ def query_tiles_kernel(
     tile_keys: tl.constexpr,
     backward: tl.constexpr,
 ) -> None:
-    """Write `outputs` and `log_sums`, or else `d_queries` and `deltas`, each row's output times its gradient.
+    """Compute the attention output, or the query gradient if `backward`, for one tile of query rows.
 
-    work: for each tile its first row, and then the fields of its `Run`. Offsets have the dtype of this table.
+    Forward writes `outputs` and `log_sums`. Backward writes `d_queries` and `deltas`, the dot product of each
+    row's output and its gradient.
+
+    Args:
+        work: Each tile's first row, followed by the fields of its `Run`. Offsets use this table's dtype.
     """
     head = tl.program_id(0) % kv_heads
     item = work + tl.program_id(0) // kv_heads * 5
@@ -48,10 +53,10 @@ def query_tiles_kernel(
         total = tl.sum(upstream.to(tl.float32) * tl.load(outputs + at, live[:, None], 0.0).to(tl.float32), 1)
         tl.store(deltas + by_head, total, live)
     else:
-        upstream = query  # unused
+        upstream = query  # Unused in the forward pass.
         top = tl.full([tile_rows], float("-inf"), tl.float32)
         total = tl.zeros([tile_rows], tl.float32)
-    # All rows see the keys before `unmasked`, and none sees those from `seen` on.
+    # Every row attends to the keys before `unmasked`, and no row to the keys from `seen` onward.
     unmasked = (first_row // group - first + prompt + 1) // tile_keys * tile_keys
     seen = tl.minimum((first_row + tile_rows - 1) // group + 1, end) - first + prompt
     position = token - first + prompt

@@ -1,4 +1,4 @@
-"""Divides a micro-batch's attention between cuDNN and the programs of the Triton kernels."""
+"""Scheduling of a micro-batch's attention work across cuDNN and the Triton kernels."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -12,7 +12,7 @@ from executor.trainer._runs import Run
 
 
 class Tile(NamedTuple):
-    """The sizes of a program's tile, and Triton's settings for it."""
+    """The tile size and launch settings of a Triton kernel."""
 
     rows: int
     keys: int
@@ -20,18 +20,27 @@ class Tile(NamedTuple):
     stages: int
 
 
-# The fastest of three or four on an H200, for heads of 128.
+# The fastest of three or four settings tried on an H200, with a head size of 128.
 OUTPUT_TILE: Final = Tile(128, 32, 4, 3)
 QUERY_TILE: Final = Tile(OUTPUT_TILE.rows, 64, 8, 3)
 KEY_TILE: Final = Tile(64, 128, 8, 3)
 
 
 class Schedule:
-    """All layers share it. shape: of the queries. long_tokens: the fewest keys with which a run goes to cuDNN.
+    """An assignment of a micro-batch's packed segments (`Run`) to cuDNN or Triton, shared by all layers.
 
-    long, short: the runs of cuDNN and of Triton.
-    Each short run writes its part of its prompt's key gradient into spare rows after the last token.
-    parts: by a prompt's first token and length, its first spare row and its number of parts. key_rows: all rows.
+    Each Triton segment writes its part of its shared prompt's key gradient to scratch rows after the last
+    token.
+
+    Args:
+        shape: The query tensor's shape.
+        long_tokens: The minimum number of keys for using cuDNN.
+
+    Attributes:
+        long: The cuDNN segments.
+        short: The Triton segments.
+        parts: Maps a prompt's (first token, length) to its (first scratch row, number of parts).
+        key_rows: The number of rows, including scratch rows.
     """
 
     def __init__(self, runs: Sequence[Run], shape: Sequence[int], kv_heads: int, long_tokens: int) -> None:
@@ -40,12 +49,13 @@ class Schedule:
         self.long: list[Run] = []
         self.short: list[Run] = []
         for run in runs:
-            # cuDNN computes the prompt again, which costs a quarter of its time if that is half of the keys.
+            # cuDNN recomputes the prompt, which costs a quarter of its time if the prompt is half of the
+            # keys.
             is_long = run.num_keys >= max(long_tokens, 2 * run.prompt_tokens)
             (self.long if is_long else self.short).append(run)
         self.parts: dict[tuple[int, int], tuple[int, int]] = {}
         self.key_rows = count
-        for run in self.short:  # The runs of one prompt are neighbours.
+        for run in self.short:  # Runs that share a prompt are adjacent.
             if run.prompt_tokens:
                 prompt = (run.prompt_first, run.prompt_tokens)
                 first, number = self.parts.get(prompt, (self.key_rows, 0))
@@ -56,7 +66,7 @@ class Schedule:
 
     @cached_property
     def query_work(self) -> Tensor:
-        """The table of `query_tiles_kernel`. The heaviest tiles come first, so that all end together."""
+        """The tile table for `query_tiles_kernel`, heaviest first so that all programs finish together."""
         group = self._group
         tiles = [
             (row, *run)
@@ -69,7 +79,7 @@ class Schedule:
 
     @cached_property
     def key_work(self) -> Tensor:
-        """The table of `key_tiles_kernel`, in the same order."""
+        """The tile table for `key_tiles_kernel`, heaviest first."""
         tiles, spare = [], self._count
         for run in self.short:
             for key in range(run.first, run.end, KEY_TILE.keys):

@@ -1,8 +1,8 @@
-"""The norm and rotation of query and key heads in Triton."""
+"""A Triton kernel that applies RMSNorm and RoPE to query and key heads."""
 
-# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
+# Without Triton installed, pyright does not understand `kernel[grid]`.
 # pyright: reportIndexIssue=false
-# Nor can it tell that two branches on one compile-time constant go together.
+# Pyright also cannot correlate two branches on the same compile-time constant.
 # pyright: reportPossiblyUnboundVariable=false, reportOperatorIssue=false
 
 from typing import Any, Final
@@ -20,7 +20,10 @@ _ROWS: Final = 16
 def split_heads(
     qkv: Tensor, cos: Tensor, sin: Tensor, *, query_norm: Tensor | None, key_norm: Tensor | None, eps: float
 ) -> Any:
-    """As `executor.trainer._common.kernels.split_heads`."""
+    """Split a fused QKV tensor, applying RoPE and optional RMSNorm to the queries and keys.
+
+    This is the Triton version of `executor.trainer._common.kernels.split_heads`.
+    """
     return _SplitHeads.apply(qkv.contiguous(), cos, sin, query_norm, key_norm, eps)
 
 
@@ -41,7 +44,7 @@ class _SplitHeads(torch.autograd.Function):
         _launch(qkv, query, None, query_norm, cos, sin, eps, first=0)
         _launch(qkv, key, None, key_norm, cos, sin, eps, first=group)
         wide(value).copy_(wide(qkv[:, :, -1]))
-        has_norm = query_norm is not None or key_norm is not None  # Only a norm's gradient needs its input.
+        has_norm = query_norm is not None or key_norm is not None  # Only the norm's backward needs `qkv`.
         ctx.save_for_backward(qkv if has_norm else None, cos, sin, query_norm, key_norm)
         ctx.eps, ctx.shape = eps, qkv.shape
         return query, key, value
@@ -67,11 +70,15 @@ def _launch(
     eps: float,
     first: int,
 ) -> Tensor | None:
-    """Write `heads`, or write their part of `d_qkv` and return the weight's gradient. first: see the kernel."""
+    """Launch the norm and RoPE kernel on the query or key heads, which start at `first` in each KV group.
+
+    Forward writes `heads`. Backward fills their part of `d_qkv` and returns the norm weight's gradient.
+    """
     backward, has_norm = d_qkv is not None, weight is not None
     count, kv_heads, per_group, size = (qkv if d_qkv is None else d_qkv).shape
     taken = heads.shape[1] // kv_heads
-    steps = 2 * taken if backward else 1  # Fewer programs leave fewer parts of the weight's gradient to add.
+    # With fewer programs, there are fewer partial weight gradients to sum.
+    steps = 2 * taken if backward else 1
     programs = triton.cdiv(count * kv_heads * taken, _ROWS * steps)
     d_weights = heads.new_empty(programs, size, dtype=torch.float32) if backward and has_norm else None
     tensors = (qkv, heads, d_qkv, weight, d_weights, cos, sin)
@@ -101,9 +108,10 @@ def _heads_kernel(
     has_norm: tl.constexpr,
     backward: tl.constexpr,
 ) -> None:
-    """Take heads `first` to `first + taken` of each group in `qkv`. `heads` holds only these, or their gradients.
+    """Run RMSNorm and RoPE, forward or backward, on heads `first` to `first + taken` of each KV group.
 
-    A row is one head of one token, and `a` and `b` are its two halves.
+    `heads` contains only these heads, or their gradients. A row is one head of one token, with halves `a` and
+    `b`.
     """
     half = tl.arange(0, size // 2)[None, :]
     if has_norm:

@@ -1,6 +1,6 @@
 """SwiGLU in Triton."""
 
-# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
+# Without Triton installed, pyright does not understand `kernel[grid]`.
 # pyright: reportIndexIssue=false
 
 from typing import Any, Final
@@ -15,7 +15,7 @@ _COLUMNS: Final = 512
 
 
 def swiglu(gate_up: Tensor) -> Any:
-    """Return silu(gate) * up of rows that hold both halves."""
+    """Return `silu(gate) * up`, given rows that concatenate `gate` and `up`."""
     return _SwiGlu.apply(gate_up.contiguous())
 
 
@@ -52,7 +52,7 @@ def _swiglu_kernel(
     tile_columns: tl.constexpr,
     backward: tl.constexpr,
 ) -> None:
-    """In the backward pass, `output` holds the output's gradient."""
+    """Compute SwiGLU or, if `backward`, its input gradient, reading the upstream gradient from `output`."""
     rows = (tl.program_id(0) * tile_rows + tl.arange(0, tile_rows)).to(tl.int64)[:, None]
     columns = (tl.program_id(1) * tile_columns + tl.arange(0, tile_columns))[None, :]
     live = (rows < count) & (columns < width)

@@ -1,4 +1,4 @@
-"""Tries each custom kernel against plain torch at a model's sizes, which also compiles it."""
+"""Self-tests that compile each custom kernel and compare it with plain PyTorch at the model's sizes."""
 
 import textwrap
 from collections.abc import Callable, Sequence
@@ -20,16 +20,16 @@ from executor.trainer._runs import Run
 from executor.trainer.spec import TrainerConfig
 
 MAX_ERROR: Final = 0.02
-"""Of each result and gradient in bfloat16: its distance from that in float32, over the latter's length."""
+"""The largest allowed relative L2 error of a bfloat16 output or gradient against float32."""
 _TOKENS: Final = 37
 _RUNS: Final = (Run(0, 70), Run(70, 71, 0, 70), Run(71, 221, 0, 70), Run(221, 490, 0, 70), Run(490, 527))
 _LONG_TOKENS: Final = 256
-"""This gives one of `_RUNS` to cuDNN."""
+"""A threshold that sends one of `_RUNS` to cuDNN."""
 _REASON_CHARACTERS: Final = 200
 
 
 class Trial(NamedTuple):
-    """`custom` calls `kernel`, and must return what `plain` does for inputs of these sizes."""
+    """A kernel self-test: `custom`, which calls `kernel`, must match `plain` on inputs of shapes `sizes`."""
 
     kernel: Callable[..., Any]
     custom: Callable[..., Any]
@@ -38,7 +38,10 @@ class Trial(NamedTuple):
 
 
 def choose_kernels(shape: ModelShape, config: TrainerConfig, control: Any) -> tuple[Kernels, tuple[str, ...]]:
-    """Return the kernels that pass their trial on all ranks, which call this together, and notes on the rest."""
+    """Return the custom kernels that pass their self-test on every rank, and warnings about the rest.
+
+    All ranks must call this together.
+    """
     names = wanted_kernels(shape, config)
     if not names:
         return PLAIN, ()
@@ -47,7 +50,7 @@ def choose_kernels(shape: ModelShape, config: TrainerConfig, control: Any) -> tu
         try:
             trial = TRIALS[name](shape, config)
             error = error_of(trial)
-        except Exception as raised:  # Triton's errors have no common base, and it may be missing.
+        except Exception as raised:  # Triton may be missing, and its errors share no base class.
             failures[name] = _reason(raised)
             continue
         if error <= MAX_ERROR:
@@ -65,10 +68,11 @@ def choose_kernels(shape: ModelShape, config: TrainerConfig, control: Any) -> tu
 
 
 def wanted_kernels(shape: ModelShape, config: TrainerConfig) -> list[str]:
-    """Return the names of the kernels that this trainer has a use for."""
+    """Return the names of the custom kernels that apply to this model, config and GPU."""
     if not (config.custom_kernels and torch.cuda.is_available() and config.dtype == "bfloat16"):
         return []
-    # Before Hopper, FlashAttention-2 is the GPU's own best kernel. Experts scale their SwiGLU by the router's weight.
+    # Before Hopper, FlashAttention-2 is already the best kernel. MoE experts scale their SwiGLU by the router
+    # weight.
     has_use = {
         "attention": config.attention == "flash" and torch.cuda.get_device_capability()[0] >= 9,
         "swiglu": not shape.num_experts,
@@ -77,7 +81,7 @@ def wanted_kernels(shape: ModelShape, config: TrainerConfig) -> list[str]:
 
 
 def error_of(trial: Trial, dtype: torch.dtype = torch.bfloat16) -> float:
-    """Return the largest relative error of a result or a gradient; NaN if any is not a number."""
+    """Return the largest relative error of a kernel's outputs and gradients, or NaN if any is NaN."""
     inputs = [drawn(size, seed).to(dtype) for seed, size in enumerate(trial.sizes)]
     found = _results(trial.custom, inputs)
     with torch.compiler.set_stance("force_eager"):
@@ -87,14 +91,14 @@ def error_of(trial: Trial, dtype: torch.dtype = torch.bfloat16) -> float:
 
 
 def drawn(size: Sequence[int], seed: int) -> Tensor:
-    """Return normal values on this rank's device, and leave the trainer's random state alone."""
+    """Return a standard normal tensor on this rank's device, without affecting the global RNG."""
     values = torch.randn(*size, generator=torch.Generator().manual_seed(seed), device="cpu")
     return values.cuda() if torch.cuda.is_available() else values
 
 
 @torch.enable_grad()
 def _results(function: Callable[..., Any], inputs: list[Tensor]) -> list[Tensor]:
-    """Return the function's outputs, and then its inputs' gradients if it has any."""
+    """Return the function's outputs, followed by the input gradients if it is differentiable."""
     leaves = [each.detach().requires_grad_() for each in inputs]
     found = function(*leaves)
     outputs = [found] if isinstance(found, Tensor) else list(found)
@@ -105,7 +109,7 @@ def _results(function: Callable[..., Any], inputs: list[Tensor]) -> list[Tensor]
 
 
 def _reason(error: Exception) -> str:
-    last_line = str(error).strip().rpartition("\n")[2]  # Triton first quotes the kernel's source.
+    last_line = str(error).strip().rpartition("\n")[2]  # Triton's message starts with the kernel source.
     return textwrap.shorten(f"{type(error).__name__}: {last_line}", _REASON_CHARACTERS)
 
 
@@ -134,7 +138,10 @@ def _attention(shape: ModelShape, config: TrainerConfig) -> Trial:
 
 
 def _weight_gradients(shape: ModelShape, config: TrainerConfig, tokens: int = _TOKENS) -> Trial:
-    """The product is reached through Megatron's layer, whose call of it may change with a release."""
+    """Build the self-test for fused weight gradient accumulation.
+
+    It runs through Megatron's linear layer, whose call to the kernel may change between releases.
+    """
     weight_gradients.install()
     hidden, width = shape.hidden_size, shape.num_heads * shape.head_dim // config.train_tp_size
 
@@ -193,4 +200,4 @@ TRIALS: Final[dict[str, Callable[..., Trial]]] = {
     "split_heads": _split_heads,
     "add_norm": _add_norm,
 }
-"""By the field of `Kernels`."""
+"""The self-test builders, keyed by field name in `Kernels`."""

@@ -1,4 +1,4 @@
-"""Adds a linear layer's weight gradient to its float32 buffer in the product that computes it, by cuBLAS."""
+"""A single cuBLAS matmul that computes a linear layer's weight gradient and accumulates it in float32."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -9,11 +9,11 @@ from torch import Tensor
 
 
 def add_product(inputs: Tensor, upstream: Tensor, total: Tensor) -> None:
-    """Add `upstream` transposed times `inputs` to `total`, without rounding the product to their dtype."""
+    """Add `upstream.T @ inputs` to `total` in place, without rounding the product to the input dtype."""
     torch.addmm(total, upstream.t(), inputs, out_dtype=total.dtype, out=total)
 
 
 def install() -> None:
-    """Put `add_product` in the place of Apex's kernel, which layers with `gradient_accumulation_fusion` call."""
+    """Patch Megatron to use `add_product` instead of Apex's kernel for `gradient_accumulation_fusion`."""
     namespace: Any = layers
     namespace.fused_weight_gradient_mlp_cuda = SimpleNamespace(wgrad_gemm_accum_fp32=add_product)

@@ -1,9 +1,9 @@
-"""A view that speeds up strided copies."""
+"""A tensor view that speeds up strided copies."""
 
 import torch
 from torch import Tensor
 
 
 def wide(tensor: Tensor) -> Tensor:
-    """Return the same bytes as elements of 64 bits, since torch copies a strided tensor one element at a time."""
+    """View a tensor as int64 to speed up strided copies, which PyTorch performs one element at a time."""
     return tensor.view(torch.int64)
