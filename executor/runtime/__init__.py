@@ -1,1 +1,1 @@
-"""A run in progress: the driver loop, one attempt, and the supervisor that restarts attempts."""
+"""The runtime of a training job: the driver loop, run attempts, and the supervisor that restarts them."""

@@ -1,9 +1,9 @@
-"""Compares an attempt with the one before it, so that no figure changes its meaning in silence.
+"""Detection of changed inputs when a run resumes, so that no metric silently changes its meaning.
 
-`executor.runtime.store.run_folder` refuses most changed keys. Here another start model or other prompts are refused,
-and the permitted changes that affect rewards, loss or learning rate get a warning, which the run keeps. An
-evaluation with other tasks or settings starts a new curve. `run.json` has the last attempt's `inputs`, and what
-defines its `curves`.
+`executor.runtime.store.run_folder` rejects most changed config keys. This module rejects a different initial
+model or prompts, and stores a warning for permitted changes that affect rewards, loss or learning rate. An
+evaluation with different tasks or settings starts a new curve. `run.json` stores the last attempt's `inputs`
+and the definitions of its `curves`.
 """
 
 import json
@@ -47,10 +47,10 @@ _EPISODE_KEYS: Final = (
     *(_ENVIRONMENT + key for key in ("reward_on_error", "reward_timeout_s", "timeout_s", "max_body_bytes")),
     *(_ENVIRONMENT + key for key in ("interpreter_path", "anthropic_variables")),
 )
-"""These may change, and alter what an episode earns or whether it counts."""
+"""Config keys that may change on resume, but affect an episode's reward or whether it counts."""
 _TRAINING_KEYS: Final = (*_EPISODE_KEYS, "trainer.lora.dropout", "executor.engines.extra_args")
 _TASK_KEYS: Final = (f"{_EVALUATION}data_path", f"{_EVALUATION}max_tasks")
-"""These count only where the tasks themselves were not recorded."""
+"""Config keys that are compared only if the evaluation tasks themselves were not recorded."""
 _EVALUATION_KEYS: Final = (
     *_EPISODE_KEYS,
     *(
@@ -67,7 +67,7 @@ _Values = Mapping[str, Any]
 
 
 class _Inputs(NamedTuple):
-    """Values of keys and digests, by the name that messages use. Earlier releases recorded only some of them."""
+    """An attempt's config values and digests, by display name. Earlier releases recorded only some."""
 
     model: _Values
     training: _Values
@@ -75,7 +75,13 @@ class _Inputs(NamedTuple):
 
 
 def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
-    """Return the lines to print, and store this attempt's inputs. Raises UserError. Call it after `folder.resume`."""
+    """Compare this attempt's inputs with the previous one's, store them, and return warnings to print.
+
+    Call this after `folder.resume`.
+
+    Raises:
+        UserError: If the initial model has changed, or the prompts have changed without `allow_changed_data`.
+    """
     known, entry = _read(folder.root), _entry(plan)
     before = _inputs_before(known, entry, folder.checkpoint)
     earlier = known.get("rewards") or {}
@@ -92,7 +98,8 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
         if labels := _changed_rewards(plan, known):
             warnings.append(f"the reward {labels} changed after step {step}")
         for name in _changed(before.training, now.training):
-            if not (of_data and name == _DETAILS):  # A row holds its prompt and answer too.
+            # Already reported: a row also contains its prompt and answer.
+            if not (of_data and name == _DETAILS):
                 warnings.append(
                     f"{name} changed after step {step}{_values(name, before.training, now.training)}"
                 )
@@ -119,12 +126,12 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
 
 
 def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
-    """Return the plan with the held-out tasks of a run folder of version 1, if it is one."""
+    """Return the plan, with the legacy held-out task split if the run folder has format version 1."""
     return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
 
 
 def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
-    """Return the plan with the held-out tasks that a run's folder has had from its start."""
+    """Return the plan with the held-out tasks that the run in `root` originally used."""
     known = _read(root)
     if known.get(VERSION_KEY, 1) == 1:
         return with_tasks_of(plan, is_version_1=True)
@@ -132,7 +139,10 @@ def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
-    """Raise the UserErrors of `check_changes` before the run's folder is changed or a job queued."""
+    """Raise UserError if the initial model or the prompts changed in a way that forbids resuming.
+
+    Unlike `check_changes`, this runs before the run folder is modified or a job is queued.
+    """
     if not version_reached(root / CHECKPOINTS):
         return
     if stored := _read(root).get("inputs"):
@@ -144,7 +154,7 @@ def check_resume(plan: RunPlan, root: Path) -> None:
 
 
 def changed_since_finished(plan: RunPlan, root: Path) -> str:
-    """Name an input in which this job differs from the finished run in `root`, or return ""."""
+    """Describe an input that differs between this job and the finished run in `root`, or return ""."""
     known = _read(root)
     if other := _other_job(plan, known):
         return other
@@ -162,7 +172,7 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
     return f"a change in {changed[0]}" if changed else ""
 
 
-# -- what an attempt has --------------------------------------------------------------------------------------
+# The current attempt's inputs
 
 
 def _entry(plan: RunPlan) -> EnvironmentEntry | None:
@@ -173,7 +183,7 @@ def _entry(plan: RunPlan) -> EnvironmentEntry | None:
 
 @contextmanager
 def _start_model(plan: RunPlan) -> Iterator[Path]:
-    """Yield the folder that an attempt would load, which may have the tokenizer of an adapter."""
+    """Yield the model folder that an attempt would load, which may have a LoRA adapter's tokenizer."""
     with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:
         yield start_folder(plan.model_path, plan.trainer.lora, Path(scratch) / "model")
 
@@ -201,7 +211,7 @@ def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inpu
 
 
 def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -> dict[str, Any]:
-    """Return all that two evaluations must share to be compared."""
+    """Return the settings and digests that must match for two evaluations to be comparable."""
     held_out = plan.splits.held_out
     assert held_out is not None
     environment, rewards = held_out.environment, rewards_of(held_out.environment)
@@ -219,7 +229,10 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
 
 
 def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, ...]) -> dict[str, Any]:
-    """An environment's keys are stored as they were written, so those that are left out get their defaults."""
+    """Return the values of dotted config keys, filling in defaults for omitted environment keys.
+
+    Environment keys are stored as written, without defaults.
+    """
     defaults = {_ENVIRONMENT + each.name: each.default for each in fields(entry.config)} if entry else {}
     found: dict[str, Any] = {}
     for key in keys:
@@ -232,7 +245,7 @@ def _settings(config: _Values, entry: EnvironmentEntry | None, keys: tuple[str, 
     return found
 
 
-# -- what the attempt before had ------------------------------------------------------------------------------
+# The previous attempt's inputs
 
 
 def _read(root: Path) -> _Values:
@@ -260,11 +273,11 @@ def _curves_before(known: _Values, entry: EnvironmentEntry | None, root: Path) -
     return [curve | {f"the reward {label}": each for label, each in (known.get("rewards") or {}).items()}]
 
 
-# -- the comparison -------------------------------------------------------------------------------------------
+# Comparison
 
 
 def _changed(before: _Values, now: _Values) -> list[str]:
-    """Only what both have recorded can be compared."""
+    """Return the names whose values differ, among those recorded in both mappings."""
     return [name for name, value in now.items() if differs(before.get(name, value), value)]
 
 
@@ -274,7 +287,7 @@ def _values(name: str, before: _Values, now: _Values) -> str:
 
 
 def _without_outputs(now: _Values, before: _Values) -> dict[str, Any]:
-    """A file that an environment names, but that did not exist at first, is one that it writes."""
+    """Clear the digests of environment files that did not exist at first, since those are outputs."""
     missing = {
         name: None for name, value in before.items() if value is None and name.startswith("the content")
     }
@@ -282,7 +295,11 @@ def _without_outputs(now: _Values, before: _Values) -> dict[str, Any]:
 
 
 def _changed_files(before: _Values, now: _Values, plan: RunPlan) -> list[str]:
-    """A file that was added or removed counts too, except in the hub's cache, which may hold only some of them."""
+    """Return the model files that were modified, added or removed.
+
+    Additions and removals are ignored for hub models, whose cache may be incomplete. The weights are compared
+    only if both digests are known.
+    """
     names = [name for name in {**before, **now} if before and before.get(name) != now.get(name)]
     return [
         name
@@ -311,7 +328,7 @@ def _check_model(before: _Values, now: _Values, plan: RunPlan, root: Path) -> No
 
 
 def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
-    """Return the fingerprint of the training tasks, and any other that an earlier release gave them."""
+    """Return the training tasks' fingerprint, and the one from earlier releases if that may differ."""
     unsorted = getattr(plan.environment, "tasks_in_key_order", None)
     return fingerprint(plan.environment.tasks), fingerprint(unsorted) if unsorted else None
 
@@ -322,7 +339,7 @@ def _changed_rewards(plan: RunPlan, known: _Values) -> str:
 
 
 def _other_job(plan: RunPlan, known: _Values) -> str:
-    """Name the first of a finished run's rewards, data, length and policies that this job does not share."""
+    """Describe the first difference from a finished run in rewards, data, steps or policies, or return ""."""
     resolved, recorded = plan.resolved, known.get("policies", {})
     if changed := _changed_rewards(plan, known):
         return f"another reward {changed}"
@@ -336,7 +353,7 @@ def _other_job(plan: RunPlan, known: _Values) -> str:
 
 
 def _schedule_changes(plan: RunPlan, before: _Values, step: int) -> list[str]:
-    """Describe what follows `total_steps`: the learning rate, and the `trainer_state` of reward functions."""
+    """Return warnings for changes tied to `total_steps`: the LR schedule and rewards' `trainer_state`."""
     trainer, total_steps, found = plan.trainer, plan.resolved.experiment.total_steps, list[str]()
     was, now = (
         trainer.decay_steps(before[_DECAY] or 0, before["total_steps"]),
@@ -365,7 +382,10 @@ def _evaluation_changes(curve: _Values, now: _Values) -> list[str]:
 
 
 def _choose_curve(now: _Values, curves: list[dict[str, Any]], folder: RunFolder) -> list[str]:
-    """Continue the newest curve that fits, or add one. Returns a warning unless it is that of the last evaluation."""
+    """Continue the newest evaluation curve with matching settings, or start a new one.
+
+    Return a warning if the settings differ from the last evaluation's.
+    """
     step = folder.progress.version
     rows = [row for row in read_curve(folder.root / EVAL_FILE) if row["version"] <= step]
     last = curves[curve_of(rows[-1])] if rows and curve_of(rows[-1]) < len(curves) else {}

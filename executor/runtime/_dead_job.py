@@ -1,4 +1,4 @@
-"""Explains a run whose driver is gone without having recorded why."""
+"""Diagnosis of a run whose driver died without recording a reason."""
 
 import contextlib
 import shutil
@@ -22,12 +22,12 @@ _BY_SLURM: Final = {
 
 
 def why_dead(state: RunState, job: Job | None, root: Path) -> str:
-    """Return one line with the host, the likely cause and the fix."""
+    """Explain in one line why a run's driver died, with the host, likely cause and fix."""
     return str(UserError(cause_of_death(state, job, root)))
 
 
 def cause_of_death(state: RunState, job: Job | None, root: Path) -> Text:
-    """Return the parts of `why_dead`."""
+    """Return the likely cause of the driver's death, as `UserError` message parts."""
     with contextlib.suppress(OSError):
         if shutil.disk_usage(root).free < _FULL_BYTES:
             return f"{root}: its file system is full; free space, then the same command resumes"
@@ -39,12 +39,12 @@ def cause_of_death(state: RunState, job: Job | None, root: Path) -> Text:
 
 
 def why_not_started(job_id: str, job: Job | None, log: Path, root: Path) -> str:
-    """Explain a job that ended before Libra wrote anything in it."""
+    """Explain why a Slurm job ended before Libra wrote anything."""
     return str(UserError(not_started(job_id, job, log, root)))
 
 
 def not_started(job_id: str, job: Job | None, log: Path, root: Path, *, names_log: bool = True) -> Text:
-    """Return the parts of `why_not_started`."""
+    """Return why a Slurm job ended before the run began, as `UserError` message parts."""
     where = f" on {job.batch_host}" if job and job.batch_host else ""
     if job and job.state in _BY_SLURM:
         return f"job {job_id} {_BY_SLURM[job.state]} before the run began{where}"

@@ -1,4 +1,4 @@
-"""Digests of what can change under an unchanged key: the model's files, the user's code, and data."""
+"""Digests of inputs that can change while the config does not: model files, user code and data."""
 
 import dataclasses
 import hashlib
@@ -19,7 +19,7 @@ from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIX
 from libra.system._usercode.sources import source_digests as code_of
 
 Digests = dict[str, str | None]
-"""By the name that messages give the thing. None for a file that does not exist."""
+"""Digests by display name, with None for a missing file."""
 
 _BLOCK_BYTES: Final = 2**20
 _MOST_BLOCKS: Final = 64
@@ -30,7 +30,7 @@ _SCRIPT: Final = re.compile(r"[\w./-]+\.(?:py|sh|[cm]?js|ts)\b")
 
 @runtime_checkable
 class _TaskFiles(Protocol):
-    """The files that a task starts from."""
+    """The initial files of a task."""
 
     texts: Mapping[str, str]
     folder: Path | None
@@ -52,7 +52,7 @@ def _digest(parts: Iterable[bytes]) -> str:
 
 
 def model_files(folder: Path) -> Digests:
-    """Identify a model's configuration, tokenizer and chat templates, as far as a checkpoint has copies of them."""
+    """Hash the model's config, tokenizer and chat template files that checkpoints also store."""
     found: Digests = {}
     for path in sorted((*folder.glob("*"), *folder.glob("additional_chat_templates/*"))):
         name = str(path.relative_to(folder))
@@ -70,12 +70,12 @@ def model_files(folder: Path) -> Digests:
 def _fields(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes()))
-    except (ValueError, TypeError):  # Whoever loads the model reports that.
+    except (ValueError, TypeError):  # The model loader reports this error.
         return {}
 
 
 def task_details(environment: Environment, tasks: Sequence[Task]) -> str:
-    """Identify what the tasks hold besides prompts and answers, such as other columns, tools and test cases."""
+    """Hash the tasks' data besides prompts and answers, such as extra columns, tools and test cases."""
     if isinstance(environment, Playback):
         return _digest(map(_as_json, {id(t.meta["chunk"]): t.meta["chunk"] for t in tasks}.values()))
     hidden = getattr(environment, "_programs", None) or getattr(environment, "_repairs", None)
@@ -96,12 +96,15 @@ def task_details(environment: Environment, tasks: Sequence[Task]) -> str:
 def _as_json(value: Any) -> bytes:
     try:
         return json.dumps(value, sort_keys=True, default=_plain).encode()
-    except (TypeError, ValueError, RecursionError):  # The user's objects may have cycles, or any keys.
+    except (TypeError, ValueError, RecursionError):  # User objects may have cycles or non-JSON keys.
         return type(value).__name__.encode()
 
 
 def _plain(value: Any) -> Any:
-    """An object of unknown type stands for its class, since its text may hold an address."""
+    """Convert a value to a JSON-serializable form for hashing.
+
+    Unknown types become their class name, because their text may contain a memory address.
+    """
     if isinstance(value, _TaskFiles):
         return [value.texts, value.folder and _content(value.folder)]
     if dataclasses.is_dataclass(value):
@@ -116,7 +119,10 @@ def _plain(value: Any) -> Any:
 
 
 def environment_files(environment: Environment, config: Any) -> Digests:
-    """Identify the files that an environment's config names. The data of a built-in one is known by its tasks."""
+    """Hash the files that an environment's config refers to.
+
+    A built-in environment's data file is skipped, because its tasks are hashed instead.
+    """
     is_built_in = _is_built_in(environment)
     return {
         f"the content of workload.environment.{name}": _content(Path(value))
@@ -127,7 +133,7 @@ def environment_files(environment: Environment, config: Any) -> Digests:
 
 
 def _content(path: Path) -> str | None:
-    """A folder is known by the first files directly in it, and a large file by evenly spaced blocks."""
+    """Hash a file or a folder's first top-level files, sampling large files at evenly spaced blocks."""
     try:
         files = sorted(filter(Path.is_file, path.glob("[!.]*"))) if path.is_dir() else [path]
         if not all(map(Path.is_file, files)):
@@ -147,7 +153,7 @@ def _blocks(path: Path) -> Iterator[bytes]:
 
 
 def environment_code(kind: str, config: Any) -> Digests:
-    """Identify the user's environment, or the agent and reward functions of a built-in one."""
+    """Hash the code of a custom environment, or of a built-in one's agent and reward functions."""
     if kind not in BUILT_IN:
         return code_of([kind])
     names = [getattr(config, name, "") for name in ("function", "reward_function")]
@@ -163,5 +169,5 @@ def environment_code(kind: str, config: Any) -> Digests:
 
 
 def _is_built_in(environment: Environment) -> bool:
-    # Its class has been looked up. `BUILT_IN.values()` would import all the others.
+    # The environment's class is already loaded. `BUILT_IN.values()` would import all the others.
     return type(environment) in BUILT_IN.data.values()

@@ -1,4 +1,4 @@
-"""Remembers the files that a run's policies and rewards open by themselves, so that a resume notices an edit."""
+"""Tracking of the files that policies and reward functions open, to detect edits on resume."""
 
 import json
 from collections.abc import Iterable
@@ -12,13 +12,13 @@ _KEY: Final = "files_read"
 
 
 def changed_files(root: Path) -> list[str]:
-    """Return the remembered files of the run in `root` whose content is another now."""
+    """Describe each tracked input file of the run in `root` whose content has changed."""
     known = json.loads((root / RUN_FILE).read_bytes()).get(_KEY) or {}
     return [f"the content of {path}" for path, digest in known.items() if digest_of(path) != digest]
 
 
 def remember_files(root: Path, paths: Iterable[str], *, afresh: bool) -> None:
-    """Store the digest of each file that has none yet. afresh: first forget those of earlier attempts."""
+    """Store a digest of each input file that has none, discarding earlier digests first if `afresh`."""
     stored = json.loads((root / RUN_FILE).read_bytes())
     known = {} if afresh else stored.get(_KEY) or {}
     inputs = [path for path in paths if not Path(path).is_relative_to(root.absolute())]

@@ -1,4 +1,4 @@
-"""Moves a run to the leanest memory plan after its trainer has run out of memory."""
+"""The fallback to the lowest-memory trainer settings after an out-of-memory failure."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -19,29 +19,31 @@ from libra.core.errors import UserError
 
 
 class MemoryFallback:
-    """Holds the plan of a run's next attempt.
+    """Chooses lower-memory settings for a run's next attempt if the trainer runs out of memory.
 
     Args:
         host_gib: The available host memory of the smallest node, which limits offloading.
 
     Attributes:
-        plan: The plan that the run began with, or the leanest one after `save_memory`.
+        plan: The run's initial plan, or the lowest-memory one after `save_memory`.
     """
 
     def __init__(self, plan: RunPlan, folder: RunFolder, host_gib: float) -> None:
         self.plan, self._folder, self._host_gib = plan, folder, host_gib
 
     def save_memory(self) -> str:
-        """Switch to the leanest plan that the job's own keys allow, store it for resumes, and describe it.
+        """Switch to the lowest-memory plan that the user's config allows, and return a warning line.
+
+        The plan is stored for later resumes.
 
         Raises:
-            UserError: If the plan cannot get any leaner. The error names the keys that would free memory.
+            UserError: If no such plan saves memory. The error lists the config keys that would.
         """
         before = lean = self.plan.as_in_force(self._folder.root)
         changes: list[str] = []
         for key, value in leanest_settings(before.resolved.experiment).items():
             if is_left_to_plan(lean.resolved.document, key):
-                with suppress(UserError):  # The backend lacks this setting, or the host has no memory for it.
+                with suppress(UserError):  # The backend lacks this setting, or host memory is too small.
                     changed = self._with(lean, key, value)
                     changes += [] if _runs_alike(changed, lean) else [f"{key}={shown(value)}"]
                     lean = changed
@@ -59,7 +61,7 @@ class MemoryFallback:
         return line
 
     def _with(self, plan: RunPlan, key: str, value: Any) -> RunPlan:
-        """Return the plan with one more setting. Raises UserError if the run cannot have it."""
+        """Return the plan with one config key changed, or raise UserError if that is infeasible."""
         document = plan.resolved.document.copy()
         document.replace(key, value, OUT_OF_MEMORY if is_left_to_plan(document, key) else SET)
         resolved = resolve_for_executor(document)
@@ -77,7 +79,7 @@ class MemoryFallback:
         return changed
 
     def _no_leaner_plan(self, plan: RunPlan) -> UserError:
-        """Return the error that names the user's own keys that would free memory, and the sizes to raise."""
+        """Build an error listing the user settings and parallel sizes to change to free memory."""
         own: list[str] = []
         for key, value in leanest_settings(plan.resolved.experiment).items():
             with suppress(UserError):

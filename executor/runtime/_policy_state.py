@@ -1,4 +1,4 @@
-"""Restores the policies' state when a run resumes, and warns of each policy that starts afresh."""
+"""Restoration of the scheduling policies' state when a run resumes."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,9 +11,12 @@ from libra.policies._state import STATE_FILE, has_state_dict, load_states, save_
 def restore_policies(
     resolved: Resolved, controller: Controller, checkpoint: Path | None, say: Callable[[str], None]
 ) -> bytes:
-    """Load the checkpoint's state and return it, for the record. Raises PolicyError and UserError."""
+    """Load the policies' state from a checkpoint, and return its bytes for the run record.
+
+    Warn about policies that resume without state. Raises PolicyError or UserError on failure.
+    """
     policies = resolved.policies_of(controller)
-    save_states(policies)  # A state that cannot be saved should fail now, not at the first checkpoint.
+    save_states(policies)  # Fail now, not at the first checkpoint, if a state cannot be saved.
     if checkpoint is None:
         return b""
     path = checkpoint / STATE_FILE

@@ -1,4 +1,4 @@
-"""Counts a job's requeues since its run last made progress, which is what `slurm.max_requeues` limits."""
+"""The count of Slurm requeues since a run last made progress, which `slurm.max_requeues` limits."""
 
 import json
 from contextlib import suppress
@@ -9,9 +9,9 @@ from executor.runtime.store.run_folder import CHECKPOINTS, write_json
 
 
 def requeues_without_progress(root: Path, job_id: str, num_requeues: int) -> int:
-    """Return how many of the job's requeues followed an allocation that wrote no newer checkpoint, in a row.
+    """Return how many consecutive times the Slurm job was requeued without a new checkpoint.
 
-    Ask at the start of each allocation, since one that is killed cannot note its own progress.
+    Call this at the start of each allocation, because a killed allocation cannot record its own progress.
     """
     file = root / "logs" / "requeues.json"
     folders = (root / CHECKPOINTS, *root.glob(f"pipelines/*/{CHECKPOINTS}"))

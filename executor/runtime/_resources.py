@@ -1,4 +1,4 @@
-"""The GPUs, cores and memory that a batch script asks for on each node."""
+"""The per-node GPUs, cores and memory that a Slurm batch script requests."""
 
 import math
 import re
@@ -11,18 +11,18 @@ from libra.core.errors import UserError
 from libra.system.slurm._options import option_values
 
 _CORES_PER_GPU: Final = 4
-"""An engine of TP 1 has three busy processes, and a colocated rank one more."""
+"""The CPU cores per GPU: three for a TP 1 engine's busy processes, and one for a colocated trainer rank."""
 _MEMORY_MARGIN: Final = 1.5
-"""The estimate leaves out the driver, its data and its tools."""
+"""A factor on the host memory estimate, which omits the driver, its data and its tools."""
 _CORES: Final = ("--cpus-per-task", "-c", "--cpus-per-gpu")
 _MEMORY: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 _GPUS_PER_NODE: Final = ("--gpus-per-node", "--gpus-per-task")
 
 
 def cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
-    """Return sbatch's options for whole nodes, or for what the site's options leave open of a share of each.
+    """Return the sbatch options for the cores and memory that `slurm.options` leaves unset.
 
-    Slurm's own defaults would be one core for all programs of a node, and memory to match.
+    If it sets neither, request whole nodes. Slurm would default to one core per node, and memory to match.
     """
     given = plans[0].slurm.options
     has_cores, has_memory = option_values(given, *_CORES), option_values(given, *_MEMORY)
@@ -39,11 +39,12 @@ def cores_and_memory(plans: Sequence[RunPlan], gpus_per_node: int) -> list[str]:
 
 
 def gpus(given: Sequence[str], gpus_per_node: int) -> tuple[list[str], list[str]]:
-    """Return the options that go before and after the site's, so that each node has the job's GPUs.
+    """Return the sbatch GPU options to place before and after the user's options, `given`.
 
-    Raises UserError if the site's ask for fewer.
+    Raises:
+        UserError: If `given` requests fewer than `gpus_per_node` GPUs.
     """
-    gres = option_values(given, "--gres")[-1:]  # Only the last one counts.
+    gres = option_values(given, "--gres")[-1:]  # Slurm uses only the last `--gres`.
     listed = [each for value in gres for each in value.split(",") if re.match(r"(gres[:/])?gpu\b", each)]
     listed += [each for value in option_values(given, *_GPUS_PER_NODE)[-1:] for each in value.split(",")]
     counts = [each.rpartition(":")[2] for each in listed]

@@ -1,4 +1,4 @@
-"""Reports what the recovery policy retries, drops and gives up, at the moment when it does so."""
+"""Live warnings about the recovery policy's retries, dropped trajectories and abandoned replicas."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -14,13 +14,17 @@ from libra.policies.recovery import RecoveryConfig
 _BATCH_TIMER: Final = "batch-collection:"
 _FAILED_TURNS: Final = (FailureKind.TIMEOUT, FailureKind.ENGINE_ERROR)
 _UNEXPECTED_DROPS: Final = (DropReason.PROMPT_TOO_LONG, DropReason.TOO_MANY_FAILURES)
-"""`RolloutTally` reports failed episodes. Other drops are routine, and only counted in the status line."""
+"""The drop reasons to warn about. `RolloutTally` reports failed episodes, and routine drops are only counted
+in the status line.
+"""
 
 
 class Retries:
-    """warn: receives every late batch, and of frequent faults the first, the second, the fourth and so on.
+    """Warns about late batches, failed turns, dropped trajectories and abandoned replicas.
 
-    recovery: the config of the run's recovery policy.
+    Args:
+        recovery: The recovery policy's config.
+        warn: Called for every late batch, and for the 1st, 2nd, 4th and so on of each frequent fault.
     """
 
     def __init__(self, view: ClusterView, recovery: object, warn: Callable[[str], None]) -> None:
@@ -30,7 +34,7 @@ class Retries:
         self._counts: Counter[str] = Counter()
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Warn about any faults in the controller's latest event and actions."""
         event = step.event
         if isinstance(event, ev.TrainStepFinished):
             self._num_retries = 0
@@ -50,9 +54,12 @@ class Retries:
             self._warn(f"warning: {what} ({self._counts[what]} so far): {why}")
 
     def _late_batch(self, step: Step, config: RecoveryConfig) -> None:
-        """A retry is no action where all that is late waits for a tool, so retries are counted as the policy does."""
+        """Warn that batch collection timed out, counting retries as the recovery policy does.
+
+        Actions cannot be counted instead: a retry emits none if all late trajectories are waiting for tools.
+        """
         if not any(isinstance(each, SetTimer) and each.key.startswith(_BATCH_TIMER) for each in step.actions):
-            return  # the timer of an earlier step
+            return  # This timer belongs to an earlier step.
         view, most = self._view, config.batch_collection_max_retries
         aborted = sum(isinstance(each, AbortTurn) for each in step.actions)
         dropped = sum(

@@ -1,4 +1,4 @@
-"""The default folder of a run or a fleet, and whether a file describes a fleet."""
+"""Default output folders, and detection of fleet configs (several pipelines that share GPUs)."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from libra.core.errors import UserError
 
 
 def is_fleet_file(path: Path) -> bool:
-    """Whether an experiment, by path or name, describes a fleet. False if it cannot be read."""
+    """Return whether a config, given by path or name, is readable and has a `fleet` section."""
     try:
         return "fleet" in load_document(path).tree
     except UserError:
@@ -15,12 +15,16 @@ def is_fleet_file(path: Path) -> bool:
 
 
 def default_root(name: str) -> Path:
-    """The folder of a run or fleet that is given no `--out`."""
+    """Return the output folder to use if `--out` is not given."""
     return Path("runs") / f"{name}-real"
 
 
 def fleet_root(path: Path) -> Path | None:
-    """The default folder of the fleet that `path` describes; None if that is no fleet file. Raises UserError."""
+    """Return the default output folder of a fleet (multi-pipeline) config file.
+
+    Return None if `path` is not a YAML file with `fleet` and `name` keys. Raises UserError if the file cannot
+    be loaded.
+    """
     if not (path.suffix.lower() in (".yaml", ".yml") and path.is_file()):
         return None
     tree = load_document(path).tree

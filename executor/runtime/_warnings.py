@@ -1,4 +1,4 @@
-"""Keeps the warnings that a run prints, over all its attempts, for its result in Python."""
+"""Storage of a run's printed warnings across attempts, for the Python API's result."""
 
 import json
 from collections.abc import Callable
@@ -13,12 +13,15 @@ _PREFIX: Final = "warning: "
 
 
 def is_warning(line: str) -> bool:
-    """Whether a printed line is a warning."""
+    """Return whether a printed line is a warning."""
     return line.startswith(_PREFIX)
 
 
 def keep_warning(root: Path, line: str) -> None:
-    """Store a printed line if it is a warning. A full disk is reported by what needs it more."""
+    """Append a printed line to the run's warning log if it is a warning.
+
+    Write errors are ignored, because more important writers report a full disk.
+    """
     if is_warning(line):
         with suppress(OSError):
             (root / _FILE).parent.mkdir(exist_ok=True)
@@ -27,7 +30,7 @@ def keep_warning(root: Path, line: str) -> None:
 
 
 def keeping_warnings(root: Path, say: Callable[[str], None]) -> Callable[[str], None]:
-    """Return a `say` that also stores the warnings."""
+    """Wrap the print function `say` so that it also stores warnings in the run folder."""
 
     def say_and_keep(line: str) -> None:
         keep_warning(root, line)
@@ -37,7 +40,7 @@ def keeping_warnings(root: Path, say: Callable[[str], None]) -> Callable[[str], 
 
 
 def kept_warnings(root: Path) -> list[str]:
-    """Return the changes that resumes have announced, and then the other warnings, each once."""
+    """Return a run's stored warnings without duplicates, starting with changes detected on resume."""
     lines: list[str] = []
     with suppress(OSError, ValueError):
         lines += json.loads((root / RUN_FILE).read_bytes()).get("warnings", [])

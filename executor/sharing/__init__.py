@@ -1,1 +1,1 @@
-"""The four ways in which training and rollout share GPUs: colocation, swaps, loans, and the hybrid pool."""
+"""GPU sharing between training and rollout: colocation, cluster swaps, loans and the hybrid pool."""

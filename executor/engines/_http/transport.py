@@ -1,4 +1,4 @@
-"""The routes by which an engine can take a turn. All of them answer with events that `wire.read_messages` reads."""
+"""An engine's HTTP routes for generation. All of them stream events that `wire.read_messages` parses."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,7 +12,11 @@ from executor.engines.vllm_plugins import _scheduler, _token_route
 
 @dataclass(frozen=True, slots=True)
 class Transport:
-    """Describes one route. `engine_id` formats a request's id as the engine's abort route knows it."""
+    """An HTTP route for generation requests.
+
+    Attributes:
+        engine_id: A format string that converts a request id to the id that the abort route expects.
+    """
 
     path: str
     body: Callable[[GenerateRequest], dict[str, Any]]
@@ -24,7 +28,7 @@ GENERATE: Final = Transport("/inference/v1/generate", generate_body, "generate-t
 
 
 def stock_transport(features: Features, model: str) -> Transport:
-    """Return the best of vLLM's own routes that the engine has."""
+    """Return the best built-in vLLM generation route that the engine supports."""
     if features.generate:
         return GENERATE
     return Transport("/v1/completions", partial(completions_body, model=model), "cmpl-{}-0")

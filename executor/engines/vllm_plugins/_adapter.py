@@ -1,7 +1,8 @@
-"""Serve one LoRA adapter as if it were the engine's weights. This runs inside vLLM's server and workers.
+"""A vLLM plugin that serves one LoRA adapter as if it were the engine's weights.
 
-Every request uses the adapter, and each way of loading weights replaces it in place. The driver therefore pauses the
-engine, tags the version and resets the prefix cache as for a whole model, and a turn in flight keeps known versions.
+It runs in vLLM's server and workers. Every request uses the adapter, and every weight load replaces it in
+place. The driver therefore pauses the engine, tags the version and resets the prefix cache as for a full
+model, so turns in flight keep known versions.
 """
 
 # pyright: reportMissingImports=false
@@ -20,13 +21,13 @@ from libra.cost._lora import LoraConfig
 _ID: Final = 1
 _KEY: Final = "libra_lora"
 _NOWHERE: Final = "/dev/null/libra-adapter"
-"""Requests name this path, so a worker that lost the adapter fails instead of serving the base model."""
+"""An invalid adapter path for requests, so a worker that lost the adapter fails instead of serving the base model."""
 _RANKS: Final = (8, 16, 32, 64, 128, 256, 320, 512)
-"""The sizes of vLLM's buffers for an adapter."""
+"""The LoRA ranks for which vLLM can allocate buffers."""
 
 
 def adapter_flags(lora: LoraConfig, targets: Iterable[str]) -> tuple[str, ...]:
-    """Return vLLM's arguments for this adapter. targets: the names of the adapted layers."""
+    """Return vLLM's command-line flags for serving a LoRA adapter on the layers in `targets`."""
     settings = {"r": lora.rank, "lora_alpha": lora.alpha, "target_modules": list(targets)}
     return (
         *("--enable-lora", "--max-lora-rank", str(next(rank for rank in _RANKS if rank >= lora.rank))),
@@ -43,7 +44,10 @@ def _request(path: str, **more: Any) -> Any:
 
 
 class UseAdapter:
-    """ASGI middleware for vLLM's `--middleware`. Before the first request, it makes all of them use the adapter."""
+    """ASGI middleware for vLLM's `--middleware` that makes every request use the LoRA adapter.
+
+    Setup runs before the first request.
+    """
 
     def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]]) -> None:
         self._app = app
@@ -61,21 +65,25 @@ class UseAdapter:
         try:
             await engine.collective_rpc("libra_serve_adapter")
         except Exception:
-            signal.raise_signal(signal.SIGTERM)  # Otherwise the driver would wait for a healthy answer.
+            # Exit, or the driver would keep waiting for the health check to pass.
+            signal.raise_signal(signal.SIGTERM)
             raise
         generate, request = engine.generate, _request(_NOWHERE)
         engine.generate = lambda *given, **more: generate(*given, **more | {"lora_request": request})
 
 
 class AdapterLoader:
-    """A mixin for vLLM's workers."""
+    """A vLLM worker mixin that loads weight updates as a LoRA adapter."""
 
     def libra_serve_adapter(self: Any) -> None:
-        """Begin with an empty adapter, and take all later weights for adapters. vLLM calls methods by name."""
+        """Load an all-zero LoRA adapter, and treat all later weight updates as adapter weights.
+
+        vLLM looks methods up by name, so the replacements take effect.
+        """
         loader, sleep = _Loader(self), self.sleep
         loader.load_zeros()
         self.reload_weights, self.libra_try_adapter = loader.reload_weights, loader.try_folder
-        self.sleep = lambda level=1: sleep(1)  # Nobody would send the base model again.
+        self.sleep = lambda level=1: sleep(1)  # Keep the base weights, which are never resent.
         if (transfer := self.weight_transfer_engine) is not None:
             transfer.model = loader
             self.start_weight_update = loader.tensors.clear
@@ -84,7 +92,7 @@ class AdapterLoader:
 
 
 class _Loader:
-    """Hands an adapter to one worker through the folder that vLLM's own interface expects."""
+    """Loads a LoRA adapter into one worker from a folder, as vLLM's interface requires."""
 
     def __init__(self, worker: Any) -> None:
         self._worker = worker
@@ -92,7 +100,10 @@ class _Loader:
         self._before_trial: Any = None
 
     def _adapt_values_with_keys(self) -> None:
-        """Where `k_proj` also makes the values, vLLM holds that matrix twice, and would adapt only the keys' copy."""
+        """Apply the `k_proj` adapter to the values too, in layers that share that projection.
+
+        vLLM stores the matrix twice, and would adapt only the keys' copy.
+        """
         text = self._worker.model_config.hf_text_config
         if getattr(text, "attention_k_eq_v", False) is True:
             for name, parts in self._manager.packed_modules.items():
@@ -105,12 +116,12 @@ class _Loader:
         return self._worker.model_runner.lora_manager._adapter_manager
 
     def load_weights(self, weights: Iterable[tuple[str, Any]]) -> None:
-        """Collect tensors for `load_taken`. vLLM's transfer engine takes this object for the model."""
+        """Buffer tensors for `load_taken`. vLLM's transfer engine treats this object as the model."""
         for name, tensor in weights:
             self.tensors[name] = tensor.to("cpu", copy=True)
 
     def load_zeros(self) -> None:
-        """Serve version 0, with the adapter of zeros that vLLM makes for its warm-up."""
+        """Load vLLM's all-zero warm-up adapter, which serves as weight version 0."""
         self._worker.remove_lora(_ID)
         self._worker.model_runner.lora_manager.add_dummy_lora(_request(_NOWHERE), rank=_RANKS[0])
 
@@ -126,7 +137,10 @@ class _Loader:
             self.load_taken()
 
     def try_folder(self, folder: str) -> dict[str, str]:
-        """Serve the start-up check's adapter, or with "" the one before it. Return `{"error": why}` or `{}`."""
+        """Load the start-up check's test adapter, or restore the previous one if `folder` is empty.
+
+        Return `{"error": why}` or `{}`.
+        """
         if not folder:
             self._manager.remove_adapter(_ID)
             self._manager.add_adapter(self._before_trial)
@@ -150,7 +164,7 @@ class _Loader:
         self.tensors.clear()
 
     def _load(self, folder: str) -> None:
-        """vLLM would skip in silence the matrices of layers that it does not adapt."""
+        """Load an adapter, raising an error if vLLM would silently skip any of its layers."""
         self._adapt_values_with_keys()
         self._worker.add_lora(_request(folder, load_inplace=True))
         if skipped := self._manager.get_adapter(_ID).loras.keys() - self._manager.modules.keys():

@@ -1,7 +1,8 @@
-"""Lets the API server of a data-parallel engine answer for all of its ranks.
+"""A patch that makes a data-parallel vLLM server return the command results of all ranks.
 
-vLLM sends a command to every rank, but returns only the first one's result. Libra's workers report a failed weight
-transfer in their result, so that of another rank would be lost, and the rank would serve torn weights.
+vLLM sends a command to every rank, but returns only the first rank's result. Workers report failed weight
+transfers in their results, so another rank's failure would go unnoticed, and it would serve partially updated
+weights.
 """
 
 import asyncio
@@ -10,14 +11,17 @@ from typing import Any
 
 
 class AllRanks:
-    """ASGI middleware for vLLM's `--middleware`, which changes the engine's client before the first request."""
+    """ASGI middleware that makes vLLM's engine client collect results from all data-parallel ranks.
+
+    It is loaded by `--middleware`, and patches the client before the first request.
+    """
 
     def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]]) -> None:
         self._app = app
         self._is_installed = False
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        """Pass the request on."""
+        """Patch the engine client on first use, then forward the request."""
         if scope["type"] == "http" and not self._is_installed:
             answer_for_all(scope["app"].state.engine_client.engine_core)
             self._is_installed = True
@@ -25,7 +29,7 @@ class AllRanks:
 
 
 def answer_for_all(core: Any) -> None:
-    """Replace `call_utility_async` of vLLM's client of several engine cores."""
+    """Patch `call_utility_async` on vLLM's client to combine the results of all engine cores."""
     call_one = core._call_utility_async
 
     async def call_all(method: str, *arguments: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Lets vLLM's CPU workers spread experts over data-parallel ranks, which its CPU build leaves unfinished."""
+"""Patches that complete vLLM's CPU support for sharding MoE experts across data-parallel ranks."""
 
 # pyright: reportMissingImports=false
 
@@ -14,7 +14,10 @@ _DISTRIBUTED: Any = torch.distributed
 
 
 def add_uneven_collectives() -> None:
-    """vLLM 0.32 selects its all-gather backend on a CPU, but implements these only for GPUs."""
+    """Add variable-size all-gather and reduce-scatter to vLLM's CPU communicator.
+
+    vLLM 0.32 selects its all-gather backend on CPUs, but implements these only for GPUs.
+    """
     communicator: Any = CpuCommunicator
     if "all_gatherv" not in vars(communicator):
         communicator.all_gatherv = _all_gatherv
@@ -22,7 +25,10 @@ def add_uneven_collectives() -> None:
 
 
 def follow_expert_maps() -> None:
-    """vLLM 0.32's CPU kernel takes the ids of all experts for those of its own, and so reads beyond their weights."""
+    """Patch vLLM's CPU MoE kernel to map global expert ids to local ones.
+
+    In vLLM 0.32 it treats global ids as local, and reads beyond its weights.
+    """
     with suppress(ImportError, AttributeError):  # Other versions have other kernels.
         experts: Any = import_module(
             "vllm.model_executor.layers.fused_moe.experts.cpu_moe"
@@ -31,7 +37,7 @@ def follow_expert_maps() -> None:
 
         def apply_own(self: Any, *arguments: Any, **named: Any) -> Any:
             if (expert_map := named.get("expert_map")) is not None:
-                # Another rank's expert becomes the first of this one, with a weight of 0.
+                # Map other ranks' experts to local expert 0, with a weight of 0.
                 own_ids = expert_map[named["topk_ids"].long()]
                 named["topk_weights"] = named["topk_weights"] * (own_ids >= 0)
                 named["topk_ids"] = own_ids.clamp(min=0).to(named["topk_ids"].dtype)
@@ -41,13 +47,13 @@ def follow_expert_maps() -> None:
 
 
 def _all_gatherv(self: Any, input_: Any, dim: int = 0, sizes: list[int] | None = None) -> Any:
-    """Join the ranks' rows, of which each has as many as `sizes` says. A list of tensors gives a list."""
+    """All-gather a tensor, or each tensor of a list, given each rank's row count in `sizes`."""
     if not isinstance(input_, Tensor):
         return [_all_gatherv(self, each, dim, sizes) for each in input_]
     sizes = sizes or [input_.shape[dim]] * int(self.world_size)
     shape = list(input_.shape)
     shape[dim] = sum(sizes)
-    # gloo gathers only equal parts, so each rank adds its rows to zeros.
+    # gloo gathers only equal-sized parts, so all-reduce a zero-padded tensor instead.
     whole = input_.new_zeros(shape)
     whole.split(sizes, dim)[self.rank_in_group].copy_(input_)
     _DISTRIBUTED.all_reduce(whole, group=self.device_group)

@@ -1,8 +1,8 @@
-"""A fixed-size store of other sequences' tokens, with a hash index of their n-grams, on an engine's device.
+"""A fixed-size, on-device store of other sequences' tokens for n-gram speculative decoding.
 
-No method waits for the device, so asynchronous scheduling is kept. Results are deterministic, because all ranks of
-an engine must draft the same tokens. A lookup compares the tokens themselves, so a hash collision or an overwritten
-entry only loses a draft.
+No method synchronizes with the device, which preserves asynchronous scheduling. Results are deterministic,
+because all ranks of an engine must draft the same tokens. Lookups compare the actual tokens, so a hash
+collision or an overwritten entry only loses a draft.
 """
 
 # pyright: reportMissingImports=false
@@ -23,7 +23,10 @@ _INDEX_BITS: Final = 25
 
 
 class DraftPool:
-    """Holds the newest chunks in a ring. A position names the window of tokens before a draft."""
+    """A ring buffer of recent token chunks, indexed by n-gram hash, that supplies speculative drafts.
+
+    Each indexed position points to the window of tokens before a draft.
+    """
 
     def __init__(
         self,
@@ -51,14 +54,17 @@ class DraftPool:
         self._offsets = self.on_device(np.arange(-WINDOW_TOKENS, 0))
 
     def on_device(self, values: NDArray[Any]) -> Tensor:
-        """Copy an array to the device, without waiting for the kernels that are queued there."""
+        """Copy an array to the device without waiting for queued kernels."""
         tensor = torch.tensor(values)
         return (
             tensor.pin_memory().to(self._device, non_blocking=True) if self._device.type == "cuda" else tensor
         )
 
     def add(self, chunks: NDArray[np.int32]) -> None:
-        """Store chunks. Each is its prompt's number as a negative, a window of context, and then sampled tokens."""
+        """Store and index concatenated token chunks.
+
+        Each chunk consists of its negated prompt number, a window of context, and the sampled tokens.
+        """
         heads = np.flatnonzero(chunks < 0)
         head_of = np.repeat(heads, np.diff(heads, append=len(chunks)))
         sampled = np.flatnonzero(np.arange(len(chunks)) - head_of > WINDOW_TOKENS)
@@ -69,35 +75,44 @@ class DraftPool:
         positions = self.on_device((start + sampled - WINDOW_TOKENS).astype(np.int32))
         prompts = self.on_device(-chunks[head_of[sampled]])
         slots = self._slots(self._spans[positions, :WINDOW_TOKENS], prompts)
-        # Of several writes to a slot, a plain scatter would keep any one.
+        # A plain scatter would be nondeterministic if several writes hit one slot.
         self._index.index_fill_(0, slots.flatten(), 0)
         self._index.scatter_reduce_(0, slots.flatten(), positions[:, None].expand_as(slots).flatten(), "amax")
 
     def lookup(
         self, tokens: Tensor, rows: Tensor, lengths: Tensor, sources: Tensor, prompts: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Return whether the pool matches more of each sequence than its own context does, and the pool's drafts.
+        """Look up a speculative draft for each sequence.
 
-        tokens, rows: all contexts, and each sequence's row among them. sources: where the sequence's own draft is
-        copied from, or 0. A draft has a negative token where its chunk ends.
+        Args:
+            tokens: All contexts, one per row.
+            rows: Each sequence's row in `tokens`.
+            sources: The position that each sequence's own n-gram draft is copied from, or 0.
+
+        Returns:
+            Whether the pool's match is longer than the sequence's own, and the pool's drafts. A negative
+                token marks the end of a draft.
         """
         ends = torch.stack((lengths, sources), 1)
         windows = tokens[rows[:, None, None], (ends[:, :, None] + self._offsets).clamp_(min=0)]
         last = windows[:, :1]
         spans = self._spans[self._index[self._slots(last[:, 0], prompts)]]
-        # The place of the last differing token in each window, from 1; 0 is a full match.
+        # The 1-based position of the last mismatch in each window; 0 is a full match.
         misses = ((torch.cat((windows[:, 1:], spans[:, :, :WINDOW_TOKENS]), 1) != last) * self._places).amax(
             2
         )
         own = misses[:, 0].masked_fill(sources == 0, WINDOW_TOKENS)
         pooled = misses[:, 1:]
-        # Of equal values, `min` returns the first: the sequence's prompt goes before the others.
+        # `min` returns the first of equal values, so matches from the same prompt win ties.
         best, choice = pooled.masked_fill(pooled > self._latest_miss, WINDOW_TOKENS).min(1)
         drafts = spans[:, :, WINDOW_TOKENS:]
         return best < own, drafts.gather(1, choice[:, None, None].expand(-1, 1, drafts.shape[2]))[:, 0]
 
     def _slots(self, windows: Tensor, prompts: Tensor) -> Tensor:
-        """Hash each n-gram at the end of each window, with its prompt and then without, by multiply and shift."""
+        """Return the hash table slots of the n-grams that end each token window.
+
+        Each n-gram is hashed by multiply-shift, first with its prompt number and then without.
+        """
         sums = (windows.flip(1) * self._factors).cumsum(1)[:, self._last_terms]
         hashes = sums + prompts[:, None] * self._prompt_factors
         return (hashes >> (64 - self._index_bits)) & (len(self._index) - 1)

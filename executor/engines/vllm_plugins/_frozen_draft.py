@@ -1,6 +1,7 @@
-"""Keeps a trained draft across an engine's sleep, which discards all weights. A sync brings back only the policy's.
+"""A vLLM plugin that preserves a trained draft model while the engine sleeps.
 
-vLLM can preserve parameters itself from 0.32 on. This works in every supported version.
+Sleep discards all weights, and weight sync restores only the policy's. vLLM 0.32 and later can preserve
+parameters natively, but this works in every supported version.
 """
 
 from itertools import chain
@@ -16,10 +17,13 @@ def own_tensors(draft: Any, policy: Any) -> list[Tensor]:
 
 
 class FrozenDraft:
-    """A mixin for vLLM's workers."""
+    """A vLLM worker mixin that restores the speculative draft model's weights after sleep."""
 
     def libra_keep_draft(self: Any) -> dict[str, str]:
-        """Copy the draft to the host once, and put it back whenever the weights wake. vLLM calls methods by name."""
+        """Copy the draft model to host memory once, and restore it whenever the weights wake up.
+
+        This replaces `wake_up`, which vLLM looks up by name.
+        """
         if (draft := self.get_draft_model()) is None:
             return {}
         kept = [(each, each.detach().to("cpu", copy=True)) for each in own_tensors(draft, self.get_model())]

@@ -1,6 +1,6 @@
-"""Extends vLLM's n-gram proposers with drafts from the tokens that the driver delivers. It runs in vLLM's workers.
+"""A vLLM worker plugin that lets n-gram speculation draft from tokens supplied by the driver.
 
-Only the choice of drafts changes. vLLM verifies them as it does its own, so the sampled distribution is the same.
+Only the choice of drafts changes. vLLM verifies them as usual, so the sampling distribution is unchanged.
 """
 
 # pyright: reportMissingImports=false
@@ -17,11 +17,11 @@ from torch import Tensor
 from executor.engines.vllm_plugins._draft_pool import DraftPool
 
 _PROMPT: Final = re.compile(r"\.prompt(\d+)")
-"""Finds the number of its prompt in a request's id."""
+"""A pattern that extracts the prompt number from a request id."""
 
 
 class _Proposer:
-    """Wraps the `propose` method of one of vLLM's proposers."""
+    """A wrapper around the `propose` method of a vLLM n-gram proposer."""
 
     def __init__(self, stock: Any, pool: DraftPool) -> None:
         self.pool = pool
@@ -31,7 +31,7 @@ class _Proposer:
         self._prompts = pool.on_device(np.zeros(0, np.int64))
 
     def _prompts_of(self, names: list[str]) -> Tensor:
-        """Return the number of each request's prompt, or 0. Most steps have the requests of the step before."""
+        """Return each request's prompt number, or 0. Cached, since the batch rarely changes between steps."""
         if names != self._names:
             known = self._numbers
             self._numbers = {name: known[name] if name in known else _prompt_of(name) for name in names}
@@ -46,7 +46,7 @@ def _prompt_of(name: str) -> int:
 
 
 class _OnDevice(_Proposer):
-    """Extends `ngram_gpu`."""
+    """Extends vLLM's `ngram_gpu` proposer with drafts from other sequences."""
 
     @torch.inference_mode()
     def __call__(self, input_batch: Any, *args: Any, **kwargs: Any) -> Tensor:
@@ -68,7 +68,7 @@ class _OnDevice(_Proposer):
 
 
 class _OnHost(_Proposer):
-    """Extends `ngram`."""
+    """Extends vLLM's CPU `ngram` proposer with drafts from other sequences."""
 
     def __init__(self, runner: Any, pool: DraftPool) -> None:
         super().__init__(runner.drafter, pool)
@@ -99,7 +99,10 @@ class _OnHost(_Proposer):
 
 
 def _source(context: NDArray[Any], longest: int) -> int:
-    """Return where `ngram` copied its draft from: after the earliest occurrence of the longest matching n-gram."""
+    """Return the position that vLLM's `ngram` proposer copied its draft from.
+
+    That is just after the earliest occurrence of the longest matching n-gram.
+    """
     ends = np.flatnonzero(context[:-1] == context[-1]) + 1
     for n in range(2, min(longest, len(context)) + 1):
         longer = ends[(ends >= n) & (context[ends - n] == context[-n])]
@@ -119,14 +122,19 @@ def _extend(runner: Any) -> _Proposer:
 
 
 class GroupDrafts:
-    """A mixin for vLLM's worker. Its method is called through /collective_rpc, so all ranks run it between the same
-    two steps."""
+    """A vLLM worker mixin that receives other sequences' tokens for use as speculative drafts.
+
+    It is called through /collective_rpc, so all ranks update between the same two steps.
+    """
 
     _libra_proposer: _Proposer | None = None
 
     @torch.inference_mode()
     def libra_add_drafts(self: Any, chunks: str) -> dict[str, str]:
-        """Store chunks, given as base64 of int32. The first call allocates the pool, and may have none."""
+        """Add token chunks, given as base64 of int32, to the speculative draft pool.
+
+        The first call allocates the pool, and `chunks` may be empty.
+        """
         try:
             self._libra_proposer = self._libra_proposer or _extend(self.model_runner)
             if chunks:
@@ -135,6 +143,6 @@ class GroupDrafts:
             AttributeError,
             RuntimeError,
             ValueError,
-        ) as error:  # see `_weight_sync` on why it must not raise
+        ) as error:  # `_weight_sync` explains why this must not raise.
             return {"error": str(error).partition("\n")[0] or type(error).__name__}
         return {}

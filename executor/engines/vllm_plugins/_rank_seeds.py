@@ -1,7 +1,7 @@
-"""Gives each attention rank of a data-parallel engine a random stream of its own.
+"""A vLLM plugin that gives each data-parallel rank its own random stream.
 
-vLLM before 0.32 seeds all ranks alike, so requests without a seed would draw the same numbers on each. The siblings
-of a group are dealt to the ranks in turn, and would be copies.
+Before 0.32, vLLM seeds all ranks identically, so unseeded requests would draw the same numbers on each. A
+group's samples are assigned to the ranks round-robin, and would be duplicates.
 """
 
 import asyncio
@@ -11,14 +11,17 @@ from typing import Any
 
 
 class SeedRanks:
-    """ASGI middleware for vLLM's `--middleware`, which has the workers seeded before the first request."""
+    """ASGI middleware for vLLM's `--middleware` that seeds the workers before the first request."""
 
     def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]]) -> None:
         self._app = app
         self._seeding: asyncio.Future[Any] | None = None
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        """Pass the request on. vLLM seeds its workers a last time when they have warmed up, so this comes later."""
+        """Seed the workers on first use, then forward the request.
+
+        Seeding must follow warm-up, when vLLM last reseeds its workers.
+        """
         if scope["type"] == "http":
             call = scope["app"].state.engine_client.collective_rpc
             seeding = self._seeding or asyncio.ensure_future(call(RankSeeds.libra_seed_rank.__name__))
@@ -28,10 +31,13 @@ class SeedRanks:
 
 
 class RankSeeds:
-    """A part of the workers' extension. The TP workers of one rank sample together, and so keep one seed."""
+    """A vLLM worker mixin that seeds each data-parallel rank differently.
+
+    The TP workers of one rank sample together, so they share a seed.
+    """
 
     def libra_seed_rank(self: Any) -> None:
-        """Seed the generators from which vLLM draws tokens, and the seeds of requests that have none."""
+        """Seed the generators that vLLM uses to sample tokens and to seed unseeded requests."""
         import numpy as np
         import torch
 
@@ -42,7 +48,7 @@ class RankSeeds:
         torch.manual_seed(seed)
 
     def libra_random_streams(self: Any) -> dict[str, int]:
-        """Return this worker's attention rank, the seed of its device, and a word of NumPy's global state."""
+        """Return this worker's data-parallel rank, its torch seed and one word of NumPy's RNG state."""
         import numpy as np
         import torch
 

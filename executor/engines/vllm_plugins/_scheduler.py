@@ -1,7 +1,7 @@
-"""vLLM's own scheduler, changed to send the token route's log-probs as one list a step. It runs in the engine core.
+"""A patch to vLLM's scheduler that sends sampled log-probs as one list per step.
 
-vLLM slices and serialises three arrays for each sampled token. Scheduling itself is unchanged, and so are the outputs
-of requests that came by another route.
+It runs in the engine core, where vLLM would otherwise slice and serialise three arrays per sampled token.
+Only requests from Libra's token route are affected, and scheduling is unchanged.
 """
 
 # pyright: reportMissingImports=false
@@ -10,15 +10,17 @@ from collections.abc import Callable
 from typing import Any, Final
 
 REQUEST_PREFIX: Final = "libra-tokens-"
-"""Begins the engine's id of every request that came by the token route."""
+"""The prefix of the engine-side id of every request from Libra's token route."""
 LOGPROBS_KEY: Final = "libra_logprobs"
-"""A step's attention rank, request ids (None for those that this rank last sent), the first row of each (None for one
-row each) and log-probs travel under this key, with the route's first output of the step. They are in
-`kv_transfer_params`, which takes any data."""
+"""The key for a step's batched log-probs in `kv_transfer_params`, which accepts any data.
+
+The step's first token-route output carries the data-parallel rank, the request ids (None if unchanged for
+this rank), each request's first row (None for one row each) and the log-probs.
+"""
 
 
 def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
-    """Build the scheduler that vLLM would choose by itself. This function is the value of `--scheduler-cls`."""
+    """Build vLLM's default scheduler, patched to batch log-probs. Pass this as `--scheduler-cls`."""
     from vllm.v1.core.sched.async_scheduler import AsyncScheduler
     from vllm.v1.core.sched.scheduler import Scheduler
     from vllm.v1.engine import EngineCoreOutput
@@ -26,8 +28,8 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
 
     kind = AsyncScheduler if vllm_config.scheduler_config.async_scheduling else Scheduler
     scheduler: Any = kind(*args, vllm_config=vllm_config, **kwargs)
-    # The route reads vLLM's arrays as well, so a version with other fields needs no hook. From 0.36 on, vLLM
-    # sends one table a step by itself.
+    # The token route can also read vLLM's arrays, so a version with different fields needs no patch. vLLM
+    # 0.36 and later send one table per step natively.
     if {"logprobs", "cu_num_generated_tokens"} <= set(LogprobsLists._fields) and {
         "new_logprobs",
         "kv_transfer_params",
@@ -38,7 +40,7 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
 
 
 class _OthersOnly:
-    """Stands in for a step's log-probs, and slices them only for requests that came by another route."""
+    """A proxy for a step's log-probs that slices them only for requests outside Libra's token route."""
 
     def __init__(self, table: Any, others: set[int]) -> None:
         self._table, self._others = table, others
@@ -48,14 +50,17 @@ class _OthersOnly:
 
 
 class _BatchedUpdate:
-    """Wraps the scheduler's `update_from_output`. Most steps have the requests of the step before, in its order."""
+    """A wrapper for `update_from_output` that sends a step's log-probs as one list.
+
+    Request ids are resent only if they or their order change, which is rare.
+    """
 
     def __init__(self, update: Callable[[Any, Any], Any], rank: int = 0) -> None:
         self._update = update
         self._rank = rank
         self._names: list[str] = []
         self._others: set[int] = set()
-        self._told: set[int] = set()  # the API servers that have `_names`
+        self._told: set[int] = set()  # The API servers that have received `_names`.
 
     def __call__(self, scheduled: Any, step: Any) -> Any:
         table = step.logprobs

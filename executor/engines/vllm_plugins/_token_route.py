@@ -1,8 +1,8 @@
-"""A generation route inside vLLM's API server that builds no object for each token.
+"""A generation endpoint inside vLLM's API server that avoids creating objects per token.
 
-It takes the body of `/inference/v1/generate`, and streams the same events with plain lists of ids and log-probs.
-vLLM still admits, aborts and finishes each request, and sees its first and last output. The outputs in between go
-straight to the response, unless vLLM has to look for stop strings in them.
+It accepts the body of `/inference/v1/generate`, and streams the same events with plain lists of ids and
+log-probs. vLLM still admits, aborts and finishes each request, and sees its first and last output. Outputs in
+between go directly to the response, unless vLLM must search them for stop strings.
 """
 
 # pyright: reportMissingImports=false
@@ -19,21 +19,24 @@ from executor.engines.vllm_plugins._scheduler import LOGPROBS_KEY, REQUEST_PREFI
 
 PATH: Final = "/libra/v1/generate"
 RANK_HEADER: Final = "x-data-parallel-rank"
-"""Names the attention rank that is to serve a request, on this route and on vLLM's own."""
+"""The HTTP header that selects a request's data-parallel rank, on this route and on vLLM's own."""
 
 _Receive = Callable[[], Awaitable[dict[str, Any]]]
 _Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
 class TokenRoute:
-    """ASGI middleware for vLLM's `--middleware` that serves `PATH`. The check of the secret must wrap it."""
+    """ASGI middleware for vLLM's `--middleware` that serves Libra's generation endpoint at `PATH`.
+
+    The authentication middleware must wrap it.
+    """
 
     def __init__(self, app: Callable[[Any, _Receive, _Send], Awaitable[None]]) -> None:
         self._app = app
         self._server: _Server | None = None
 
     async def __call__(self, scope: Any, receive: _Receive, send: _Send) -> None:
-        """Serve a turn, or pass the request on."""
+        """Serve a generation request to `PATH`, and forward all other requests."""
         path = scope.get("path")
         if path == PATH and scope.get("method") == "POST":
             response = _Response(send)
@@ -44,13 +47,16 @@ class TokenRoute:
             except Exception as error:
                 await response.fail(error)
             return
-        if path == "/openapi.json":  # FastAPI keeps this document, and clients read the features from it
+        if path == "/openapi.json":  # FastAPI caches this schema, and clients detect features from it.
             scope["app"].openapi()["paths"][PATH] = {"post": {"summary": "Generate tokens for Libra"}}
         await self._app(scope, receive, send)
 
 
 class _Response:
-    """A stream of server-sent events. Its headers wait for the first event, so that a refusal keeps its status."""
+    """A stream of server-sent events.
+
+    Headers are delayed until the first event, so that a rejected request gets its error status.
+    """
 
     def __init__(self, send: _Send) -> None:
         from msgspec.json import encode
@@ -82,14 +88,17 @@ class _Response:
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Tell a bad request from a failure of the engine. Newer versions of vLLM have a class for the first."""
+    """Return whether an error is a bad request rather than an engine failure.
+
+    Only newer vLLM versions have a class for bad requests.
+    """
     return isinstance(error, ValueError) or any(
         kind.__name__ == "VLLMClientError" for kind in type(error).__mro__
     )
 
 
 class _Turn:
-    """Holds the tokens of one request until they are sent."""
+    """A buffer for one request's tokens until they are streamed to the client."""
 
     def __init__(self, has_stop: bool) -> None:
         self.has_stop = has_stop
@@ -104,14 +113,14 @@ class _Turn:
         self.starts: list[tuple[str | None, int]] = []
 
     def take(self) -> dict[str, Any]:
-        """Remove the unsent tokens, and return them as a choice of OpenAI's API."""
+        """Remove the unsent tokens, and return them as an OpenAI API `choice`."""
         choice = {"token_ids": self.tokens, "logprobs": {"token_logprobs": self.logprobs}}
         self.num_sent += len(self.tokens)
         self.tokens, self.logprobs = [], []
         return choice
 
     def _keep(self, num_tokens: int) -> None:
-        """Drop the tokens that a speculative step gave after the one that completed a stop string, as vLLM does."""
+        """Truncate to `num_tokens`, dropping speculative tokens past a stop string, as vLLM does."""
         surplus = self.num_sent + len(self.tokens) - num_tokens
         if surplus > 0:
             del self.tokens[-surplus:], self.logprobs[-surplus:]
@@ -119,7 +128,7 @@ class _Turn:
                 self.experts = [np.concatenate(self.experts)[:-surplus]]
 
     def last_message(self, final: Any) -> dict[str, Any]:
-        """Return the unsent tokens with everything that is known only at the end."""
+        """Build the final message from the unsent tokens, finish reason and other metadata."""
         if self.has_stop:
             self._keep(len(final.outputs[0].token_ids))
         choice = self.take() | {"finish_reason": final.outputs[0].finish_reason}
@@ -137,7 +146,7 @@ class _Turn:
 
 
 class _PackedLogprobs:
-    """From vLLM 0.36 on, a step's log-probs are one table, in which an output has its rows by its position."""
+    """A reader for the per-step log-prob table of vLLM 0.36 and later, indexed by output position."""
 
     def __init__(self, packed_logprobs: Any, first_output_idx: int = 0, **_: Any) -> None:
         self._table, self._first = packed_logprobs, first_output_idx
@@ -150,18 +159,18 @@ class _PackedLogprobs:
         return self._sampled[row : row + count]
 
     def pass_on(self, index: int, new_index: int) -> None:
-        """Keep the rows of an output that came by another route, which gets a new position."""
+        """Keep the rows of an output from another route, which vLLM will process at `new_index`."""
         count = len(self._table.slice_request(self._first + index).logprobs)
         self._others.append((new_index, self._first + index, count))
 
     def for_others(self, num_outputs: int) -> dict[str, Any]:
-        """Return vLLM's arguments for the outputs that it still processes."""
+        """Return the log-prob arguments for the outputs that vLLM still processes."""
         table = self._table.gather_requests(self._others, num_outputs) if self._others else None
         return {"packed_logprobs": table, "first_output_idx": 0}
 
 
 class _Server:
-    """Runs turns on vLLM's `AsyncLLM`, and takes their tokens before vLLM processes the engine's outputs."""
+    """Runs requests on vLLM's `AsyncLLM`, intercepting their tokens before vLLM's output processing."""
 
     def __init__(self, engine: Any) -> None:
         import msgspec
@@ -175,8 +184,8 @@ class _Server:
         self._engine = engine
         self._interval: int = engine.vllm_config.scheduler_config.stream_interval
         self._turns: dict[str, _Turn] = {}
-        self._logprobs: list[float] = []  # of the current step, which may come in several calls
-        self._names: dict[int, list[str]] = {}  # by attention rank
+        self._logprobs: list[float] = []  # The current step's, whose outputs may span several calls.
+        self._names: dict[int, list[str]] = {}  # Request ids by data-parallel rank.
         self._rows: dict[str, int] = {}
         processor = engine.output_processor
         self._states: dict[str, Any] = processor.request_states
@@ -184,7 +193,7 @@ class _Server:
         processor.process_outputs = self._process_outputs
 
     async def serve(self, receive: _Receive, response: _Response, rank: int | None = None) -> None:
-        """Stream one turn. If the client disconnects, the engine aborts it."""
+        """Stream the response to one generation request, aborting it if the client disconnects."""
         body = self._decode(await _read_body(receive))
         name, sampling = REQUEST_PREFIX + body.request_id, body.sampling_params
         if name in self._turns:
@@ -207,7 +216,7 @@ class _Server:
                     break
                 if (
                     turn.engine_id in self._states
-                ):  # else it has ended, and its last token waits for the reason
+                ):  # If the request has ended, its last token is held back and sent with the finish reason.
                     turn.due_at = self._interval
                     await response.write({"choices": [turn.take()]})
             if generating.done():
@@ -229,7 +238,10 @@ class _Server:
     def _process_outputs(
         self, outputs: list[Any], timestamp: float, stats: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        """Replace `OutputProcessor.process_outputs`. This loop is all that the server does for most tokens."""
+        """Buffer tokens for streaming, replacing vLLM's `OutputProcessor.process_outputs`.
+
+        For most tokens, this loop is the server's only work.
+        """
         version = kwargs.get("weight_version")
         states, turns, passed_on = self._states, self._turns, []
         packed = None if kwargs.get("packed_logprobs") is None else _PackedLogprobs(**kwargs)
@@ -252,7 +264,7 @@ class _Server:
             turn.tokens += tokens
             if packed is not None:
                 turn.logprobs += packed.sampled(index, len(tokens))
-            elif getattr(output, "new_logprobs", None) is not None:  # from another scheduler than ours
+            elif getattr(output, "new_logprobs", None) is not None:  # The scheduler is not Libra's.
                 turn.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
                 output.new_logprobs = None
             elif (row := self._rows.pop(output.request_id, None)) is not None:

@@ -1,8 +1,8 @@
-"""The part of weight sync that runs in vLLM's workers on any device: a mixin named by `--worker-extension-cls`.
+"""The worker side of weight sync on any device, a vLLM mixin for `--worker-extension-cls`.
 
-vLLM's own engine receives a broadcast. This module lets a worker survive one that is aborted because another engine
-of the group died. No method raises for that, since vLLM would leave the other workers' answers unread and take them
-for those of later calls. Each returns `{"error": why}` or `{}` through /collective_rpc.
+vLLM's transfer engine receives the broadcast. This module lets a worker survive a broadcast that is aborted
+because another engine died. Methods return `{"error": why}` or `{}` through /collective_rpc instead of
+raising, because vLLM would leave the other workers' results unread and mistake them for those of later calls.
 """
 
 # pyright: reportMissingImports=false
@@ -29,10 +29,13 @@ _DISTRIBUTED: Any = torch.distributed
 
 
 class _Membership:
-    """Stands in for the communicator of vLLM's transfer engine. store: a connection to the group's rendezvous.
+    """A wrapper that makes the communicator of vLLM's weight transfer engine abortable.
 
-    After a failure its broadcasts do nothing, so vLLM runs to the end of the update and loads arbitrary bytes. The
-    engine is paused meanwhile, and the driver sends the whole model again.
+    After a failure, broadcasts do nothing, so vLLM completes the update with arbitrary bytes. The engine is
+    paused meanwhile, and the driver resends the whole model.
+
+    Args:
+        store: A connection to the group's rendezvous store.
     """
 
     def __init__(self, communicator: Any, store: Any) -> None:
@@ -60,7 +63,7 @@ class _Membership:
                 return
 
     def end_transfer(self) -> str:
-        """Return why the weights are not whole, or ""."""
+        """Stop watching for an abort, and return the transfer's error, or "" on success."""
         self._ended.set()
         if self._watcher is not None:
             self._watcher.join()
@@ -70,7 +73,7 @@ class _Membership:
     def destroy(self, why: str = "the group was closed") -> None:
         self._error = (
             self._error or why
-        )  # This comes first, since an aborted broadcast ends as if it had worked.
+        )  # Set the error first, because an aborted broadcast returns as if it had succeeded.
         self._communicator.destroy()
 
 
@@ -82,12 +85,15 @@ def _is_aborted(store: Any) -> bool:
 
 
 class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoader, FrozenDraft, RankSeeds):
-    """Its methods are called through /collective_rpc."""
+    """A vLLM worker extension whose weight sync methods are called through /collective_rpc."""
 
     _libra_membership: _Membership | None = None
 
     def libra_join_group(self: Any, init_info: str) -> dict[str, str]:
-        """Leave the previous group, and join one as /init_weight_transfer_engine does with this JSON."""
+        """Leave the previous weight transfer group, and join a new one.
+
+        `init_info` is JSON, as for /init_weight_transfer_engine.
+        """
         info = json.loads(init_info)
         if self._libra_membership is not None:
             self._libra_membership.destroy()  # vLLM 0.26 would keep its buffers.
@@ -108,6 +114,6 @@ class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoad
         return {}
 
     def libra_end_transfer(self: Any) -> dict[str, str]:
-        """Tell whether the last update received every bucket."""
+        """Finish a weight transfer, returning `{}` if every bucket arrived or else `{"error": why}`."""
         error = self._libra_membership.end_transfer()
         return {"error": error} if error else {}

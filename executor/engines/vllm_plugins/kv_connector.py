@@ -1,16 +1,8 @@
-# vLLM and torch are only there inside an engine, and the first ships no types that hold.
+# vLLM and torch are installed only in an engine's environment, and vLLM has no reliable type hints.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingImports=false, reportUntypedBaseClass=false, reportUnknownParameterType=false
 # pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false
-"""A KV connector for vLLM that hands the prefix of a context to another engine through a shared folder.
-
-Guarantees: a request is like any other unless its `kv_transfer_params` say `libra_park` or `libra_fetch`. Parking
-writes the blocks that the request *found in the prefix cache*, when it ends, and nothing that it had to compute.
-Fetching takes parked blocks beyond those that the engine has itself, and refuses KV of other tokens, weights, block
-size or TP degree; what cannot be read is computed again (`kv_load_failure_policy: recompute`). Who parks deletes.
-
-Loaded by the engine (`kv_connector_module_path`). The scheduler has one, every worker another.
-"""
+"""A vLLM KV connector, which engines load through `kv_connector_module_path`."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,7 +22,7 @@ log = init_logger("vllm.libra_kv")
 
 @dataclass
 class Job:
-    """Blocks of a request that go to a file or come from one; `first` is the number of the first of them."""
+    """A request's KV blocks to save to a file or load from one, starting at block index `first`."""
 
     request_id: str
     name: str
@@ -42,14 +34,23 @@ class Job:
 
 @dataclass
 class Jobs(KVConnectorMetadata):
-    """What the workers have to do in a step."""
+    """The KV loads and stores that the workers perform in one step."""
 
     loads: list[Job] = field(default_factory=list)
     stores: list[Job] = field(default_factory=list)
 
 
 class LibraKvConnector(KVConnectorBase_V1):
-    """See the module."""
+    """A vLLM connector that moves a prefix's KV cache between engines through a shared folder.
+
+    The scheduler and each worker have their own instance. Only requests with one of these
+    `kv_transfer_params` are affected:
+
+    - `libra_park` saves the request's prefix cache hits when it ends, but no newly computed blocks. The
+      requester must delete the files.
+    - `libra_fetch` loads saved blocks beyond the engine's own hits, if the tokens, weights, block size and TP
+      size match. Unreadable blocks are recomputed (`kv_load_failure_policy: recompute`).
+    """
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
@@ -57,19 +58,19 @@ class LibraKvConnector(KVConnectorBase_V1):
         self._num_blocks: int = kv_cache_config.num_blocks
         self._tp: int = vllm_config.parallel_config.tensor_parallel_size
         self._folder = Path(self._kv_transfer_config.get_from_extra_config("folder", ""))
-        # Of the scheduler:
-        self._found: dict[str, int] = {}  # parking requests: tokens found in the prefix cache
+        # Scheduler state.
+        self._found: dict[str, int] = {}  # Prefix cache hits, in tokens, of each `libra_park` request.
         self._loads: list[Job] = []
         self._stores: list[Job] = []
-        # Of a worker:
+        # Worker state.
         self._caches: dict[str, Any] = {}
         self._stored: set[str] = set()
         self._failed_blocks: set[int] = set()
 
-    # -- in the scheduler ---------------------------------------------------------------------------------
+    # Scheduler side
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
-        """How many tokens beyond the engine's own hits are parked for this request."""
+        """Return how many tokens beyond the engine's own cache hits can be loaded from disk."""
         params = request.kv_transfer_params or {}
         if PARK in params:
             self._found.setdefault(request.request_id, num_computed_tokens)
@@ -91,7 +92,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         return note if kv_files.digest(tokens[: note.num_tokens]) == note.digest else None
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        """Its blocks are known: have the workers fill them."""
+        """Queue a load of saved KV into the request's newly allocated blocks."""
         if num_external_tokens > 0:
             params = request.kv_transfer_params
             note = self._parked(request, params)
@@ -102,13 +103,16 @@ class LibraKvConnector(KVConnectorBase_V1):
             self._loads.append(Job(request.request_id, params[FETCH], ids, first, note.digest, note.weights))
 
     def build_connector_meta(self, scheduler_output: Any) -> Jobs:
-        """Hand over what there is to do."""
+        """Return the queued KV loads and stores for the workers, and clear the queues."""
         jobs = Jobs(self._loads, self._stores)
         self._loads, self._stores = [], []
         return jobs
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """Park what a parking request had found. Its blocks are freed when all workers have written theirs."""
+        """Queue a `libra_park` request's cached prefix for saving to disk.
+
+        Its blocks are freed once all workers have written their shards.
+        """
         params = request.kv_transfer_params or {}
         found = self._found.pop(request.request_id, 0) // self._block_size
         if PARK not in params or not found or len(block_ids) < found:
@@ -120,10 +124,10 @@ class LibraKvConnector(KVConnectorBase_V1):
         )
         return True, None
 
-    # -- in a worker --------------------------------------------------------------------------------------
+    # Worker side
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        """The cache of each layer."""
+        """Remember each layer's KV cache tensor."""
         self._caches = kv_caches
 
     def _jobs(self) -> Jobs:
@@ -132,15 +136,15 @@ class LibraKvConnector(KVConnectorBase_V1):
         return jobs
 
     def _dimension(self, cache: Any) -> int:
-        """Along which the blocks of a layer lie: backends differ."""
+        """Return a KV cache tensor's block dimension, which varies by backend."""
         return list(cache.shape).index(self._num_blocks)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Fill the blocks of this step's fetching requests."""
+        """Load saved KV from disk into the blocks of this step's `libra_fetch` requests."""
         for job in self._jobs().loads:
             try:
                 self._load(job)
-            except Exception as error:  # the engine computes these blocks instead
+            except Exception as error:  # The engine recomputes these blocks.
                 log.warning("parked KV %s cannot be read: %s", job.name, error)
                 self._failed_blocks.update(job.block_ids)
 
@@ -161,16 +165,16 @@ class LibraKvConnector(KVConnectorBase_V1):
             kv_files.taken_path(self._folder, job.name).write_text(taken, encoding="utf-8")
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """Blocks that could not be filled since the last call."""
+        """Return the blocks that have failed to load since the last call."""
         failed, self._failed_blocks = self._failed_blocks, set()
         return failed
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """Write what is to be parked; those requests may let their blocks go."""
+        """Write the queued KV blocks to disk, and return the requests whose blocks may be freed."""
         for job in self._jobs().stores:
             try:
                 self._store(job)
-            except Exception as error:  # whoever waits for it gives up
+            except Exception as error:  # The caller that waits for the file will time out.
                 log.warning("KV %s cannot be parked: %s", job.name, error)
             self._stored.add(job.request_id)
         stored, self._stored = self._stored, set()
@@ -190,10 +194,10 @@ class LibraKvConnector(KVConnectorBase_V1):
         kv_files.write_note(self._folder, job.name, rank, note)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Nothing: loads are done before the layers run."""
+        """Do nothing, because loads finish before the layers run."""
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
-        """Nothing: blocks are written when their request has ended."""
+        """Do nothing, because blocks are written after their request ends."""
 
     def wait_for_save(self) -> None:
-        """Nothing."""
+        """Do nothing, because saves are synchronous."""

@@ -1,7 +1,7 @@
-"""Parked KV on disk: names, notes and requests, shared by the driver and by the connector inside the engines.
+"""The on-disk format of saved KV cache, shared by the driver and the engines' KV connector.
 
-Guarantees: a file of KV counts only once its note is there, and a note says of which tokens, weights, block size and
-TP degree the KV is, so that nobody takes KV that is not his. No vLLM here.
+A KV file is valid only once its metadata file (`Note`) exists. That records the tokens, weights, block size
+and TP size, so no engine loads mismatched KV. This module does not import vLLM.
 """
 
 import hashlib
@@ -17,12 +17,17 @@ from libra.system import atomic
 PARK: Final = "libra_park"
 FETCH: Final = "libra_fetch"
 VERSION: Final = "libra_weights"
-"""Keys of a request's `kv_transfer_params`; the values of the first two are names of parked KV."""
+"""Keys of a request's `kv_transfer_params`. The values of `PARK` and `FETCH` identify the saved KV."""
 
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """What one rank has parked. num_tokens: whole blocks from the start. num_bytes: of this rank."""
+    """Metadata for the KV cache that one TP rank has saved to disk.
+
+    Attributes:
+        num_tokens: The prefix length, covering whole blocks.
+        num_bytes: The size of this rank's shard.
+    """
 
     digest: str
     num_tokens: int
@@ -33,34 +38,34 @@ class Note:
 
 
 def digest(token_ids: Sequence[int]) -> str:
-    """Of a context."""
+    """Return the SHA-256 hash of a token sequence."""
     return hashlib.sha256(array("q", token_ids).tobytes()).hexdigest()
 
 
 def data_path(folder: Path, name: str, rank: int) -> Path:
-    """The KV of a rank."""
+    """Return the path of a rank's saved KV tensors."""
     return folder / f"{name}.{rank}.safetensors"
 
 
 def note_path(folder: Path, name: str, rank: int) -> Path:
-    """The note of a rank."""
+    """Return the path of a rank's KV metadata."""
     return folder / f"{name}.{rank}.json"
 
 
 def taken_path(folder: Path, name: str) -> Path:
-    """How many tokens the target has taken."""
+    """Return the file that records how many tokens the target engine loaded."""
     return folder / f"{name}.taken"
 
 
 def write_note(folder: Path, name: str, rank: int, note: Note) -> None:
-    """The data is whole. Appears at once."""
+    """Atomically write a rank's KV metadata, marking its data file as complete."""
     path = note_path(folder, name, rank)
     partial = path.with_suffix(".partial")
     atomic.write_file(path, json.dumps(asdict(note)), partial=partial)
 
 
 def read_note(folder: Path, name: str, rank: int = 0) -> Note | None:
-    """None where there is none."""
+    """Read a rank's KV metadata, or return None if there is none."""
     try:
         found: dict[str, Any] = json.loads(note_path(folder, name, rank).read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -69,6 +74,6 @@ def read_note(folder: Path, name: str, rank: int = 0) -> Note | None:
 
 
 def remove(folder: Path, name: str) -> None:
-    """All of it."""
+    """Delete all files of the saved KV `name`."""
     for path in folder.glob(f"{name}.*"):
         path.unlink(missing_ok=True)

@@ -1,14 +1,15 @@
-"""What Libra adds to vLLM's workers on a CPU: a weight-transfer backend over gloo, tied output layers and experts
-that follow a reload, experts beside LoRA and across data-parallel ranks, rotary embeddings of latent attention, seeds
-for long prompts, and the temperature of drafted tokens.
+"""Libra's extension for vLLM's CPU workers: weight transfer over gloo, and fixes to CPU kernels.
 
-vLLM imports this module in every worker when it is named by `--worker-extension-cls`, before the workers look for
-their weight-transfer backend; importing it registers `libra_gloo`. GPUs use vLLM's own `nccl`. The engine's HTTP
-interface is the same for both: /init_weight_transfer_engine, then for each refresh /start_weight_update,
-/update_weights (while the trainer broadcasts), /finish_weight_update.
+The fixes cover reloading tied output layers and experts, experts with LoRA or data parallelism, rotary
+embeddings in latent attention, seeding for long prompts, and the temperature of draft tokens.
 
-The trainer is rank 0 of the group and broadcasts buckets of tensors, under names and shapes of the HF checkpoint,
-in the order of `names`; each worker cuts out its own tensor-parallel share. Never imported by the driver.
+Each worker imports this module through `--worker-extension-cls` before looking up its weight transfer
+backend, which registers `libra_gloo`. The driver never imports it. GPUs use vLLM's `nccl` backend, with the
+same HTTP interface: /init_weight_transfer_engine, then for each sync /start_weight_update, /update_weights
+(while the trainer broadcasts) and /finish_weight_update.
+
+The trainer is rank 0. It broadcasts buckets of tensors with HF checkpoint names and shapes, in the order of
+`names`, and each worker extracts its tensor-parallel shard.
 """
 
 # pyright: reportMissingImports=false
@@ -42,7 +43,7 @@ BACKEND = "libra_gloo"
 
 @dataclass
 class GlooInit(WeightTransferInitInfo):
-    """Where the trainer waits, the rank of this engine's first worker, and the size of the whole group."""
+    """The trainer's rendezvous address, the rank of this engine's first worker, and the group size."""
 
     master_address: str
     master_port: int
@@ -52,7 +53,7 @@ class GlooInit(WeightTransferInitInfo):
 
 @dataclass
 class GlooUpdate(WeightTransferUpdateInfo):
-    """What the trainer is going to broadcast, in this order."""
+    """A description of the tensors that the trainer will broadcast, in order."""
 
     names: list[str] = field(default_factory=list)
     dtype_names: list[str] = field(default_factory=list)
@@ -63,15 +64,15 @@ class GlooUpdate(WeightTransferUpdateInfo):
 
 
 class GlooTransfer(WeightTransferEngine):
-    """Receives broadcasts on CPU tensors and loads them layer by layer, in place."""
+    """A vLLM transfer engine that receives weights over gloo and loads them in place, layer by layer."""
 
     init_info_cls = GlooInit
     update_info_cls = GlooUpdate
     model_update_group: Any = None
-    """Named as in vLLM's NCCL engine, so that `WeightSyncExtension` treats both alike."""
+    """The communicator, named as in vLLM's NCCL engine so that `WeightSyncExtension` handles both."""
 
     def init_transfer_engine(self, init_info: GlooInit) -> None:
-        """Join the group; blocks until the trainer and all other members have."""
+        """Join the weight transfer group, blocking until the trainer and all other workers have joined."""
         parallel = self.parallel_config
         rank = init_info.rank_offset + parallel.data_parallel_index * parallel.world_size + parallel.rank
         group = stateless_init_torch_distributed_process_group(
@@ -80,18 +81,18 @@ class GlooTransfer(WeightTransferEngine):
         self.model_update_group = GlooCommunicator(group)
 
     def start_weight_update(self) -> None:
-        """Make the model ready to take checkpoint tensors again."""
+        """Prepare the model to load checkpoint tensors again."""
         initialize_layerwise_reload(self.model)
 
     def update_weights(self, update_info: dict[str, Any]) -> None:
-        """As the base class, without waiting for an accelerator that is not there."""
+        """Receive a weight update, skipping the base class's accelerator synchronization."""
         self.receive_weights(self.parse_update_info(update_info))
 
     def receive_weights(self, update_info: GlooUpdate) -> None:
-        """Take part in one broadcast per bucket."""
+        """Receive and load the weights, one broadcast per bucket."""
         if self.model_update_group is None:
             raise RuntimeError("init_weight_transfer_engine must come first")
-        load_weights: Any = self.model.load_weights  # of vLLM's model classes
+        load_weights: Any = self.model.load_weights  # Defined by vLLM's model classes.
         wanted = [
             (name, torch.empty(shape, dtype=getattr(torch, dtype), device="meta"))
             for name, dtype, shape in zip(
@@ -107,40 +108,40 @@ class GlooTransfer(WeightTransferEngine):
             load_weights([(name, part.view(like.dtype).view(like.shape)) for (name, like), part in parts])
 
     def finish_weight_update(self) -> None:
-        """Bring the tensors into the form that the kernels use."""
+        """Convert the loaded tensors to the layout that the kernels use."""
         finalize_layerwise_reload(self.model, self.model_config)
 
     @staticmethod
     def trainer_send_weights(*_: Any, **__: Any) -> None:
-        """vLLM 0.26 declares this abstract. The trainer sends without vLLM, so nothing calls it."""
+        """Raise an error, because the trainer sends without vLLM. vLLM 0.26 declares this abstract."""
         raise RuntimeError("libra_gloo only receives; executor.trainer._common.transfer is its sender")
 
     def shutdown(self) -> None:
-        """Leave the group."""
+        """Leave the weight transfer group."""
         self.model_update_group = None
 
 
 class CpuGenerator(torch.Generator):
-    """A generator whose draws cannot be taken back, and that does not mind being asked to.
+    """A CPU random generator that ignores requests to rewind instead of failing.
 
-    vLLM 0.32.0 samples after each chunk of a prompt, and takes back all draws but the last by the generator's
-    offset. On a CPU there is none: the whole engine died of the first seeded request whose prompt came in chunks.
+    vLLM 0.32.0 samples after each prefill chunk, and undoes all but the last draw through the generator's
+    offset. CPU generators have no offset, so a seeded request with chunked prefill would crash the engine.
     """
 
     def get_offset(self) -> int:
-        """There is none."""
+        """Return 0, because CPU generators have no offset."""
         return 0
 
     def set_offset(self, offset: int) -> torch.Generator:
-        """What has been drawn stays drawn."""
+        """Ignore the offset, because CPU generators cannot rewind."""
         return self
 
 
 def _share_tied_kernels() -> None:
-    """Make a tied output layer multiply through its embedding's kernel.
+    """Make a tied output layer use its embedding's matmul kernel.
 
-    On a CPU each layer computes with a packed copy of its weight. A reload repacks only the layers that received a
-    tensor, and a tied output layer receives none, so it would keep its first weights.
+    On a CPU, each layer computes with a packed copy of its weight. A reload repacks only layers that received
+    a tensor, so a tied output layer would keep its initial weights.
     """
     method: Any = UnquantizedEmbeddingMethod
     pack = method.process_weights_after_loading
@@ -157,10 +158,10 @@ def _share_tied_kernels() -> None:
 
 
 def _repack_reloaded_experts() -> None:
-    """Rebuild a MoE layer's kernel at every load.
+    """Rebuild each MoE layer's kernel on every weight load.
 
-    vLLM 0.32 packs the experts for its CPU kernel only when it builds that kernel, so after a reload the kernel would
-    read plain weights as packed ones. It keeps the kernel for the sake of CUDA graphs, which a CPU does not have.
+    vLLM 0.32 packs expert weights only when it builds the CPU kernel, so after a reload the kernel would
+    misread unpacked weights. vLLM keeps the kernel for CUDA graphs, which CPUs do not use.
     """
     method: Any = UnquantizedFusedMoEMethod
     prepare = method.process_weights_after_loading
@@ -173,7 +174,10 @@ def _repack_reloaded_experts() -> None:
 
 
 def _keep_cpu_experts_with_lora() -> None:
-    """With LoRA, vLLM picks a Triton kernel that can adapt experts. A CPU has none, and Libra adapts no expert."""
+    """Keep the CPU MoE kernel when LoRA is enabled.
+
+    vLLM would choose a Triton kernel that can adapt experts. CPUs have none, and Libra adapts no experts.
+    """
     method: Any = UnquantizedFusedMoEMethod
     construct = method.__init__
 
@@ -185,9 +189,9 @@ def _keep_cpu_experts_with_lora() -> None:
 
 
 def _rotate_split_heads_natively() -> None:
-    """Rotate queries of [tokens, heads, d], as latent attention passes them, with PyTorch.
+    """Use PyTorch's rotary embedding for the [tokens, heads, d] queries of latent attention.
 
-    vLLM 0.32's CPU kernel reads them as [sequences, tokens, width], and so gives heads the positions of other tokens.
+    vLLM 0.32's CPU kernel reads them as [sequences, tokens, width], and so applies the wrong positions.
     """
     rotary: Any = RotaryEmbedding
     kernel = rotary.forward_cpu
@@ -201,10 +205,10 @@ def _rotate_split_heads_natively() -> None:
 def _expand_batch_to_tokens(
     values: torch.Tensor, ends: torch.Tensor, num_tokens: int, replace_from: int = 0, replace_to: int = 0
 ) -> torch.Tensor:
-    """Repeat each request's temperature, top-k or top-p for its drafted tokens.
+    """Repeat each request's temperature, top-k or top-p for each of its draft tokens.
 
-    vLLM 0.32's CPU kernel for this fills an integer copy of its output. Drafts would thus be verified at whatever
-    temperature lay in uninitialised memory, while the raw log-probs still looked right.
+    vLLM 0.32's CPU kernel fills an integer copy of its output instead. Drafts would be verified at an
+    uninitialised temperature, while the raw log-probs still looked right.
     """
     counts = ends.diff(prepend=ends.new_zeros(1)).long()
     return values.masked_fill(values == replace_from, replace_to).repeat_interleave(
@@ -213,7 +217,7 @@ def _expand_batch_to_tokens(
 
 
 def _register() -> None:
-    with contextlib.suppress(ValueError):  # it is there: this worker was forked from one that had it
+    with contextlib.suppress(ValueError):  # Already registered if this worker was forked.
         WeightTransferEngineFactory.register_engine(BACKEND, GlooTransfer)
     torch.Generator = CpuGenerator
     add_uneven_collectives()
@@ -227,12 +231,12 @@ def _register() -> None:
 
 
 class WorkerExtension(WeightSyncExtension):
-    """Mixed into vLLM's worker class; its methods can be called through /collective_rpc."""
+    """A mixin for vLLM's CPU workers, whose methods can be called through /collective_rpc."""
 
     rank: int
 
     def libra_ping(self) -> dict[str, Any]:
-        """Which worker answers, and with which weight-transfer backends."""
+        """Return this worker's rank and the name of its weight transfer backend."""
         return {"rank": self.rank, "backend": BACKEND}
 
 

@@ -1,1 +1,1 @@
-"""Trainer and engines on the same GPUs (`colocate: true`): the parts in the driver, the ranks and the engines."""
+"""The driver, trainer and engine code for training and rollout on the same GPUs (`colocate: true`)."""

@@ -1,4 +1,4 @@
-"""The engine's side of the colocated handover: a mixin for vLLM's workers. See `_bucket_sender` for the protocol."""
+"""The engine side of colocated weight sync. `_bucket_sender` describes the protocol."""
 
 import json
 import socket
@@ -14,12 +14,18 @@ from executor.sharing.colocation.buffers import mapped
 
 
 class BucketLoader:
-    """Its methods are called through /collective_rpc, and return `{"error": why}` or `{}`."""
+    """A vLLM worker mixin that loads weights from a colocated trainer through a shared buffer.
+
+    Methods are called through /collective_rpc, and return `{"error": why}` or `{}`.
+    """
 
     _libra_handover: tuple[ExitStack, socket.socket, Tensor] | None = None
 
     def libra_open_handover(self: Any, handles: str) -> dict[str, str]:
-        """Connect to the trainer rank on this worker's device and map its buffer. handles: JSON, by worker."""
+        """Connect to the trainer rank on this worker's device, and map its weight buffer.
+
+        `handles` is a JSON list with one buffer handle per worker.
+        """
         self.libra_close_handover()
         handle = json.loads(handles)[device_index(self)]
         with ExitStack() as stack:
@@ -34,7 +40,10 @@ class BucketLoader:
         return {}
 
     def libra_load_handover(self: Any, weights: str) -> dict[str, str]:
-        """Load the weights while the trainer sends them, and close the handover. weights: JSON, as `open` gave it."""
+        """Load the weights as the trainer streams them, then close the connection.
+
+        `weights` is the JSON description from `BucketSender.open`.
+        """
         stack, trainer, buffer = self._libra_handover
         self._libra_handover, num_read = None, 0
 
@@ -52,19 +61,19 @@ class BucketLoader:
             self.reload_weights(
                 weights_iterator=arriving_weights(json.loads(weights), buffer, refill, targets)
             )
-            stack.close()  # The trainer frees the buffer once it hears of the last bucket, so unmap it first.
+            stack.close()  # Unmap first: the trainer frees the buffer after the last acknowledgement.
             last_word.sendall(b"r")
         return self.libra_empty_cache()
 
     def libra_close_handover(self: Any) -> dict[str, str]:
-        """Let go of a handover that is not going to be loaded."""
+        """Release the connection and buffer of a weight transfer that will not be loaded."""
         opened, self._libra_handover = self._libra_handover, None
         if opened is not None:
             opened[0].close()
         return {}
 
     def libra_empty_cache(self: Any) -> dict[str, str]:
-        """Return what a load left in torch's cache, because the KV cache is mapped outside torch's allocator."""
+        """Empty torch's CUDA cache after a load, because the KV cache is mapped outside that allocator."""
         if self.device.type == "cuda":
             torch.cuda.empty_cache()
         return {}

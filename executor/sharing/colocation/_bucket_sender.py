@@ -1,7 +1,7 @@
-"""The trainer's side of the colocated handover: each rank streams the model to the engine worker on its own device.
+"""The trainer side of colocated weight sync.
 
-The weights pass through one shared buffer, a bucket at a time. A Unix socket carries one byte when the buffer is full
-and one back when it has been read. It also tells either side at once when the other has died.
+Weights pass through one shared buffer, a bucket at a time. A Unix socket carries one byte when the buffer is
+full, and one back when it has been read. It also lets either side detect the other's death immediately.
 """
 
 import hmac
@@ -22,7 +22,10 @@ from executor.trainer._common.transfer import Snapshot
 
 
 class BucketSender:
-    """Every rank must call `open` and then `send`, together. stream: a `WeightStream`."""
+    """Streams a trainer rank's `WeightStream` to the engine worker on the same device.
+
+    All ranks must call `open` and then `send` collectively.
+    """
 
     def __init__(self, stream: Any, rank: int, control: Any) -> None:
         self._stream, self._rank, self._control = stream, rank, control
@@ -30,7 +33,11 @@ class BucketSender:
         self._offer: tuple[Tensor, socket.socket, str] | None = None
 
     def open(self, ranks: Sequence[int], bucket_bytes: int) -> dict[str, Any]:
-        """Allocate a buffer on these ranks. Returns `weights`, and `handles` by rank; a handle may be an error."""
+        """Allocate a shared transfer buffer on each of `ranks`.
+
+        Returns:
+            The tensor descriptions (`weights`), and each rank's buffer handle or error (`handles`).
+        """
         self._close()
         self._piece_bytes = bucket_bytes // PIECES_PER_BUCKET
         handle: dict[str, Any] = {}
@@ -55,9 +62,13 @@ class BucketSender:
         return handle | {"socket": name, "token": token}
 
     def send(self, ranks: Sequence[int], timeout_s: float) -> dict[str, Any]:
-        """Stream the weights to the workers of these ranks, which have connected, and free all buffers.
+        """Stream the weights to the engine workers connected to `ranks`, then free all buffers.
 
-        timeout_s: for a worker to read one bucket. Returns `errors` by rank, "" where there was none.
+        Args:
+            timeout_s: The time allowed for a worker to read one bucket.
+
+        Returns:
+            Each rank's error, or "", under `errors`.
         """
         error = ""
         tensors = self._stream.pieces(self._piece_bytes) if ranks else iter(())
@@ -68,7 +79,7 @@ class BucketSender:
             error = f"trainer rank {self._rank}: the engine stopped reading ({raised})"
         finally:
             self._close()
-        deque(tensors, maxlen=0)  # The other ranks need this one to gather to the end.
+        deque(tensors, maxlen=0)  # Drain the iterator, since the other ranks need this one in every gather.
         return {"errors": all_gather_json(error, self._control)}
 
     def _feed(self, tensors: Iterator[Tensor], timeout_s: float) -> None:
@@ -89,7 +100,10 @@ class BucketSender:
 
 
 def _accept(listener: socket.socket, token: str) -> socket.socket:
-    """Return the waiting connection that has sent the token. Any local user can connect. Raises OSError."""
+    """Return the pending connection that has sent `token`, or raise OSError.
+
+    The token is needed because any local user can connect.
+    """
     while True:
         connection = listener.accept()[0]
         try:

@@ -1,8 +1,8 @@
-"""Load a stream of weights straight into the parameters of a vLLM model, without holding a large tensor whole.
+"""Streaming of weights directly into a vLLM model's parameters, without materializing large tensors.
 
-vLLM's reload builds each module a second time, so that it can quantize or repack it. Modules that compute on plain
-weights are hidden from that step. Their loaders still decide what goes where: they get a placeholder for each large
-tensor, and the copies that they ask for are made as its bytes arrive.
+vLLM's reload rebuilds each module in order to quantize or repack it. Modules that use unprocessed weights are
+hidden from that step. Their loaders still decide the destinations: they get a placeholder for each large
+tensor, and their copies are deferred until its bytes arrive.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,7 +21,10 @@ _PLAIN_EXPERT_KERNELS: Final = ("TRITON", "BATCHED_TRITON")
 
 @contextmanager
 def loading_in_place(model: Any) -> Iterator[set[int]]:
-    """Hide the plain modules from vLLM's reload, and yield the addresses of their parameters' storages."""
+    """Hide the modules whose weights need no post-processing from vLLM's reload.
+
+    Yield the storage addresses of their parameters, which can be loaded in place.
+    """
     modules = list(model.modules())
     plain = set(filter(_is_plain, modules))
     model.modules = lambda *_, **__: (each for each in modules if each not in plain)
@@ -41,7 +44,8 @@ def _is_plain(module: Any) -> bool:
         is_packed = (
             getattr(module, "cpu_linear", torch.nn.functional.linear) is not torch.nn.functional.linear
         )
-        is_convolution = any(each.ndim > 2 for each in module.parameters(False))  # A CPU packs these too.
+        # CPUs also pack convolution weights.
+        is_convolution = any(each.ndim > 2 for each in module.parameters(False))
         is_unprocessed = type(method).__name__ in _PLAIN_METHODS and not (is_packed or is_convolution)
     loaders = (getattr(each, "weight_loader", None) for each in module.parameters(False) if each.ndim > 1)
     return is_unprocessed and all(hasattr(loader, "__self__") for loader in loaders)
@@ -53,7 +57,11 @@ def arriving_weights(
     refill: Callable[[], None],
     targets: set[int],
 ) -> Iterator[tuple[str, Tensor]]:
-    """Like `unpack`, but yield placeholders for large weights. targets: from `loading_in_place`."""
+    """Yield the named weights streamed through `buffer`, with lazy placeholders for large ones.
+
+    Args:
+        targets: The parameter addresses from `loading_in_place`. If empty, this is just `unpack`.
+    """
     if not targets:
         yield from unpack(weights, buffer, refill)
         return
@@ -69,7 +77,11 @@ def arriving_weights(
 
 
 class _Arriving:
-    """A weight whose bytes come next in the stream. `copies`: the targets and their views of the weight."""
+    """A weight whose bytes are next in the stream.
+
+    Attributes:
+        copies: The deferred copies, as (destination, view of the weight) pairs.
+    """
 
     def __init__(self, name: str, like: Tensor, reader: ByteReader, targets: set[int]) -> None:
         self.name, self.like, self.reader, self.targets = name, like, reader, targets
@@ -78,7 +90,7 @@ class _Arriving:
         self._has_passed = False
 
     def whole(self) -> Tensor:
-        """Read the weight into a tensor of its own, for a loader that computes on it or keeps it."""
+        """Materialize the full weight, for a loader that computes on it or keeps it."""
         if self._has_passed:
             raise RuntimeError(f"vLLM read {self.name} again after loading it; set weight_sync.mode to disk")
         whole = self._whole = self.reader.whole(self.like) if self._whole is None else self._whole
@@ -91,7 +103,10 @@ class _Arriving:
         return is_waiting and target.shape == view.shape and _address(target) in self.targets
 
     def finish(self) -> None:
-        """Take the weight's bytes from the stream. A loader that has not used the weight may still do so later."""
+        """Consume the weight's bytes from the stream, and perform the deferred copies.
+
+        An unused weight is materialized, because a loader may still use it later.
+        """
         if self.copies:
             self._copy(part.view(self.like.dtype) for part in self.reader.parts(self.like.nbytes))
             self._has_passed = True
@@ -108,7 +123,10 @@ class _Arriving:
 
 
 def _copy_overlap(target: Tensor, view: Tensor, part: Tensor, start: int) -> None:
-    """Copy those elements of `view` that lie in `part`, which holds the flat weight from element `start` on."""
+    """Copy into `target` those elements of a weight's `view` that lie in the received chunk `part`.
+
+    `part` contains the flattened weight from element `start` onward.
+    """
     first = int(view.storage_offset()) - start
     last = first + sum((size - 1) * stride for size, stride in zip(view.shape, view.stride(), strict=True))
     if last < 0 or first >= len(part) or not view.numel():
@@ -122,7 +140,10 @@ def _copy_overlap(target: Tensor, view: Tensor, part: Tensor, start: int) -> Non
 
 
 class _Placeholder(Tensor):
-    """A view of an arriving weight. Any use but a further view or a copy into a target reads the weight whole."""
+    """A lazy view of a weight that has not yet been read from the stream.
+
+    Any operation except another view or a copy into a target parameter materializes the weight.
+    """
 
     weight: _Arriving
     like: Tensor
@@ -159,7 +180,7 @@ class _Placeholder(Tensor):
 
 
 def _is_view(func: Any) -> bool:
-    """Return whether an operator only ever changes sizes, strides and offset."""
+    """Return whether an operator changes only sizes, strides and offset."""
     views = (
         *("alias", "chunk", "detach", "narrow", "permute", "select", "slice", "split", "split_with_sizes"),
         *("squeeze", "t", "transpose", "unbind", "unsqueeze", "view"),

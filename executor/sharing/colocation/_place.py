@@ -1,10 +1,13 @@
-"""Where one of vLLM's workers stands among those of its engine."""
+"""The mapping from a vLLM worker to its device index within the engine."""
 
 from typing import Any
 
 
 def device_index(worker: Any) -> int:
-    """Return which of the engine's devices the worker has. Its own `rank` counts only within its attention rank."""
+    """Return the index of a worker's device within its engine.
+
+    `worker.rank` alone counts only within one data-parallel rank.
+    """
     parallel = getattr(worker, "parallel_config", None)
     if parallel is None:
         return worker.rank

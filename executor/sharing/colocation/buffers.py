@@ -1,8 +1,8 @@
-"""A block of memory that one process allocates and another on the same device maps: CUDA IPC, or a memfd on a CPU.
+"""Memory shared between processes on one device, using CUDA IPC or, on a CPU, a memfd.
 
-Handles are plain JSON, so nothing is unpickled. The CUDA driver is called directly because torch's own sharing counts
-references across processes: a block whose reader died would stay allocated. Here the owner alone decides, and the
-kernel frees whatever a killed owner held.
+Handles are plain JSON, so nothing is unpickled. The CUDA driver is called directly because torch's sharing
+counts references across processes, and would leak a block whose reader died. Here only the owner controls the
+lifetime, and the kernel frees a killed owner's memory.
 """
 
 import ctypes
@@ -24,7 +24,7 @@ _CLOSE_ON_EXEC: Final = 1
 
 
 class Entry(NamedTuple):
-    """Where one tensor lies in a buffer. dtype: the name of a torch type. offset: in bytes."""
+    """The location of one tensor in a buffer, with its torch dtype name and byte offset."""
 
     name: str
     dtype: str
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     offset: int
 
     def view(self, buffer: Tensor) -> Tensor:
-        """The tensor, without a copy."""
+        """Return the tensor as a zero-copy view of `buffer`."""
         dtype: torch.dtype = getattr(torch, self.dtype)
         end = self.offset + math.prod(self.shape) * dtype.itemsize
         return buffer[self.offset : end].view(dtype).view(*self.shape)
@@ -40,7 +40,7 @@ class Entry(NamedTuple):
 
 @contextmanager
 def allocated(num_bytes: int, device: torch.device) -> Iterator[tuple[Tensor, Handle]]:
-    """A buffer of bytes and its handle, valid inside the block. Raises OSError."""
+    """Yield a new shareable byte buffer and its handle, and free it on exit. Raises OSError."""
     if device.type == "cpu":
         descriptor = _memory_file("libra-weights")
         try:
@@ -50,7 +50,7 @@ def allocated(num_bytes: int, device: torch.device) -> Iterator[tuple[Tensor, Ha
         finally:
             os.close(descriptor)
         return
-    torch.cuda.synchronize(device)  # makes the device's context current for the driver
+    torch.cuda.synchronize(device)  # Makes the device's context current for the CUDA driver.
     pointer, raw = ctypes.c_uint64(), _IpcHandle()
     _call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(num_bytes))
     try:
@@ -66,7 +66,7 @@ def allocated(num_bytes: int, device: torch.device) -> Iterator[tuple[Tensor, Ha
 
 @contextmanager
 def mapped(handle: Handle, device: torch.device) -> Iterator[Tensor]:
-    """Another process's buffer, valid inside the block. Raises OSError."""
+    """Map another process's buffer for the duration of the context. Raises OSError on failure."""
     if "cuda" not in handle:
         yield _host_tensor(handle)
         return

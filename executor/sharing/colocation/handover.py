@@ -1,4 +1,4 @@
-"""The driver's side of weight snapshots: which ranks still hold one, and when to fall back to the disk."""
+"""The driver's tracking of in-memory weight snapshots for colocated engines, with a disk fallback."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -8,14 +8,19 @@ from libra.core.ids import ReplicaId
 
 
 class SharingTrainer(Protocol):
-    """What this needs of the trainer's client."""
+    """The trainer client's methods for sharing and freeing weight snapshots."""
 
     async def share(self, version: int, engine_bytes: int) -> dict[str, Any]: ...
     async def unshare(self, ranks: Sequence[int]) -> None: ...
 
 
 class Snapshots:
-    """ranks: the trainer ranks on each replica's GPUs. engine_bytes: of an engine's weights on one GPU, at most."""
+    """Tracks the in-memory weight snapshots that the trainer shares with colocated replicas.
+
+    Args:
+        ranks: The trainer ranks on each replica's GPUs.
+        engine_bytes: The maximum size of an engine's weights on one GPU.
+    """
 
     def __init__(
         self,
@@ -29,7 +34,7 @@ class Snapshots:
         self._enabled = True
 
     async def publish(self, version: int) -> bool:
-        """Share the trainer's weights with every replica. False if they have to go through the disk."""
+        """Share the trainer's weights with every replica, or return False if the disk must be used."""
         self._held = {}
         if not self._enabled:
             return False
@@ -43,7 +48,7 @@ class Snapshots:
         return True
 
     def held_for(self, replica_id: ReplicaId) -> str | None:
-        """The argument of `SnapshotLoader.libra_load_snapshot`; None once the snapshot is released."""
+        """Return a replica's snapshot JSON for `SnapshotLoader.libra_load_snapshot`, or None if freed."""
         return self._held.get(replica_id)
 
     async def release(self, replica_id: ReplicaId) -> None:
@@ -53,7 +58,7 @@ class Snapshots:
             self._held.pop(replica_id, None)
 
     def disable(self, why: str) -> None:
-        """Use the disk for the rest of this attempt."""
+        """Warn, and transfer weights through the disk for the rest of this run attempt."""
         if self._enabled:
             self._enabled = False
             self._say(f"warning: weights cannot be shared in memory, so they go through the disk: {why}")

@@ -1,4 +1,4 @@
-"""The engine's side of a weight snapshot: a mixin for vLLM's workers, named by `--worker-extension-cls`."""
+"""The engine side of in-memory weight snapshots, a mixin for vLLM's `--worker-extension-cls`."""
 
 import json
 from contextlib import ExitStack
@@ -11,13 +11,16 @@ from executor.sharing.colocation.buffers import Entry, mapped
 
 
 class SnapshotLoader:
-    """Its method is called through /collective_rpc."""
+    """A vLLM worker mixin that loads a colocated trainer's weight snapshot through /collective_rpc."""
 
     def libra_load_snapshot(self: Any, snapshot: str) -> dict[str, str]:
-        """Load the weights that the trainer rank on this worker's device shares.
+        """Load the weights shared by the trainer rank on this worker's device.
 
-        snapshot: JSON with `entries`, and `handles` by worker. Returns `{"error": why}`, with the model untouched,
-        if the buffer cannot be mapped.
+        Args:
+            snapshot: JSON with the tensor `entries` and per-worker `handles`.
+
+        Returns:
+            `{}`, or `{"error": why}` with the model untouched if the buffer cannot be mapped.
         """
         given = json.loads(snapshot)
         entries = [Entry(*row) for row in given["entries"]]
@@ -28,5 +31,5 @@ class SnapshotLoader:
                 return {"error": str(error)}
             self.reload_weights(weights_iterator=((entry.name, entry.view(buffer)) for entry in entries))
         if self.device.type == "cuda":
-            torch.cuda.empty_cache()  # the KV cache is mapped next, outside torch's allocator
+            torch.cuda.empty_cache()  # The KV cache is mapped next, outside torch's allocator.
         return {}

@@ -1,7 +1,7 @@
-"""Frees a trainer rank's GPU between steps: gradients are dropped, and the reference model goes to the host.
+"""Offloading of a trainer rank's GPU memory between train steps.
 
-The policy's weights stay, so publishing, scoring and exporting work at any time. A colocated optimizer always has
-its state on the host. On a CPU only the gradients are freed.
+The policy's weights stay, so publishing, scoring and exporting work at any time. A colocated optimizer's
+state is always on the host. On a CPU, only the gradients are freed.
 """
 
 import contextlib
@@ -13,14 +13,18 @@ import torch
 from torch import Tensor
 
 _PINNED: list[mmap.mmap] = []
-"""Pinned pages must not be unmapped while CUDA knows them, so they last as long as the process."""
+"""The pinned pages, kept until process exit because they must not be unmapped while registered with CUDA."""
 
 
 def host_tensor(count: int, dtype: torch.dtype) -> Tensor:
-    """Zeros, pinned if there is a GPU. torch's pinned allocator would round the size up to a power of two."""
+    """Allocate a zeroed host tensor, pinned if there is a GPU.
+
+    This avoids torch's pinned allocator, which rounds sizes up to a power of two.
+    """
     if not torch.cuda.is_available():
         return torch.zeros(count, dtype=dtype)
-    pages = mmap.mmap(-1, count * dtype.itemsize, flags=mmap.MAP_PRIVATE)  # a page can be pinned only once
+    # Use separate pages, because a page can be pinned only once.
+    pages = mmap.mmap(-1, count * dtype.itemsize, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):
         pages.madvise(mmap.MADV_HUGEPAGE)
     host = torch.frombuffer(pages, dtype=dtype).zero_()
@@ -31,19 +35,28 @@ def host_tensor(count: int, dtype: torch.dtype) -> Tensor:
 
 
 class Offloader:
-    """model: wrapped for training. reference: None without one. `elapsed_s`: of the last restore and offload."""
+    """Frees GPU memory between train steps by dropping gradients and offloading the reference model.
+
+    Args:
+        model: The policy, wrapped for training.
+        reference: The reference model, or None.
+
+    Attributes:
+        elapsed_s: The combined duration of the last restore and offload.
+    """
 
     def __init__(self, model: Any, reference: Any) -> None:
         self._model = model
         self._on_gpu = torch.cuda.is_available()
-        self._host: dict[Tensor, Tensor] = {  # the reference never changes, so it is copied to the host once
+        # The reference model never changes, so it is copied to the host once.
+        self._host: dict[Tensor, Tensor] = {
             weight: host_tensor(weight.numel(), weight.dtype).view_as(weight).copy_(weight)
             for weight in (reference.parameters() if reference is not None and self._on_gpu else ())
         }
         self.elapsed_s = 0.0
 
     def offload(self) -> None:
-        """Returns when the memory is free for other processes."""
+        """Free the GPU's gradients and reference model, returning once other processes can use the memory."""
         start_s = time.perf_counter()
         for weight, host in self._host.items():
             weight.data = host
@@ -51,7 +64,7 @@ class Offloader:
         self.elapsed_s += time.perf_counter() - start_s
 
     def restore(self) -> None:
-        """Bring back all that a step needs."""
+        """Restore the reference model and gradient buffers for a train step."""
         start_s = time.perf_counter()
         for weight, host in self._host.items():
             weight.data = host.to("cuda", non_blocking=True)

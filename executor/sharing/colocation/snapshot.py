@@ -1,8 +1,8 @@
-"""The trainer's side of a weight snapshot: each rank places the whole model on its own device.
+"""The trainer side of in-memory weight snapshots for colocated engines.
 
-The snapshot has Hugging Face names and shapes, so an engine of any TP size cuts out its shard as from a file.
-It exists only between a train step and the engine's wake-up, when neither optimizer state nor KV cache is on the GPU.
-Runs use the bucketed handover (`_bucket_sender`) instead; this remains for programs that were written against it.
+A snapshot uses Hugging Face names and shapes, so an engine of any TP size can extract its shard. It exists
+only between a train step and the engine's wake-up, when neither optimizer state nor KV cache is on the GPU.
+Runs use bucketed transfer (`_bucket_sender`) instead; this module remains for backward compatibility.
 """
 
 from contextlib import ExitStack
@@ -20,7 +20,10 @@ _ALIGNMENT: Final = 256
 
 
 class Snapshot:
-    """Every rank must construct it, and call `share`, together."""
+    """A full copy of the model on a trainer rank's device, shared with the colocated engine.
+
+    All ranks must construct it and call `share` collectively.
+    """
 
     def __init__(self, stream: Stream, place: Place) -> None:
         self._stream, self._place = stream, place
@@ -35,9 +38,13 @@ class Snapshot:
         self._largest_bytes = max(tensor.nbytes for tensor in stream.described.values())
 
     def share(self, engine_bytes: int) -> dict[str, Any]:
-        """`entries` and, by rank, `handles` of the current weights; or `error` if any rank has no buffer for them.
+        """Copy the current weights into a shared buffer on every rank.
 
-        engine_bytes: what an engine's own weights take on one GPU, which must fit beside the snapshot.
+        Args:
+            engine_bytes: The size of an engine's weights on one GPU, which must fit beside the snapshot.
+
+        Returns:
+            The tensor `entries` and per-rank `handles`, or `error` if any rank cannot allocate its buffer.
         """
         self.release()
         buffer = None

@@ -1,1 +1,1 @@
-"""The elastic hybrid pool of a real run: trainer replicas on lent GPUs that send their gradients to the core."""
+"""The Elastic Hybrid Pool's trainer replicas, which run on lent GPUs and send gradients to the core trainer."""

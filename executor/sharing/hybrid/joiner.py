@@ -1,7 +1,7 @@
-"""One rank of a joiner: a copy of the model without an optimizer, which computes a share of the core's passes.
+"""One rank of a joiner, a temporary trainer replica on GPUs lent by rollout.
 
-Between loans it keeps its process, its groups and its compiled kernels, and holds no tensor on its GPU. Any failure
-ends the rank, and with it the joiner: the core has then dropped it whole.
+Between loans, the rank keeps its process, process groups and compiled kernels, but no GPU tensors. Any
+failure terminates the rank and thus the whole joiner, which the core trainer drops.
 """
 
 from typing import Any
@@ -20,7 +20,10 @@ from libra.core.errors import UserError
 
 
 class Joiner:
-    """All ranks call `fetch` and then `follow` together, once for each loan."""
+    """One rank of a temporary trainer replica that computes part of each batch, without an optimizer.
+
+    For each loan of rollout GPUs, all ranks call `fetch` and then `follow` collectively.
+    """
 
     def __init__(self, spec: TrainerSpec, place: Place) -> None:
         self._spec, self._place = spec, place
@@ -35,16 +38,18 @@ class Joiner:
 
     @property
     def resident_bytes(self) -> int:
-        """Of weights and gradients on the device."""
+        """The device memory used by weights and gradients."""
         tensors = (*self.worker.weights, *self.worker.gradients)
         return sum(
             {each.untyped_storage().data_ptr(): each.untyped_storage().nbytes() for each in tensors}.values()
         )
 
     def fetch(self, address: Address, timeout_s: float) -> int:
-        """Take the core's snapshot and make a pass whose gradients are zero; the snapshot's version.
+        """Receive the core trainer's weights, run a zero-gradient pass, and return their version.
 
-        Raises UserError for an earlier membership, and LinkError.
+        Raises:
+            UserError: If the address belongs to an earlier membership.
+            LinkError: If the transfer fails.
         """
         if address.member <= self._newest:
             raise UserError(f"joiner: {address.member} belongs to an earlier membership")
@@ -56,13 +61,13 @@ class Joiner:
         version = link.receive_snapshot(self.worker.weights)
         if set(all_gather_json(version, self._place.control)) != {version}:
             raise link.reject("the joiner's ranks fetched different versions")
-        link.timeout_s = self._spec.timeout_s  # the core may be busy with other joiners
+        link.timeout_s = self._spec.timeout_s  # The core trainer may be busy with other joiners.
         self.worker.model.zero_grad_buffer()
         self.worker.accumulate(Work.weightless(), Split(self._place.dp_size, 0, 1))
         return version
 
     def follow(self) -> None:
-        """Carry out the core's orders until it says to leave, then free the GPU. Raises LinkError."""
+        """Execute the core trainer's commands until `leave`, then free the GPU. Raises LinkError."""
         link = self.link
         assert link is not None
         while True:
@@ -80,7 +85,7 @@ class Joiner:
         self._offload()
 
     def obey(self, link: Link, name: str, answer: dict[str, Any]) -> None:
-        """Carry out one order. answer: what names it in the reply."""
+        """Execute one command from the core trainer. `answer` identifies the command in the reply."""
         worker = self.worker
         if name == "weights":
             link.receive_into(worker.weights)
@@ -106,7 +111,7 @@ class Joiner:
             raise link.reject(f"no order {name!r}")
 
     def _offload(self) -> None:
-        """The weights are dropped, since the next loan brings newer ones."""
+        """Free the GPU, discarding the weights because the next loan brings newer ones."""
         if torch.cuda.is_available():
             torch.cuda.synchronize()
         for storage, _ in self._sizes:

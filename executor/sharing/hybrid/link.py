@@ -1,9 +1,8 @@
-"""A side group of two ranks: one of the core trainer, and the joiner's rank that holds the same shard.
+"""A two-rank channel between the core trainer and a temporary trainer replica (a joiner).
 
-It is no part of either side's process groups, so its failure leaves those intact, provided that torch's NCCL
-dumps are off (`rank_environment`). Messages are JSON and raw tensors.
-Every operation has a deadline, and the first failure closes the link. Host tensors go over gloo, from any one thread.
-GPU tensors go over NCCL, from the training thread only, so that NCCL sees one order of operations.
+A link is outside both sides' process groups, so its failure leaves them intact, provided that torch's NCCL
+dumps are off (`rank_environment`). Messages are JSON and raw tensors. Host tensors use gloo, from any single
+thread. GPU tensors use NCCL, from the training thread only, so that NCCL sees one order of operations.
 """
 
 import json
@@ -23,20 +22,20 @@ from executor.trainer._common.transfer import rendezvous_store
 
 _DISTRIBUTED: Any = torch.distributed
 _SIZE, _JSON, _TENSOR = range(3)
-"""Tags. gloo ends the process if a message overflows its buffer, so one kind must never be read as another."""
+"""Message tags. One kind must never be read as another, because gloo kills the process on a buffer overflow."""
 _MAX_JSON_BYTES: Final = 2**28
 CHUNK: Final = 2**24
-"""Elements in one message, and so in the buffer through which gradients arrive."""
+"""The maximum number of tensor elements per message, which bounds the gradient receive buffer."""
 FOREVER_S: Final = 365 * 86400.0
 
 
 class LinkError(Exception):
-    """The other side is gone, late, or has sent what does not belong here."""
+    """An error raised if the peer disconnects, times out or sends an unexpected message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where the two sides meet: the core's rendezvous. member: the joiner's number, which is never used again."""
+    """The core trainer's rendezvous address, and a joining replica's never-reused number (`member`)."""
 
     host: str
     port: int
@@ -44,7 +43,14 @@ class Address:
 
 
 class Link:
-    """position: the rank within the joiner. timeout_s: for connecting, and the default for each message."""
+    """A connection between a core trainer rank and the borrowed replica's rank with the same shard.
+
+    Every operation has a deadline, and the first failure closes the link.
+
+    Args:
+        position: The rank within the borrowed replica.
+        timeout_s: The connection timeout, and the default for each message.
+    """
 
     def __init__(self, address: Address, position: int, *, is_core: bool, timeout_s: float) -> None:
         self.timeout_s = timeout_s
@@ -59,19 +65,19 @@ class Link:
             )
 
     def close(self) -> None:
-        """The other side's next operation fails."""
+        """Close the link, making the peer's next operation fail."""
         nccl, self._gloo, self._nccl = self._nccl, None, None
         if nccl is not None:
             nccl.abort()
 
     def send(self, message: dict[str, Any]) -> None:
-        """Returns when the other side has taken it."""
+        """Send a JSON message, blocking until the peer receives it."""
         data = json.dumps(message).encode()
         self._move(torch.tensor([len(data)], device="cpu"), _SIZE, sends=True)
         self._move(torch.frombuffer(bytearray(data), dtype=torch.uint8), _JSON, sends=True)
 
     def receive(self, timeout_s: float | None = None) -> dict[str, Any]:
-        """The next message. timeout_s: until it begins."""
+        """Receive the next JSON message, waiting up to `timeout_s` for it to start."""
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
         self._move(size, _SIZE, sends=False, timeout_s=timeout_s)
         with self._closing_on_error():
@@ -80,11 +86,11 @@ class Link:
             return dict(json.loads(self._receive_bytes(int(size), _JSON)))
 
     def send_bytes(self, data: bytes) -> None:
-        """The other side must know the length."""
+        """Send raw bytes, whose length the peer must already know."""
         self._move(torch.frombuffer(bytearray(data), dtype=torch.uint8), _TENSOR, sends=True)
 
     def receive_bytes(self, size: int) -> bytes:
-        """What `send_bytes` sent."""
+        """Receive `size` bytes sent with `send_bytes`."""
         return self._receive_bytes(size, _TENSOR)
 
     def _receive_bytes(self, size: int, tag: int) -> bytes:
@@ -93,24 +99,24 @@ class Link:
         return bytes(data)
 
     def send_tensors(self, tensors: Iterable[Tensor]) -> None:
-        """The other side must have tensors of the same sizes, on the same kind of device."""
+        """Send tensors to the peer, whose buffers must match in size and device type."""
         for chunk in chunks(tensors):
             self._move(chunk, _TENSOR, sends=True)
 
     def receive_into(self, tensors: Iterable[Tensor]) -> None:
-        """Overwrite them with what `send_tensors` sent."""
+        """Overwrite `tensors` with the data that the peer sends with `send_tensors`."""
         for chunk in chunks(tensors):
             self._move(chunk, _TENSOR, sends=False)
 
     def receive_like(self, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each chunk of `tensors` with the other side's, which is only handed out once it has arrived whole."""
+        """Yield each chunk of `tensors` paired with the peer's matching chunk, once fully received."""
         for chunk in chunks(tensors):
             arrived = torch.empty_like(chunk)
             self._move(arrived, _TENSOR, sends=False)
             yield chunk, arrived
 
     def send_snapshot(self, version: int, tensors: Sequence[Tensor]) -> None:
-        """Host tensors between a description and a checksum."""
+        """Send host tensors, preceded by their version and description and followed by a checksum."""
         self.send({"version": version, "tensors": _described(tensors)})
         checksum = 0
         for chunk in chunks(tensors):
@@ -119,7 +125,10 @@ class Link:
         self.send({"checksum": checksum})
 
     def receive_snapshot(self, tensors: Sequence[Tensor]) -> int:
-        """Fill tensors on any device, and return the version. After a LinkError their content is arbitrary."""
+        """Receive a weight snapshot into `tensors`, on any device, and return its version.
+
+        After a LinkError, their contents are undefined.
+        """
         head = self.receive()
         if head.get("tensors") != _described(tensors):
             raise self.reject("the snapshot is of another model or layout")
@@ -138,7 +147,7 @@ class Link:
         return int(head["version"])
 
     def reject(self, why: str) -> LinkError:
-        """Close the link; the error to raise."""
+        """Close the link, and return a `LinkError` for the caller to raise."""
         self.close()
         return LinkError(why)
 
@@ -154,7 +163,10 @@ class Link:
                 work.wait(timedelta(seconds=timeout_s))
 
     def _move_on_gpu(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Polls, because `wait` would make the training stream wait for a kernel that may never end."""
+        """Transfer a GPU tensor over NCCL, polling for completion.
+
+        `wait` would block the training stream on a kernel that may never finish.
+        """
         deadline_s = time.monotonic() + timeout_s
         if self._nccl is None:
             self._nccl = _nccl_group(_DISTRIBUTED.PrefixStore("nccl", self._store), self._rank, timeout_s)
@@ -166,7 +178,7 @@ class Link:
                 raise RuntimeError(f"no answer for {timeout_s:g} s")
             time.sleep(1e-4)
         work.wait()
-        if int(self._nccl.get_error()):  # an error completes the work too
+        if int(self._nccl.get_error()):  # Failed work also counts as completed.
             raise RuntimeError("NCCL lost the connection")
 
     @contextmanager
@@ -179,7 +191,7 @@ class Link:
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
-    """Flat views that cover the tensors."""
+    """Split tensors into flat views of at most `CHUNK` elements."""
     for tensor in tensors:
         yield from tensor.detach().view(-1).split(CHUNK)
 
@@ -189,12 +201,13 @@ def _described(tensors: Iterable[Tensor]) -> list[list[Any]]:
 
 
 def _nccl_group(store: Any, rank: int, timeout_s: float) -> Any:
-    """Its calls do not block and its watchdog leaves the process alive, so that it can be aborted."""
+    """Create an abortable two-rank NCCL group, with non-blocking calls and a non-fatal watchdog."""
     options = _DISTRIBUTED.ProcessGroupNCCL.Options()
     options.config.blocking = 0
     options._timeout = timedelta(seconds=FOREVER_S)
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, round(timeout_s))))
-    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"  # read by the constructor, so other groups keep their setting
+    # The constructor reads this variable, so other groups keep their setting.
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
     before, os.environ[name] = os.environ.get(name), "0"
     try:
         return _DISTRIBUTED.ProcessGroupNCCL(store, rank, 2, options)

@@ -1,12 +1,12 @@
-"""The core trainer's side of the hybrid pool: the joiners that train with it, and those that are about to.
+"""The core trainer's management of joiners, the temporary trainer replicas of the Elastic Hybrid Pool.
 
-A joiner is a whole copy of the model in a world of its own, without an optimizer. Each of its ranks has a link to a
-core rank with the same shard. That rank adds the joiner's gradients to its own before the core's usual reduction, and
-sends the weights back after the update. So the core's process groups, optimizer and checkpoints never change.
+A joiner is a full model copy with its own process groups and no optimizer. Each of its ranks links to a core
+rank with the same shard. That rank adds the joiner's gradients to its own before the usual reduction, and
+sends back the updated weights. The core's process groups, optimizer and checkpoints therefore never change.
 
-All core ranks call the same methods in the same order. A rank only notes the failure of a link; the ranks then agree
-on which joiners are lost and drop them whole, before any gradient is applied. The membership epoch rises whenever a
-joiner begins or ceases to train. Each order names its epoch and its number, and an answer to any other is rejected.
+A rank only records a link failure. All ranks then agree on which joiners are lost, and drop them before
+applying any gradient. The membership epoch increases whenever a joiner starts or stops training. Each command
+carries its epoch and a sequence number, and mismatched replies are rejected.
 """
 
 import threading
@@ -29,14 +29,17 @@ from executor.trainer.spec import TrainerSpec, running_layout
 from libra.core.errors import UserError
 
 _SLOWER: Final = 2.0
-"""Beyond the allowed silence, a joiner may take this many times the core's own time for its equal share."""
+"""A joiner's extra reply time beyond `silence_s`, as a multiple of the core trainer's time for equal work."""
 
 
 @dataclass(slots=True, eq=False)
 class _Member:
-    """copy: the core's copy of the model that it is linked to. link, fetch: only on the ranks of that copy.
+    """The core trainer's state for one temporary trainer replica.
 
-    updates: how many of the core's optimizer steps its weights contain. error: as this rank saw it.
+    Attributes:
+        copy: The core's model copy that it links to. Only that copy's ranks have `link` and `fetch`.
+        updates: The number of optimizer steps that its weights include.
+        error: The failure that this rank observed.
     """
 
     number: int
@@ -49,14 +52,21 @@ class _Member:
 
 
 class Members:
-    """`num_repeated`: passes that were made again because a joiner was lost in them."""
+    """Coordinates training with joiners, the temporary trainer replicas on GPUs lent by rollout.
+
+    Every rank of the core (permanent) trainer has an instance, and all must call the same methods in the same
+    order.
+
+    Attributes:
+        num_repeated: The number of passes repeated because a joiner was lost.
+    """
 
     def __init__(self, spec: TrainerSpec, worker: Backend) -> None:
         self._spec, self._worker, self._place = spec, worker, worker.place
         layout = running_layout(spec.config)
         self._joiner_dp = layout.copy_gpus // layout.model_gpus
         self._num_copies = layout.num_gpus // layout.copy_gpus
-        # Ranks are numbered stage by stage, and within a stage copy by copy.
+        # Ranks are ordered by pipeline stage, then by model copy.
         stage, index = divmod(self._place.rank, layout.num_gpus // layout.pp)
         self._copy, index = divmod(index, layout.copy_gpus // layout.pp)
         self._position = stage * layout.copy_gpus // layout.pp + index
@@ -70,16 +80,24 @@ class Members:
         return len(self._active)
 
     def status(self) -> dict[str, Any]:
-        """Who trains, and why each lost joiner was dropped. May be called from any thread."""
+        """Return the membership epoch, the active borrowed replicas, and why each lost one was dropped.
+
+        This is safe to call from any thread.
+        """
         active, lost = [member.number for member in self._active], list(self._lost.items())
         return {"epoch": self._epoch, "active": active, "lost": lost}
 
     # Joining and leaving
 
     def invite(self, numbers: Sequence[int], version: int, timeout_s: float, silence_s: float) -> None:
-        """Copy the weights to the host and return; threads send them to these joiners while training goes on.
+        """Copy the weights to the host, and send them to joining replicas while training continues.
 
-        timeout_s: for a joiner to connect and take each part. silence_s: for each answer later. Raises UserError.
+        Args:
+            timeout_s: The time allowed to connect and to receive each chunk.
+            silence_s: The time allowed for each later reply.
+
+        Raises:
+            UserError: If a number belongs to an earlier membership.
         """
         if min(numbers) <= self._newest:
             raise UserError(f"trainer: joiner {min(numbers)} belongs to an earlier membership")
@@ -98,7 +116,7 @@ class Members:
         address = Address(self._spec.master_address, self._spec.master_port, member.number)
         try:
             link = member.link = Link(address, self._position, is_core=True, timeout_s=timeout_s)
-            if member.error:  # it was dismissed meanwhile
+            if member.error:  # The joiner was dismissed while connecting.
                 raise link.reject(member.error)
             link.send_snapshot(version, snapshot)
             link.timeout_s = member.silence_s
@@ -106,7 +124,14 @@ class Members:
             member.error = str(error)
 
     def admit(self, numbers: Sequence[int]) -> None:
-        """Zero-sync and activate joiners that have their snapshot: all of them, or none and UserError."""
+        """Add invited replicas to training, once they have fetched the weights.
+
+        Each replica first sends all-zero gradients (the zero-sync), and receives newer weights if there are
+        any.
+
+        Raises:
+            UserError: If any replica fails to join. None is then added.
+        """
         if late := [number for number in numbers if number not in self._invited]:
             raise UserError(f"trainer: joiner {late[0]} is not invited, or belongs to an earlier membership")
         joining = [self._invited.pop(number) for number in numbers]
@@ -133,7 +158,7 @@ class Members:
             raise link.reject("its gradients in the zero-sync are not zero")
 
     def dismiss(self, numbers: Sequence[int]) -> None:
-        """Let these joiners go, however far they have come. A later invitation of one is rejected."""
+        """Remove these replicas, whether joining or active, and reject later invitations for them."""
         self._newest = max([self._newest, *numbers])
         leaving = [member for member in self._active if member.number in numbers]
         self._tell(leaving, "leave")
@@ -147,14 +172,20 @@ class Members:
     # Training
 
     def gradients(self, work: Work) -> dict[str, float]:
-        """Set the gradient buffers to this rank's share of `work` plus its joiners', unreduced; their metrics."""
+        """Compute unreduced gradients on this rank and its linked replicas, and return the metrics.
+
+        The buffers are zeroed first, and the pass repeats if a replica is lost.
+        """
         while True:
             self._worker.zero_gradients()
             if (sums := self.accumulate(work)) is not None:
                 return sums
 
     def accumulate(self, work: Work) -> dict[str, float] | None:
-        """The same, added to the buffers. None on all ranks if a joiner was lost: the buffers are then invalid."""
+        """Add the gradients of this rank and its linked replicas to the buffers, and return the metrics.
+
+        If a replica is lost, all ranks return None and the buffers are invalid.
+        """
         split, start_s = self._deal("gradients", work), time.monotonic()
         sums = self._worker.accumulate(work, split)
         allowed_s = _SLOWER * (time.monotonic() - start_s)
@@ -169,7 +200,10 @@ class Members:
         return sums if self._is_complete() else None
 
     def logprobs(self, work: Work) -> Tensor:
-        """`Work.before` under the current weights, whole on every rank, so that it outlasts any joiner."""
+        """Compute the batch's log-probs (`Work.before`) under the current weights.
+
+        Every rank gets the full result, so it survives the loss of any replica.
+        """
         while (flat := self._try_logprobs(work)) is None:
             pass
         dist.all_reduce(flat, group=self._place.control)
@@ -189,7 +223,7 @@ class Members:
         return flat if self._is_complete() else None
 
     def updated(self) -> None:
-        """The optimizer has changed the weights: send them to the joiners."""
+        """Send the new weights to the borrowed replicas after an optimizer step."""
         self._updates += 1
         self._send_weights(self._active)
         self._drop_lost()
@@ -199,7 +233,10 @@ class Members:
         self._each(members, lambda _, link: link.send_tensors(self._worker.weights))
 
     def _deal(self, name: str, work: Work) -> Split:
-        """Give each joiner its share; the core's own. A roll call first spares a pass that would be in vain."""
+        """Send each borrowed replica its part of the batch, and return the core trainer's `Split`.
+
+        A liveness check comes first, to avoid a wasted pass.
+        """
         self._tell(self._active, "roll_call")
         self._each(self._active, lambda _, link: self._answer(link))
         self._drop_lost()
@@ -222,7 +259,10 @@ class Members:
     # Messages and agreement
 
     def _each(self, members: Iterable[_Member], talk: Callable[[_Member, Link], object]) -> None:
-        """Talk to those that this rank is linked to. A failure is only noted, so that all ranks stay in step."""
+        """Call `talk` for each healthy replica linked to this rank.
+
+        Link failures are recorded rather than raised, so all ranks stay in lockstep.
+        """
         for member in members:
             if member.link is not None and not member.error:
                 try:
@@ -246,7 +286,7 @@ class Members:
         return answer
 
     def _errors(self, members: list[_Member]) -> dict[int, str]:
-        """Of the members that any rank has seen fail; the same on all ranks."""
+        """Gather the errors that any rank has seen, by member number. All ranks get the same result."""
         if not members:
             return {}
         own = [(member.number, member.error) for member in members if member.error]

@@ -1,7 +1,7 @@
-"""A joiner's model, which computes a data-parallel share of the core trainer's batch."""
+"""The model of a temporary trainer replica, which computes a data-parallel shard of each batch."""
 
 from executor.trainer._common.backend import Backend, Place
-from executor.trainer._common.work import Split as Split  # released under this module
+from executor.trainer._common.work import Split as Split  # Re-exported for compatibility.
 from executor.trainer._common.work import Work as Work
 from executor.trainer._common.work import add_sums as add_sums
 from executor.trainer._megatron.backend import MegatronBackend
@@ -11,7 +11,7 @@ from executor.trainer.spec import GrpoConfig, TrainerConfig
 
 
 class ShareWorker(MegatronBackend):
-    """The Megatron backend without an optimizer or checkpoints. Folders of None give random weights."""
+    """The Megatron backend without an optimizer or checkpoints. A folder of None gives random weights."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class ShareWorker(MegatronBackend):
 
 
 class Share(Backend):
-    """`Backend` under a name and constructor that were released."""
+    """A `Backend` that keeps an earlier release's name and constructor for compatibility."""
 
     def __init__(self, place: Place, packer: Packer, settings: GrpoConfig) -> None:
         self.place, self.packer, self._settings = place, packer, settings

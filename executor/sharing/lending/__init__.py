@@ -1,1 +1,1 @@
-"""The driver's side of the elastic hybrid pool: engines that sleep, and the joiners that use their GPUs meanwhile."""
+"""The driver side of the Elastic Hybrid Pool, which puts engines to sleep and trains on their GPUs."""

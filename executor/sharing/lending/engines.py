@@ -1,8 +1,8 @@
-"""Engines of a run that lends replicas: a stopped one sleeps, so that it comes back without a new process.
+"""Rollout engines for runs that lend replicas to the trainer.
 
-To the controller a sleeping engine is a stopped replica whose GPUs are free. If they were lent, starting the replica
-wakes the engine with the newest weights, and launches another only if that fails. Any other sleeper is ended when a
-change of plans starts a replica or the trainer.
+The controller sees a sleeping engine as a stopped replica with free GPUs. If they were lent, starting the
+replica wakes the engine with the newest weights, or relaunches it if that fails. Other sleeping engines are
+terminated when a plan transition starts a replica or the trainer.
 """
 
 import asyncio
@@ -19,9 +19,12 @@ from libra.core.ids import ActionId, FailureKind, ReplicaId
 
 
 class WarmEngines(VllmEngines):
-    """`before_new_replica`: awaited before a replica's first launch, to clear its GPUs of idle processes.
+    """vLLM engines that sleep when stopped, so that they can resume without a new process.
 
-    `were_lent`: the sleepers that are to be woken.
+    Attributes:
+        before_new_replica: A hook awaited before a replica's first launch, to clear idle processes from its
+            GPUs.
+        were_lent: The sleeping replicas that were lent to the trainer, and should be woken.
     """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
@@ -32,7 +35,7 @@ class WarmEngines(VllmEngines):
         self.before_new_replica: Callable[[], Awaitable[None]] = lambda: self.end_sleepers(())
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
-        """See `RolloutEngines`. A load of weights in flight is finished first."""
+        """Stop a replica by putting its engine to sleep, after any weight load in flight."""
         if action.replica_id in self._lives:
             self._on_replica(action.replica_id, action_id, self._park)
         else:
@@ -75,14 +78,14 @@ class WarmEngines(VllmEngines):
         return True
 
     async def end_sleepers(self, but: Collection[ReplicaId]) -> None:
-        """Returns when nothing is left of the other sleeping engines."""
+        """Terminate all sleeping engines except those in `but`, and wait for them to exit."""
         ending = [self._lives[replica_id] for replica_id in self._asleep if replica_id not in but]
         for life in ending:
             life.going = self._tasks.spawn(self._asleep.pop(life.plan.replica_id).stop())
         await asyncio.gather(*(life.wait_gone() for life in ending))
 
     async def close(self) -> None:
-        """See `VllmEngines`."""
+        """Shut down all engines, including sleeping ones."""
         for replica_id, replica in self._asleep.items():
             self._lives[replica_id].replica = replica
         self._asleep.clear()

@@ -1,14 +1,14 @@
-"""Takes joiners through a loan's states (`libra.planner.elastic.loan`), and keeps their processes for the next.
+"""The lifecycle of joiners, the temporary trainer replicas on lent rollout GPUs.
 
-| State | What happens | The core |
+| State (`libra.planner.elastic.loan`) | The joiner | The core trainer |
 |---|---|---|
-| `requested` | Processes start, unless idle ones are on these GPUs | trains |
-| `fetching_state` | It fetches a snapshot and makes a pass with gradients of zero | copies its weights, trains on |
-| `zero_sync`, `activating` | The zeros go to the core, newer weights come back, and all ranks meet | pauses |
-| `returning` | The joiner leaves, and frees its GPUs | pauses for one message |
+| `requested` | Starts processes, or reuses idle ones | Trains |
+| `fetching_state` | Fetches weights, runs a zero-gradient pass | Copies its weights, keeps training |
+| `zero_sync`, `activating` | Sends the zeros, gets newer weights, joins a barrier | Pauses |
+| `returning` | Leaves and frees its GPUs | Pauses for one message |
 
-Joiners that come together become active together or not at all. Whatever goes wrong with one, its processes are
-killed before anybody else may use its GPUs; only a joiner that has left in order stays warm.
+Joiners requested together activate together or not at all. A failed joiner is killed before its GPUs are
+reused. Only one that left cleanly is kept for the next loan.
 """
 
 import asyncio
@@ -30,14 +30,20 @@ _POLL_S: Final = 1.0
 
 
 class Core(Protocol):
-    """The trainer's client. The commands are those of `executor.sharing.hybrid.members.Members`."""
+    """The core trainer's client, which accepts the commands of `executor.sharing.hybrid.members.Members`."""
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]: ...
 
 
 @dataclass(eq=False)
 class _Joiner:
-    """number: under which the core knows it in this loan. watch: while it is active. end: once it is being killed."""
+    """The driver's state for one temporary trainer replica.
+
+    Attributes:
+        number: Its id in the core trainer during this loan.
+        watch: The task that monitors it while active.
+        end: The task that kills it, once started.
+    """
 
     slots: Slots
     worker: Worker
@@ -48,7 +54,13 @@ class _Joiner:
 
 @dataclass(frozen=True)
 class JoinerHooks:
-    """start(slots): launch a joiner. lost(slots, why): an active one has failed. spawn: see `ExecutorDriver`."""
+    """Callbacks for managing temporary trainer replicas.
+
+    Attributes:
+        start: Launches a replica on the given GPU slots.
+        lost: Receives a failed active replica's slots and the reason.
+        spawn: Runs a background task (`ExecutorDriver.spawn`).
+    """
 
     start: Callable[[Slots], Awaitable[Worker]]
     lost: Callable[[Slots, str], None]
@@ -56,23 +68,32 @@ class JoinerHooks:
 
 
 class Joiners:
-    """timeout_s: for start and fetch together, without the wait for a train step. silence_s: for any other answer."""
+    """Starts, monitors and stops temporary trainer replicas on lent rollout GPUs.
+
+    Args:
+        timeout_s: The limit for start-up plus weight fetch, excluding the wait for a train step.
+        silence_s: The limit for any other reply.
+    """
 
     def __init__(self, core: Core, hooks: JoinerHooks, *, timeout_s: float, silence_s: float) -> None:
         self._core, self._hooks = core, hooks
         self._timeout_s, self._silence_s = timeout_s, silence_s
-        self._all: list[_Joiner] = []  # that may have a process
+        self._all: list[_Joiner] = []  # Every joiner that may have a process.
         self._idle: list[_Joiner] = []
-        self._active: list[_Joiner] = []  # those that were lost too, until they leave
+        self._active: list[_Joiner] = []  # Includes lost joiners, until they leave.
         self._number = 0
 
     @property
     def active(self) -> list[Slots]:
-        """Of those that have joined and not left."""
+        """The GPU slots of each replica that has joined the trainer and not left."""
         return [joiner.slots for joiner in self._active]
 
     async def join(self, groups: Sequence[Slots], between_steps: BetweenSteps) -> float:
-        """A joiner for each group; returns when the core's pause began. Raises ResizeFailed once all are gone."""
+        """Add a trainer replica on each group of GPUs, and return the time when training paused for it.
+
+        Raises:
+            ResizeFailed: If joining fails. All the new replicas are killed first.
+        """
         loop, state, joining, numbers = (
             asyncio.get_running_loop(),
             LoanState.REQUESTED,
@@ -113,7 +134,10 @@ class Joiners:
         return started_s
 
     async def _gather_workers(self, groups: Sequence[Slots], found: list[_Joiner]) -> None:
-        """Add an idle or a new joiner for each group. Idle ones that are grouped otherwise or have died are ended."""
+        """Append a reused or new trainer replica to `found` for each group of GPUs.
+
+        Idle replicas on these GPUs are killed if they are grouped differently or have died.
+        """
         wanted = {slot for slots in groups for slot in slots}
         there = [joiner for joiner in self._idle if wanted.intersection(joiner.slots)]
         self._idle = [joiner for joiner in self._idle if joiner not in there]
@@ -137,7 +161,7 @@ class Joiners:
             raise UserError(f"joiner {joiner.number} has fetched version {version}, not {invited['version']}")
 
     async def _forget(self, numbers: list[int]) -> None:
-        with contextlib.suppress(UserError):  # the core has a watch of its own
+        with contextlib.suppress(UserError):  # The core trainer is monitored separately.
             await self._core.ask("dismiss", numbers=numbers)
 
     async def _watch(self, joiner: _Joiner) -> None:
@@ -145,10 +169,13 @@ class Joiners:
             await together(joiner.worker.watch(), self._until_dropped(joiner.number))
         except UserError as error:
             self._hooks.lost(joiner.slots, str(error))
-            await self._kill([joiner])  # which also ends the core's wait for it
+            await self._kill([joiner])  # This also stops the core trainer from waiting for it.
 
     async def _until_dropped(self, number: int) -> None:
-        """Only the core notices a rank that hangs while the joiner's first rank still answers."""
+        """Poll until the core trainer drops this replica, then raise UserError.
+
+        Only the core notices a hung rank while the replica's first rank still responds.
+        """
         while True:
             await asyncio.sleep(_POLL_S)
             lost: dict[int, str] = {}
@@ -158,7 +185,10 @@ class Joiners:
                 raise UserError(f"the trainer has dropped joiner {number}: {lost[number]}")
 
     async def leave(self, groups: Collection[Slots], between_steps: BetweenSteps) -> float:
-        """Returns when their GPUs are free, with the time at which the core's pause began."""
+        """Remove the trainer replicas on `groups`, and wait until their GPUs are free.
+
+        Return the time when training paused for the change.
+        """
         leaving = [joiner for joiner in self._active if joiner.slots in groups]
         async with between_steps() as started_s:
             self._active = [joiner for joiner in self._active if joiner not in leaving]
@@ -179,19 +209,19 @@ class Joiners:
         return False
 
     async def end_idle(self) -> None:
-        """Kill those that are kept warm."""
+        """Kill the idle trainer replicas that were kept for reuse."""
         idle, self._idle = self._idle, []
         await self._kill(idle)
 
     async def close(self) -> None:
-        """Kill all of them."""
+        """Kill all temporary trainer replicas."""
         for joiner in self._active:
             assert joiner.watch is not None
             joiner.watch.cancel()
         await self._kill(list(self._all))
 
     async def _kill(self, joiners: Collection[_Joiner]) -> None:
-        """A kill goes on if the caller is cancelled, and `close` waits for it."""
+        """Kill these replicas. The kill continues if the caller is cancelled, and `close` waits for it."""
         ends: list[asyncio.Task[None]] = []
         for joiner in joiners:
             joiner.end = joiner.end or asyncio.create_task(joiner.worker.kill())
@@ -201,7 +231,7 @@ class Joiners:
 
 
 async def _of_worker(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
-    """A joiner's death is no loss of the trainer."""
+    """Call a temporary replica, converting TrainerLost to UserError since the core trainer is intact."""
     try:
         return await call(*arguments)
     except TrainerLost as error:

@@ -1,10 +1,11 @@
-"""Carries out the `ResizeTrainer` of loans, which `libra.policies.planning.lending` decides on.
+"""The execution of loans, which temporarily move rollout GPUs to the trainer.
 
-With decoupled communication domains the lent GPUs become joiners beside a core that stays as it is. Otherwise they
-join the trainer's own data-parallel group, which takes a restart, as a change of plans does.
+`libra.policies.planning.lending` decides on loans, and issues them as `ResizeTrainer` actions. With decoupled
+communication domains, lent GPUs form temporary trainer replicas (joiners) beside an unchanged core trainer.
+Otherwise they join the trainer's data-parallel group, which requires a restart, like a plan transition.
 
-The loss of an active joiner is reported as `ReplicaLost` of the replicas whose GPUs it had, and the policy then
-recalls their whole loan. A failed join ends as `ActionFailed`, when its GPUs are free again.
+A lost joiner is reported as `ReplicaLost` for the replicas whose GPUs it used, and the policy then recalls
+their whole loan. A failed join is reported as `ActionFailed` once its GPUs are free.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
@@ -26,18 +27,26 @@ from libra.core.ports import Emit
 from libra.planner.config import PlannerConfig
 
 MAX_FAILED_JOINS: Final = 3
-"""After so many in a row the attempt lends no more, since each try takes replicas from rollout."""
+"""The number of consecutive failed joins that disables lending for this run attempt, since each try takes
+replicas from rollout.
+"""
 
 
 class CoreResizer(Resizer, Protocol):
-    """What restarts the core. config: of the core that runs."""
+    """A `Resizer` that restarts the core trainer, and exposes its current `config`."""
 
     config: TrainerConfig
 
 
 @dataclass(frozen=True)
 class LoanHooks:
-    """start(core's config, slots): launch a joiner. say: hears of failures. spawn: see `ExecutorDriver`."""
+    """Callbacks for lending rollout GPUs to the trainer.
+
+    Attributes:
+        start: Launches a trainer replica, given the core trainer's config and GPU slots.
+        say: Logs failures.
+        spawn: Runs a background task (`ExecutorDriver.spawn`).
+    """
 
     start: Callable[[TrainerConfig, Slots], Awaitable[Worker]]
     emit: Emit
@@ -46,7 +55,11 @@ class LoanHooks:
 
 
 class Loans:
-    """A `Resizer`. silence_s: after which a joiner that does not answer is lost."""
+    """A `Resizer` that lends rollout replicas' GPUs to the trainer and recalls them.
+
+    Args:
+        silence_s: The time after which an unresponsive borrowed replica counts as lost.
+    """
 
     def __init__(
         self,
@@ -74,7 +87,7 @@ class Loans:
         engines.before_new_replica = self._end_idle
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
-        """See `Resizer`."""
+        """Lend or recall replicas, or else restart the trainer, and return the time when training paused."""
         coming, going = sorted({*action.lent} - {*self._lent}), sorted({*self._lent} - {*action.lent})
         if not (coming or going):
             await self._end_idle()
@@ -92,11 +105,11 @@ class Loans:
         return started_s
 
     async def close(self) -> None:
-        """The run is over; returns when no joiner is left."""
+        """Kill all borrowed trainer replicas at the end of the run, and wait for them."""
         await self._joiners.close()
 
     async def _end_idle(self) -> None:
-        """Another plan has other replicas or another trainer, so what was kept warm is of no use."""
+        """Terminate idle trainer replicas and unlent sleeping engines, which a new plan cannot reuse."""
         await self._joiners.end_idle()
         await self._engines.end_sleepers(but={*self._lent, *self._slots})
 
@@ -133,7 +146,10 @@ class Loans:
         await self._gpus.vacated(node_id, gpus)
 
     def _grouped(self, slots: Iterable[Slot]) -> list[Slots]:
-        """Whole copies of the model. Loans have whole copies on each node if one fits a node, so none is split."""
+        """Group GPU slots into whole trainer replicas.
+
+        A replica that fits on one node never spans two, because loans take whole replicas per node.
+        """
         ordered, size = sorted(slots), running_layout(self._restarts.config).copy_gpus
         if len(ordered) % size:
             message = f"{len(ordered)} GPUs make no whole replicas of {size}"
@@ -144,8 +160,8 @@ class Loans:
         leaving = [slots for slots in self._joiners.active if any(slot.replica_id in going for slot in slots)]
         started_s = await self._joiners.leave(leaving, between_steps)
         self._release(going)
-        # Small replicas of several loans may have made one joiner. Those that stay are grouped anew, unless more of
-        # them are about to be recalled.
+        # Small replicas from several loans may have formed one joiner. Regroup the remaining GPUs, unless
+        # more are about to be recalled.
         busy = {slot for slots in self._joiners.active for slot in slots}
         spare = [slot for slots in self._slots.values() for slot in slots if slot not in busy]
         if spare and not self._lost:

@@ -1,4 +1,4 @@
-"""A joiner's processes as the driver sees them (`executor.sharing.hybrid.joiner`)."""
+"""The driver's handles to temporary trainer replicas (`executor.sharing.hybrid.joiner`)."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -14,7 +14,12 @@ from libra.core.ids import NodeId, ReplicaId
 
 
 class Slot(NamedTuple):
-    """One GPU of a lent replica. part: which of the replica's. gpus: its index on the node; empty on a CPU."""
+    """One GPU of a rollout replica that is lent to the trainer.
+
+    Attributes:
+        part: The GPU's position within the replica.
+        gpus: Its index on the node; empty on a CPU.
+    """
 
     node_id: NodeId
     replica_id: ReplicaId
@@ -23,31 +28,31 @@ class Slot(NamedTuple):
 
 
 class Worker(Protocol):
-    """Coroutines raise UserError, also when a rank has died."""
+    """The interface to a temporary trainer replica. Failures, including a dead rank, raise UserError."""
 
     async def wait_ready(self, timeout_s: float) -> object:
-        """Until it can fetch."""
+        """Wait until the replica is ready to fetch weights."""
         ...
 
     async def fetch(self, host: str, port: int, member: int, timeout_s: float) -> int:
-        """Until all ranks have the core's snapshot and gradients of zero; the snapshot's version."""
+        """Load the core trainer's weights on all ranks, with zero gradients, and return their version."""
         ...
 
     async def watch(self) -> None:
-        """Never returns; raises when a rank dies or the heartbeat stops."""
+        """Monitor the replica forever, raising if a rank dies or the heartbeat stops."""
         ...
 
     async def rest(self) -> None:
-        """Until it has left the core and freed its GPUs."""
+        """Wait until the replica has left the core trainer and freed its GPUs."""
         ...
 
     async def kill(self) -> None:
-        """Until nothing of it is left. Call it once."""
+        """Kill the replica's processes and wait for them to exit. Call this only once."""
         ...
 
 
 class LaunchedWorker(TrainerClient):
-    """A `Worker` of real processes."""
+    """A client for a temporary trainer replica that runs as real processes."""
 
     def __init__(self, processes: TrainerProcesses, silence_s: float, secret: str) -> None:
         super().__init__(processes.base_url, processes.died, silence_s, secret)
@@ -55,16 +60,16 @@ class LaunchedWorker(TrainerClient):
         self.logs = f"{processes.ranks[0].log_path.parent}/trainer_rank*.log"
 
     async def fetch(self, host: str, port: int, member: int, timeout_s: float) -> int:
-        """See `Worker`."""
+        """Load the core trainer's weights, and return their version."""
         address = {"host": host, "port": port, "member": member}
         return int((await self.ask("fetch", address=address, timeout_s=timeout_s))["version"])
 
     async def rest(self) -> None:
-        """See `Worker`."""
+        """Wait until the replica has left the core trainer and freed its GPUs."""
         await self.ask("rest")
 
     async def kill(self) -> None:
-        """See `Worker`. A joiner has no state to save."""
+        """Kill the replica's processes immediately, since they have no state to save."""
         try:
             await self.processes.stop(0.0)
         finally:
@@ -73,9 +78,13 @@ class LaunchedWorker(TrainerClient):
 
 @dataclass(frozen=True)
 class WorkerLauncher:
-    """logs: the run's; each joiner gets a folder there. silence_s: see `TrainerClient`.
+    """A launcher of temporary trainer replicas on lent GPUs.
 
-    collective_timeout_s: see `TrainerSpec.timeout_s`. `Joiners` sets a deadline for each command.
+    Attributes:
+        logs: The run's log folder, with a subfolder per replica.
+        silence_s: The heartbeat timeout of `TrainerClient`.
+        collective_timeout_s: The value of `TrainerSpec.timeout_s`. `Joiners` also sets a deadline for each
+            command.
     """
 
     launcher: Launcher
@@ -87,7 +96,10 @@ class WorkerLauncher:
     collective_timeout_s: float = 1800.0
 
     async def __call__(self, core: TrainerConfig, slots: Sequence[Slot]) -> LaunchedWorker:
-        """Start a rank on each slot, without waiting for it. slots: node by node. Raises UserError."""
+        """Start a trainer rank on each GPU slot, without waiting for it to be ready.
+
+        `slots` must be ordered by node. Raises UserError on failure.
+        """
         layout = running_layout(core)
         counts = Counter(slot.node_id for slot in slots)
         nodes = {node_id: self.launcher.node(node_id) for node_id in counts}

@@ -1,1 +1,4 @@
-"""Changes of the GPU split in a real run: who has which GPU, and the restart of the trainer under a new layout."""
+"""Changes to a running job's GPU split between training and rollout (cluster swaps).
+
+This package tracks GPU ownership, and restarts the trainer with a new layout.
+"""

@@ -1,7 +1,7 @@
-"""Which GPUs of each node are the trainer's. The controller only counts GPUs; this knows their indices.
+"""Tracking of the trainer's GPU indices on each node. The controller only counts GPUs.
 
-A GPU is the trainer's, an engine's (`executor.engines.lives`) or free. On a CPU nobody has any, and all tuples of
-indices are empty.
+A GPU belongs to the trainer, belongs to an engine (`executor.engines.lives`) or is free. On a CPU, all index
+tuples are empty.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,27 +12,27 @@ from libra.core.ids import NodeId, ReplicaId
 
 
 class GpuLedger:
-    """At first the trainer has the GPUs that `lives` may not give to replicas."""
+    """Tracks the trainer's GPUs, which are initially those that `lives` may not give to replicas."""
 
     def __init__(self, lives: Lives, gpus_per_node: int) -> None:
         self._lives = lives
         self._gpus_per_node = gpus_per_node
 
     def of_trainer(self, node_id: NodeId) -> tuple[int, ...]:
-        """Ascending; lent ones are among them."""
+        """Return the trainer's GPU indices on a node in ascending order, including borrowed ones."""
         if not self._lives.allowed:
             return ()
         return tuple(gpu for gpu in range(self._gpus_per_node) if gpu not in self._lives.allowed[node_id])
 
     def left_by(self, replica_id: ReplicaId) -> tuple[NodeId, tuple[int, ...]]:
-        """Where a replica runs, or ran last. It starts there again if those GPUs are free."""
+        """Return the node and GPUs that a replica uses or last used. It restarts there if they are free."""
         plan = self._lives[replica_id].plan
         return plan.node_id, plan.gpus
 
     def take(self, node_id: NodeId, count: int, prefer: Collection[int] = ()) -> tuple[int, ...]:
-        """Give the trainer `count` free GPUs, and return them. Raises UserError.
+        """Assign `count` free GPUs to the trainer and return them, or raise UserError.
 
-        Call `vacated` before they are used: a lost engine is reported before its memory is free.
+        Await `vacated` before using them, because a lost engine is reported before its memory is free.
         """
         if not self._lives.allowed:
             return ()
@@ -43,10 +43,10 @@ class GpuLedger:
         return tuple(sorted(free[:count]))
 
     async def vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
-        """Wait until no engine that was stopped or lost is left on these GPUs."""
+        """Wait until all stopped or lost engines on these GPUs have exited."""
         await self._lives.wait_vacated(node_id, gpus)
 
     def give_back(self, node_id: NodeId, gpus: Iterable[int]) -> None:
-        """The trainer has left these GPUs, and replicas may start on them."""
+        """Release GPUs that the trainer has left, so that rollout replicas may use them."""
         for gpu in gpus:
             self._lives.allowed[node_id].add(gpu)

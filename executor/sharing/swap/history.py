@@ -1,7 +1,7 @@
-"""Follows the controller's plans and loans with their measured cost, and keeps `plans.json` up to date.
+"""The history of a run's plan transitions and loans, with their measured cost, in `plans.json`.
 
-A plan is in force once all its steps have succeeded. A run that is killed before that resumes under the old one. So
-does a run whose new trainer fails before its first step, for example for lack of memory.
+A plan takes effect once all its actions have succeeded. A run resumes under the old plan if it is killed
+before then, or if the new trainer fails before its first step, for example from lack of memory.
 """
 
 import asyncio
@@ -21,9 +21,18 @@ _STEPS = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTrainer
 
 
 class PlanHistory:
-    """begins_with: the attempt's plan. configured_layout: see `PlanFile`. show: prints a line. Raises UserError.
+    """Records a run's GPU plan transitions and replica loans in `plans.json`.
 
-    at_rest: set while neither a search nor a change of plans is under way.
+    Args:
+        begins_with: The plan at the start of this attempt.
+        configured_layout: The trainer layout in the user's config (see `PlanFile`).
+        show: Prints a line.
+
+    Attributes:
+        at_rest: Set while no plan search or transition is in progress.
+
+    Raises:
+        UserError: If the existing file is unreadable.
     """
 
     def __init__(
@@ -36,22 +45,23 @@ class PlanHistory:
     ) -> None:
         self._root, self._view, self._show = root, view, show
         self._file = PlanFile(begins_with, configured_layout, PlanFile.read(root).entries)
-        self._reason = ""  # of the last search
+        self._reason = ""  # The reason for the last plan search.
         self._num_searches = 0
         self.at_rest = asyncio.Event()
         self.at_rest.set()
         self._found: StoredPlan | None = None
-        self._loss = ""  # what the plan that was found is predicted to lose
-        self._change: tuple[Entry, StoredPlan, float] | None = None  # under way, and since when
+        self._loss = ""  # A warning if the new plan is predicted to be slower.
+        # The transition in progress, and its start time.
+        self._change: tuple[Entry, StoredPlan, float] | None = None
         self._pending: set[int] = set()
         self._failure = ""
         self._lent: tuple[int, ...] = ()
         self._resize_asked_s = 0.0
-        self._fallback: StoredPlan | None = None  # until the new trainer has made a step
+        self._fallback: StoredPlan | None = None  # The previous plan, until the new trainer completes a step.
         self._close_entries()
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Update the plan history from the controller's latest event and actions."""
         event = step.event
         self._num_searches -= isinstance(self._view.closed, act.SolvePlan)
         if isinstance(event, ev.PlanReady):
@@ -79,7 +89,10 @@ class PlanHistory:
             self.at_rest.set()
 
     def close(self, failure: str) -> None:
-        """The attempt is over. failure: its error; empty for none."""
+        """Finalize the history, rolling back a new plan if the attempt failed before training under it.
+
+        `failure` is the attempt's error, or "".
+        """
         if failure and self._fallback not in (None, self._file.in_force):
             given_up, self._file.in_force = self._file.in_force, self._fallback
             why = f"the attempt failed before a step under it: {failure}"
@@ -165,7 +178,7 @@ class PlanHistory:
     def _write(self) -> None:
         try:
             self._file.write(self._root)
-        except OSError as error:  # Any plan resumes from any checkpoint, so this need not end the run.
+        except OSError as error:  # Not fatal, because any plan can resume from any checkpoint.
             self._show(f"warning: the plan in force was not stored: {error}")
 
 

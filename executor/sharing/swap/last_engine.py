@@ -1,4 +1,7 @@
-"""The last step may end in the middle of a change of plans, when no engine serves. The final evaluation needs one."""
+"""A fallback that starts a rollout engine for the final evaluation.
+
+The last train step may end during a plan transition, while no engine is serving.
+"""
 
 import asyncio
 from typing import Final
@@ -11,7 +14,10 @@ _POLL_S: Final = 0.1
 
 
 async def bring_one_up(engines: VllmEngines) -> None:
-    """After the controller's end, wait for an engine that is starting, or else start the newest that can be."""
+    """Try to get one engine serving after the controller has stopped.
+
+    Wait for an engine that is starting, or else try to start the replicas, newest first.
+    """
     lives = list(engines.lives.values())
     untried = [life.plan for life in lives]
     while not any(life.replica for life in lives):

@@ -1,13 +1,13 @@
-"""`ResizeTrainer` by checkpoint and restart. Engines serve meanwhile, and nothing that was trained is lost.
+"""Trainer resizing by checkpoint and restart. Engines keep serving, and no training is lost.
 
-| Stage | If it fails |
+| Stage | On failure |
 |---|---|
-| Check the new layout and take its GPUs | Nothing has changed |
-| Wait for the step in flight, then write a checkpoint | The old ranks train on |
-| Stop the old ranks, and start the new ones from the checkpoint | The old layout starts from the same checkpoint |
+| Validate the new layout and reserve its GPUs | Nothing changes |
+| Wait for the step in flight, then write a checkpoint | The old ranks keep training |
+| Stop the old ranks, and start new ones from the checkpoint | The old layout restarts from that checkpoint |
 
-If the old layout does not come back either, or a rank dies before the checkpoint is complete, the trainer is lost,
-and the supervisor begins another attempt. The checkpoint is one of the run's own, so a killed run resumes from it.
+If the old layout also fails, or a rank dies before the checkpoint is complete, the trainer is lost and the
+supervisor starts another attempt. The checkpoint is a regular one, so a killed run resumes from it.
 """
 
 import asyncio
@@ -32,9 +32,13 @@ from libra.core.ids import FailureKind, NodeId
 
 @dataclass(frozen=True)
 class RestartHooks:
-    """configure(layout): the trainer's settings under it, or UserError. sync_record: comes before a checkpoint.
+    """Callbacks for restarting the trainer with a new layout.
 
-    say: hears of a failure. spawn: see `ExecutorDriver`.
+    Attributes:
+        configure: Returns the trainer config for a layout, or raises UserError.
+        sync_record: Flushes the run record before a checkpoint.
+        say: Logs failures.
+        spawn: Runs a background task (`ExecutorDriver.spawn`).
     """
 
     configure: Callable[[tuple[int, ...]], TrainerConfig]
@@ -44,7 +48,12 @@ class RestartHooks:
 
 
 class Restarts:
-    """See the module. config, ranks: of the trainer that runs."""
+    """Resizes the trainer by saving a checkpoint and restarting it with a new layout.
+
+    Attributes:
+        config: The running trainer's config.
+        ranks: Its rank count per node.
+    """
 
     def __init__(
         self,
@@ -74,11 +83,11 @@ class Restarts:
         self._watching: asyncio.Task[None] | None = None
 
     def watch(self) -> None:
-        """From now on the end of a rank ends the attempt, except during a restart."""
+        """Start monitoring the trainer, so that a rank's exit outside a restart ends the run attempt."""
         self._watching = self._hooks.spawn(self._trainer.watch(), "watch of the trainer")
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
-        """See `Resizer`."""
+        """Restart the trainer with the action's layout, and return the time when training paused."""
         try:
             return await self._resize(action, between_steps)
         except ResizeFailed as error:
@@ -95,7 +104,8 @@ class Restarts:
                 await self._gpus.vacated(node, indices)
             async with between_steps() as started_s:
                 if self._progress.version >= self._last_step:
-                    await asyncio.Event().wait()  # The run is ending, and needs its trainer for that.
+                    # Block, because the run is ending and still needs its trainer.
+                    await asyncio.Event().wait()
                 checkpoint = await self._save()
                 await self._replace(config, ranks, new_gpus, old_gpus, checkpoint)
                 gpus = new_gpus
@@ -107,7 +117,7 @@ class Restarts:
     def _prepare(
         self, layout: tuple[int, ...], ranks: dict[NodeId, int], had: dict[NodeId, tuple[int, ...]]
     ) -> tuple[TrainerConfig, dict[NodeId, tuple[int, ...]]]:
-        """The settings and GPUs of the new ranks. The trainer owns these GPUs from now on."""
+        """Reserve GPUs for the new layout, and return the new trainer config and its GPUs by node."""
         gpus: dict[NodeId, tuple[int, ...]] = {}
         try:
             config = self._hooks.configure(layout)
@@ -120,7 +130,7 @@ class Restarts:
         return config, gpus
 
     async def _save(self) -> Path | None:
-        """The trainer's part of a checkpoint of the current step; None before the first."""
+        """Checkpoint the current step, and return its trainer folder, or None before the first step."""
         version = self._progress.version
         await self._checkpoints.finish()
         try:
@@ -138,7 +148,7 @@ class Restarts:
     async def _save_trainer(self, folder: Path) -> None:
         try:
             await self._trainer.save(folder)
-        except UserError:  # The run goes on, and needs the space.
+        except UserError:  # The run continues, and needs the disk space.
             await asyncio.to_thread(shutil.rmtree, folder.parent, ignore_errors=True)
             raise
 

@@ -1,4 +1,4 @@
-"""A trainer whose ranks can be replaced by others while everybody keeps the same client."""
+"""A trainer client that stays valid while the trainer's processes are replaced."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -15,9 +15,12 @@ from libra.core.errors import UserError
 
 @dataclass(frozen=True)
 class Ranks:
-    """What to start. nodes: the number of ranks on each, in their order. gpus: by node; the first ones where empty.
+    """The specification of the trainer ranks to launch.
 
-    checkpoint: the trainer's part of one, which holds `version`; None for the start model.
+    Attributes:
+        nodes: The rank count per node, in rank order.
+        gpus: The GPU indices per node; empty means the first ones.
+        checkpoint: The trainer folder of the checkpoint for `version`, or None for the initial model.
     """
 
     config: TrainerConfig
@@ -28,7 +31,7 @@ class Ranks:
 
 
 class LaunchedTrainer(TrainerClient):
-    """Commands are refused from `shut_down` until the next `launch`."""
+    """A trainer client that can replace its ranks. It rejects commands between `shut_down` and `launch`."""
 
     def __init__(
         self, start: Callable[[Ranks], Awaitable[TrainerProcesses]], silence_s: float, secret: str
@@ -39,7 +42,7 @@ class LaunchedTrainer(TrainerClient):
         self._starting: _progress.Stage | None = None
 
     async def launch(self, ranks: Ranks) -> None:
-        """Start the ranks; `wait_ready` tells when they are there. Raises UserError."""
+        """Start the trainer's ranks, or raise UserError. Use `wait_ready` to wait for them."""
         assert self.processes is None
         num_ranks = sum(ranks.nodes.values())
         source = f"the checkpoint of step {ranks.version}" if ranks.checkpoint else "the model"
@@ -50,14 +53,14 @@ class LaunchedTrainer(TrainerClient):
         self._url, self._died = processes.base_url, processes.died
 
     async def wait_ready(self, timeout_s: float = 300.0) -> int:
-        """See `TrainerClient`."""
+        """Wait until the trainer has loaded its weights, and return their version."""
         version = await super().wait_ready(timeout_s)
         if self._starting is not None:
             self._starting.close(is_ready=True)
         return version
 
     async def shut_down(self) -> None:
-        """End the ranks, if there are any. What they have not saved is gone."""
+        """Stop any running trainer ranks, discarding their unsaved state."""
         processes, self.processes, self._died = self.processes, None, None
         if self._starting is not None:
             self._starting.close()
@@ -68,10 +71,10 @@ class LaunchedTrainer(TrainerClient):
                 await processes.stop()
 
     async def write_kept(self, version: int, folder: Path) -> None:
-        """Write a version that was published for direct sync as `publish` does with mode disk."""
+        """Write a weight version retained for direct sync to disk, as `publish` does in disk mode."""
         await self._call("write_kept", {"version": version, "folder": str(weights_folder(folder, version))})
 
     async def _send(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
-        if self.processes is None:  # its port may be somebody else's by now
+        if self.processes is None:  # Another process may have taken the port.
             raise UserError(f"{name}: it is stopped for a change of its layout", key="trainer")
         return await super()._send(name, arguments, body)
