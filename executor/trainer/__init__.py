@@ -1,1 +1,1 @@
-"""The trainer's ranks, and how the driver talks to them. Only the modules that run inside a rank load torch."""
+"""The trainer's worker processes and the driver's client for them. Only worker code imports torch."""

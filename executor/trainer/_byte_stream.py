@@ -1,7 +1,7 @@
-"""Tensors as one stream of bytes that passes through a buffer of fixed size, whatever their own sizes.
+"""Streaming of tensors of any size as bytes through a fixed-size buffer, one bucket at a time.
 
-Each tensor starts at a multiple of 16 bytes and may be split between buckets. This is the wire format of vLLM's
-packed transfer from 0.35 on, and that of the colocated handover. The buffer's size must be a multiple of 16.
+Each tensor starts at a multiple of 16 bytes and may span buckets. vLLM's packed transfer uses this wire
+format from 0.35 on, as does the colocated weight sync. The buffer size must be a multiple of 16.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,16 +12,18 @@ from torch import Tensor
 
 ALIGNMENT: Final = 16
 PIECES_PER_BUCKET: Final = 8
-"""Each end of a handover holds up to three pieces of this fraction of a bucket, so all stays within two buckets."""
+"""The number of pieces per bucket in a colocated weight sync. Each side holds up to three pieces, which keeps
+the total within two buckets.
+"""
 
 
 def aligned(num_bytes: int) -> int:
-    """Round up to where the next tensor may start."""
+    """Round a byte offset up to a multiple of `ALIGNMENT`."""
     return -(-num_bytes // ALIGNMENT) * ALIGNMENT
 
 
 def pack(tensors: Iterable[Tensor], buffer: Tensor) -> Iterator[Tensor]:
-    """Copy the tensors into `buffer`, and yield its used part whenever it is full and at the end."""
+    """Copy tensors into `buffer`, yielding the filled part whenever it is full and at the end."""
     used = 0
     for tensor in tensors:
         rest = tensor.detach().reshape(-1).view(torch.uint8)
@@ -33,20 +35,20 @@ def pack(tensors: Iterable[Tensor], buffer: Tensor) -> Iterator[Tensor]:
             if aligned(used) == len(buffer):
                 yield buffer[:used]
                 used = 0
-        del tensor, rest  # The next tensor is gathered without this one in memory.
+        del tensor, rest  # Free this tensor before the next one is gathered.
     if used:
         yield buffer[:used]
 
 
 class ByteReader:
-    """Reads the tensors of a stream in order. `refill` brings the next bucket into `buffer`."""
+    """A sequential reader of tensors from a byte stream. `refill` loads the next bucket into `buffer`."""
 
     def __init__(self, buffer: Tensor, refill: Callable[[], None]) -> None:
         self.device = buffer.device
         self._buffer, self._refill, self._used = buffer, refill, len(buffer)
 
     def parts(self, num_bytes: int) -> Iterator[Tensor]:
-        """Yield the next tensor's bytes as views of the buffer, each valid until the next is asked for."""
+        """Yield the next tensor's bytes as views of the buffer, each valid until the next is requested."""
         while num_bytes:
             start = aligned(self._used)
             if start == len(self._buffer):
@@ -69,7 +71,10 @@ class ByteReader:
 def unpack(
     weights: Iterable[tuple[str, str, Sequence[int]]], buffer: Tensor, refill: Callable[[], None]
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield a copy of each tensor, given its name, dtype and shape. `refill` brings the next bucket into `buffer`."""
+    """Yield named tensors copied from a byte stream, given each one's name, dtype and shape.
+
+    `refill` loads the next bucket into `buffer`.
+    """
     reader = ByteReader(buffer, refill)
     for name, dtype, shape in weights:
         yield name, reader.whole(torch.empty(shape, dtype=getattr(torch, dtype), device="meta"))

@@ -1,7 +1,7 @@
-"""Broadcast groups that another thread can abort, for the trainer and for vLLM's workers.
+"""Broadcast groups that another thread can abort, used by the trainer and vLLM's workers.
 
-A collective with a dead member never completes on NCCL, and may not on gloo. The trainer therefore sets `ABORT_KEY`
-in the group's rendezvous store, and every member then destroys its own end.
+A collective with a dead member hangs forever on NCCL, and may hang on gloo. To abort, the trainer sets
+`ABORT_KEY` in the group's rendezvous store, and every member destroys its communicator.
 """
 
 import threading
@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 
 
 class Abortable:
-    """Makes `destroy` of a communicator with vLLM's `PyNcclCommunicator` interface safe to call from any thread."""
+    """A wrapper that lets any thread safely destroy a communicator like vLLM's `PyNcclCommunicator`."""
 
     def __init__(self, communicator: Any) -> None:
         if getattr(communicator, "disabled", False):  # Its broadcasts would silently do nothing.
@@ -31,20 +31,21 @@ class Abortable:
         self._in_call, self._destroyed = threading.Lock(), threading.Lock()
 
     def check(self) -> None:
-        """Raise RuntimeError if it has been destroyed."""
+        """Raise RuntimeError if the communicator has been destroyed."""
         if self._destroyed.locked():
             raise RuntimeError(_ABORTED)
 
     def broadcast(self, tensor: Tensor, src: int, **settings: Any) -> None:
-        """Take part in a broadcast; on NCCL, only enqueue it. Raises RuntimeError."""
+        """Take part in a broadcast, raising RuntimeError if aborted. NCCL only enqueues the operation."""
         with self._in_call:
             self.check()
             self._communicator.broadcast(tensor, src=src, **settings)
 
     def destroy(self) -> None:
-        """End what is in flight and free the communicator. Later calls do nothing."""
+        """Abort any operation in flight and free the communicator. Later calls do nothing."""
         if self._destroyed.acquire(blocking=False):
-            # NCCL frees the communicator, so a call must not be about to use it. One that hangs is past that point.
+            # NCCL frees the communicator, so wait for any call that is about to use it. A call that hangs is
+            # already past that point.
             if self._in_call.acquire(timeout=1.0):
                 self._in_call.release()
             self._communicator.destroy()
@@ -58,7 +59,7 @@ class GlooCommunicator:
         self._destroyed = False
 
     def broadcast(self, tensor: Tensor, src: int) -> None:
-        """Block until this member's part is done. Raises RuntimeError."""
+        """Broadcast a tensor, blocking until this rank is done. Raise RuntimeError if aborted."""
         if self._groups[0].size() > 2:
             self._pass_along(tensor.view(-1).view(torch.uint8), src)
             return
@@ -67,10 +68,10 @@ class GlooCommunicator:
         self._wait(self._groups[0].broadcast([tensor], options))
 
     def _pass_along(self, data: Tensor, src: int) -> None:
-        """Send chunks down a chain of the members, as NCCL does, so that each link carries the bytes once.
+        """Broadcast by relaying chunks along a chain of ranks, like NCCL, so each link carries them once.
 
-        Gloo's own broadcast is a tree, whose root sends them once for each level. Each hop is an all-to-all, because
-        gloo's sends and receives cannot be polled.
+        Gloo's own broadcast is a tree, whose root sends the data once per level. Each hop is an all-to-all,
+        because gloo's sends and receives cannot be polled.
         """
         rank, size = self._groups[0].rank(), self._groups[0].size()
         position, nothing = (rank - src) % size, data[:0]
@@ -99,9 +100,9 @@ class GlooCommunicator:
 
 
 def join_unless(is_aborted: Callable[[], bool], join: Callable[[], _T]) -> _T:
-    """Return what `join` does, or raise RuntimeError on an abort.
+    """Call `join` and return its result, or raise RuntimeError as soon as `is_aborted` returns true.
 
-    A rendezvous cannot be interrupted, so it runs in a thread that is then left behind.
+    A rendezvous cannot be interrupted, so `join` runs in a thread that is abandoned on abort.
     """
     joined: Future[_T] = Future()
 

@@ -1,6 +1,7 @@
-"""Check that this interpreter can train on a GPU: `python -m executor.trainer._gpu_probe [FSDP_MODEL]`.
+"""A check that this Python interpreter can train on a GPU.
 
-`check` runs it on each of the trainer's nodes, and each rank calls it first. It prints its result after `trainer: `.
+Usage: `python -m executor.trainer._gpu_probe [FSDP_MODEL]`, which prints its result after `trainer: `. The
+`check` command runs it on each trainer node, and each rank calls `check_gpu` at startup.
 """
 
 import re
@@ -19,9 +20,15 @@ _OLD_DRIVER: Final = re.compile(r"driver on your system is too old|driver versio
 
 
 def check_gpu(index: int) -> str:
-    """Select this GPU and run a plain and a compiled kernel on it. Returns a summary, or raises UserError."""
+    """Select a GPU, run an eager and a compiled kernel on it, and return a summary.
+
+    The compiled kernel is skipped if compilation is disabled.
+
+    Raises:
+        UserError: If CUDA or the compiler does not work.
+    """
     try:
-        torch.cuda.init()  # unlike `is_available`, it says what is wrong
+        torch.cuda.init()  # Unlike `is_available`, this reports what is wrong.
         torch.cuda.set_device(index)
         torch.ones(2, device="cuda").sum().item()
     except Exception as error:
@@ -37,7 +44,7 @@ def check_gpu(index: int) -> str:
 
 
 def check_compiler(device: str) -> None:
-    """Compile and run a small kernel. Raises UserError."""
+    """Compile and run a small kernel, raising UserError if that fails."""
     try:
         torch.compile(lambda values: values.square().sin())(torch.ones(8, device=device)).sum().item()
     except Exception as error:
@@ -48,7 +55,10 @@ def check_compiler(device: str) -> None:
 
 
 def _remedy(error: Exception) -> str:
-    """Another build of torch would not help an old driver, since vLLM is built for the same CUDA."""
+    """Return advice for fixing a CUDA initialization error.
+
+    Another torch build would not help with an old driver, since vLLM needs the same CUDA version.
+    """
     if not (torch.version.cuda and _OLD_DRIVER.search(str(error))):
         return "check the driver with nvidia-smi, and use the Python of `make install-gpu`"
     cuda = torch.version.cuda

@@ -1,4 +1,4 @@
-"""Times large transfers between the ranks of the self-test's collective, inside each node and between nodes."""
+"""Bandwidth measurements between ranks, within and across nodes, for the self-test."""
 
 import json
 import time
@@ -12,14 +12,19 @@ import torch.distributed as dist
 _FIRST_BYTES: Final = 2**20
 _MOST_BYTES: Final = {"cuda": 2**28, "cpu": 2**26}
 _LONG_ENOUGH_S: Final = 0.25
-"""A slow link gets smaller transfers, so that it cannot use up the check's time."""
+"""The duration at which transfers stop growing, so that a slow link cannot exhaust the check's time limit."""
 _REPEATS: Final = 3
 _MOST_ROUNDS: Final = 7
-"""So every pair of up to eight nodes is timed, and each node of a larger cluster with seven others."""
+"""Enough rounds to time every pair of up to eight nodes. In larger clusters, each node is paired with seven
+others.
+"""
 
 
 def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) -> list[dict[str, Any]]:
-    """Return on every rank all measurements, each with its nodes by number and its bytes per second."""
+    """Measure bandwidth within and between nodes, and return all results on every rank.
+
+    Each result has `source` and `target` node indices and `bytes_per_s`.
+    """
     rank, buffer = dist.get_rank(), torch.zeros(_MOST_BYTES[device], dtype=torch.uint8, device=device)
     (node,) = (number for number, ranks in enumerate(ranks_by_node) if rank in ranks)
     own, found = ranks_by_node[node], list[dict[str, Any]]()
@@ -33,9 +38,9 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
         found += [{"source": node, "target": node, "bytes_per_s": bus_rate}] * (rank == own[0])
     for pairs in _rounds(len(ranks_by_node)):
         for directed in (pairs, [pair[::-1] for pair in pairs]):
-            dist.barrier()  # The last round's transfers are over.
+            dist.barrier()  # Wait for the previous round's transfers to finish.
             pair = next((each for each in directed if node in each), None)
-            if pair is None:  # This node sits the round out.
+            if pair is None:  # This node has no partner in this round.
                 for _ in range(_REPEATS):
                     dist.barrier()
                 continue
@@ -45,7 +50,7 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
             transfer = partial(dist.recv, src=peer) if is_receiver else partial(dist.send, dst=peer)
             link = _Link(transfer, buffer, store, f"{source}/{target}/{gpu}", is_timer=is_receiver)
             store.set(f"size/{source}/{target}/{gpu}", str(link.warm_up()))
-            # A larger transfer than the others' would have their card to itself at its end.
+            # Use a common size, since a larger transfer would end with the NIC to itself.
             size = min(int(store.get(f"size/{source}/{target}/{each}")) for each in range(len(own)))
             rate = link.rate(size)
             found += [{"source": source, "target": target, "gpu": gpu, "bytes_per_s": rate}] * is_receiver
@@ -54,7 +59,7 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
 
 
 def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
-    """Yield pairs of nodes as a round-robin tournament does, with no node twice in a round."""
+    """Yield the rounds of a round-robin tournament, as lists of disjoint node pairs."""
     seats = list(range(num_nodes + num_nodes % 2))
     for _ in range(min(_MOST_ROUNDS, len(seats) - 1)):
         pairs = zip(seats[: len(seats) // 2], reversed(seats), strict=False)
@@ -63,7 +68,7 @@ def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
 
 
 class _Link:
-    """All members go by the times of one, the timer, so that they agree on the sizes."""
+    """A transfer benchmark in which all ranks use one rank's timings, so that they agree on sizes."""
 
     def __init__(
         self,
@@ -79,15 +84,18 @@ class _Link:
         self._count = 0
 
     def warm_up(self) -> int:
-        """Make growing transfers, and return the size to time."""
+        """Run transfers of increasing size, and return the size in bytes to benchmark."""
         size = _FIRST_BYTES
-        self._seconds(size)  # This one makes the connection.
+        self._seconds(size)  # The first transfer sets up the connection.
         while self._seconds(size) < _LONG_ENOUGH_S and size < self._buffer.nbytes:
             size *= 4
         return size
 
     def rate(self, size: int) -> float:
-        """Return the best of a few transfers. All ranks begin each together, so links that share a card show it."""
+        """Return the best bytes per second of a few transfers.
+
+        All ranks start each transfer together, to expose links that share a NIC.
+        """
         times_s: list[float] = []
         for _ in range(_REPEATS):
             dist.barrier()

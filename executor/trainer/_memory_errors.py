@@ -1,10 +1,10 @@
-"""Recognizes out-of-memory errors by their text, since they reach the driver as a rank's last log line."""
+"""Detection of out-of-memory errors by their text, since the driver sees only a rank's last log line."""
 
 import re
 from typing import Final
 
 _OUT_OF_MEMORY: Final = re.compile(r"out of memory|OutOfMemoryError|_STATUS_ALLOC_FAILED|DefaultCPUAllocator")
-"""The words of torch's allocators, the CUDA runtime, NCCL, cuBLAS and cuDNN."""
+"""The out-of-memory messages of torch's allocators, the CUDA runtime, NCCL, cuBLAS and cuDNN."""
 
 
 def says_out_of_memory(text: str) -> bool:

@@ -1,4 +1,4 @@
-"""Plans a train step under the job's convention, Libra's or TRL's. Loads no torch."""
+"""Advantages, loss weights and mini-batches under Libra's or TRL's convention. Does not import torch."""
 
 from dataclasses import replace
 from typing import Final
@@ -14,14 +14,18 @@ _TRL_STD_FLOOR: Final = 1e-4
 
 
 def plan_of(batch: TrainBatch, config: TrainerConfig) -> StepPlan:
-    """Return the samples to compute, with their advantages and token weights. Raises UserError."""
+    """Select the samples to train on and compute their advantages and token weights.
+
+    Raises:
+        UserError: If a sample is too long or a custom estimator fails.
+    """
     grpo, is_trl = config.grpo, config.grpo.convention == "trl"
     plan = plan_step(
         batch,
         normalize_std=grpo.normalize_advantage_std,
         aggregation=grpo.loss_aggregation,
         max_length_tokens=config.max_seq_length_tokens,
-        advantage="dr_grpo" if is_trl else grpo.advantage,  # A user's estimator is called once.
+        advantage="dr_grpo" if is_trl else grpo.advantage,  # For TRL, avoid calling a custom estimator twice.
     )
     if is_trl and batch.samples:
         plan = _as_in_trl(batch, grpo, plan.mean_reward)
@@ -32,7 +36,7 @@ def plan_of(batch: TrainBatch, config: TrainerConfig) -> StepPlan:
 
 
 def parts_of(plan: StepPlan, config: GrpoConfig) -> list[StepPlan]:
-    """Return the mini-batches, one for each optimizer step."""
+    """Split a train step's samples into mini-batches, one per optimizer step."""
     if config.convention == "trl":
         parts = np.searchsorted(plan.cuts, [each.group_id for each in plan.samples], "right")
         whole = replace(plan, weights=plan.weights * (len(plan.cuts) + 1))
@@ -49,7 +53,10 @@ def _rows(plan: StepPlan, rows: NDArray[np.intp]) -> StepPlan:
 
 
 def _as_in_trl(batch: TrainBatch, config: GrpoConfig, mean_reward: float) -> StepPlan:
-    """Every trajectory counts in the mean. Those without a gradient are still not computed."""
+    """Compute advantages and token weights as TRL does, counting every trajectory in the loss's mean.
+
+    Samples without a gradient are still skipped.
+    """
     firsts = begins_trajectory(batch.samples)
     owners = np.cumsum(firsts) - 1
     rewards = np.array([each.reward for each in batch.samples], np.float64)[firsts]
@@ -69,7 +76,7 @@ def _as_in_trl(batch: TrainBatch, config: GrpoConfig, mean_reward: float) -> Ste
     parts = np.searchsorted(cuts, groups[owners], "right")
     for part in np.setdiff1d(
         parts[lengths > 0], parts[kept]
-    ):  # One sample gives its optimizer step a zero gradient.
+    ):  # Keep one sample, so that this optimizer step runs with a zero gradient.
         kept[np.argmax((parts == part) & (lengths > 0))] = True
     plan = StepPlan(batch.samples, advantages[owners], weights, num_empty, mean_reward, divisor, cuts)
     return _rows(plan, np.flatnonzero(kept))

@@ -1,4 +1,4 @@
-"""What a trainer checkpoint is tied to, and whether a run may go on from it. Loads no torch."""
+"""Checks that a trainer checkpoint is compatible with the run resuming it. Does not import torch."""
 
 import dataclasses
 import json
@@ -15,21 +15,23 @@ from libra.core.errors import UserError
 
 
 def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
-    """Return what a checkpoint of the FSDP backend is tied to, as JSON stores it."""
+    """Return the JSON metadata that must match to resume an FSDP checkpoint, such as LoRA settings."""
     lora = config.lora and dataclasses.asdict(config.lora) | {
         "target_modules": list(config.lora.target_modules)
     }
     facts = {"lora": lora, "base": weights_digest(Path(model_path)), "dtype": config.dtype}
     if lora:
-        del lora["dropout"]  # The stored state is the same with any.
+        del lora["dropout"]  # Dropout does not affect the stored state.
     start = lora and lora.pop("adapter_path")
     return facts | ({"start": weights_digest(Path(str(start)), ADAPTER_WEIGHTS)} if start else {})
 
 
 def check_resumable(folder: Path, config: TrainerConfig, model_path: str | Path, trains: bool = True) -> None:
-    """Raise UserError if the checkpoint is of another backend, adapter or base model.
+    """Raise UserError if the checkpoint has a different backend, LoRA adapter or base model.
 
-    trains: training goes on from it, so the adapter that it started from is needed too, as the reference.
+    Args:
+        trains: Whether training will continue. If so, the initial adapter must also match, because it is the
+            reference policy.
     """
     stored, fix = read_facts(folder).get("fsdp"), ("or ", ANOTHER_OUT)
     if bool(stored) != config.fsdp:

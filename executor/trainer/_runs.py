@@ -1,10 +1,10 @@
-"""Where a micro-batch's runs of tokens lie, as the packer tells the attention kernels."""
+"""The token spans of a packed micro-batch, as passed to the attention kernels."""
 
 from typing import NamedTuple
 
 
 class Run(NamedTuple):
-    """Tokens `first` to `end`. They attend to their shared prompt, which lies earlier, and to each other."""
+    """The token span `first:end`, which attends to itself and to an optional earlier shared prompt."""
 
     first: int
     end: int
@@ -17,5 +17,5 @@ class Run(NamedTuple):
 
     @property
     def num_keys(self) -> int:
-        """How many keys its last token sees."""
+        """The number of keys that the span's last token attends to."""
         return self.prompt_tokens + self.end - self.first

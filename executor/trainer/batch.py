@@ -1,7 +1,8 @@
-"""The input and result of a train step: trajectories, advantages, padded arrays and metrics. Loads no torch.
+"""The inputs and results of a train step: samples, advantages, padded arrays and metrics.
 
-The token weights of a step sum to 1 however it is split, so losses and gradients add up over ranks and micro-batches.
-The trainer packs its micro-batches (`executor.trainer.packing`); its passes also take the padded ones of `split`.
+The token weights from `plan_step` sum to 1 however the batch is split, so losses and gradients add up over
+ranks and micro-batches. The trainer packs its micro-batches (`executor.trainer.packing`), but also accepts
+padded ones from `split`. Does not import torch.
 """
 
 import io
@@ -14,20 +15,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer._algorithms.advantages import estimate
-from executor.trainer._algorithms.advantages import group_advantages as group_advantages  # released here
+
+# Re-exported for compatibility.
+from executor.trainer._algorithms.advantages import group_advantages as group_advantages
 from libra.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A sequence of n tokens of one finished trajectory, prompts and tool results included.
+    """A token sequence from one finished trajectory, including prompts and tool results.
 
-    tokens: int32. loss_mask: bool, True for tokens that the policy generated; never the first. rollout_logprobs:
-    float32, the engine's log-probs of those tokens under the batch's `Softmax`, 0 elsewhere.
-    routed_experts: for `routing_replay`, integers [at most n, MoE layers, top-k]. Row i has the experts that the
-    engine used when token i was its input. The trainer routes a token itself where its row is all -1, names an expert
-    twice, or lies beyond the array's end, as that of the last token does.
-    is_fork: a further sequence of the trajectory of the sample before it. Together they count as one trajectory.
+    Attributes:
+        loss_mask: True for tokens that the policy generated. The first entry must be False.
+        rollout_logprobs: The engine's log-probs of the generated tokens under the batch's `Softmax`, and 0
+            elsewhere.
+        routed_experts: For `routing_replay`, the experts that the engine used for each input token, shaped
+            [at most len(tokens), MoE layers, top-k]. The trainer routes a token itself if its row is all -1,
+            repeats an expert, or is missing, as the last token's is.
+        is_fork: Whether this is another sequence of the previous sample's trajectory. Together they count as
+            one trajectory.
     """
 
     trajectory_id: int
@@ -57,20 +63,26 @@ class Sample:
 
     @property
     def num_loss_tokens(self) -> int:
-        """Tokens that are trained on."""
+        """The number of tokens that contribute to the loss."""
         return int(self.loss_mask.sum())
 
 
 @dataclass(frozen=True, slots=True)
 class Softmax:
-    """The distribution that log-probs are taken under. allowed_token_ids: empty for the whole vocabulary."""
+    """The temperature and allowed tokens under which log-probs are computed.
+
+    An empty `allowed_token_ids` means the whole vocabulary.
+    """
 
     temperature: float = 1.0
     allowed_token_ids: tuple[int, ...] = ()
 
     @classmethod
     def of_engines(cls, temperature: float, allowed_token_ids: tuple[int, ...] | None) -> Self:
-        """What engines report: raw log-probs at temperature 1, and otherwise those after all logit processing."""
+        """Return the softmax settings that match the log-probs reported by rollout engines.
+
+        Engines report raw log-probs at temperature 1, and fully processed ones otherwise.
+        """
         return cls() if temperature == 1 else cls(temperature, allowed_token_ids or ())
 
 
@@ -79,13 +91,13 @@ RAW = Softmax()
 
 @dataclass(frozen=True, slots=True)
 class TrainBatch:
-    """The trajectories of one train step; members of a group may stand anywhere in it."""
+    """The samples of one train step. A group's members need not be adjacent."""
 
     samples: tuple[Sample, ...]
     softmax: Softmax = RAW
 
     def to_bytes(self) -> bytes:
-        """As `from_bytes` reads it: ragged arrays end to end, with the offsets of their starts."""
+        """Serialize the batch for `from_bytes`, storing ragged arrays concatenated, with their offsets."""
         samples = self.samples
         routes: dict[str, Any] = {
             f"routed_experts_{number}": _narrowed(sample.routed_experts)
@@ -111,7 +123,7 @@ class TrainBatch:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Self:
-        """Raises ValueError for anything that `to_bytes` did not make."""
+        """Deserialize the output of `to_bytes`, raising ValueError if an array is missing or invalid."""
         with np.load(io.BytesIO(data), allow_pickle=False) as npz:
             arrays = {name: npz[name] for name in npz.files}
         try:
@@ -138,20 +150,23 @@ class TrainBatch:
 
 
 def _narrowed(experts: NDArray[Any]) -> NDArray[Any]:
-    """Use the smallest signed type, since routes are most of a batch: one byte each for up to 128 experts."""
+    """Cast expert ids to the smallest signed type, since they make up most of a batch's size.
+
+    One byte suffices for up to 128 experts.
+    """
     lowest, highest = int(experts.min(initial=0)), int(experts.max(initial=0))
     return experts.astype(np.min_scalar_type(min(lowest, -1 - highest)), copy=False)
 
 
 def pack_arrays(arrays: Sequence[NDArray[np.float32]]) -> bytes:
-    """A list of float32 arrays as bytes; `unpack_arrays` gives it back."""
+    """Serialize a list of float32 arrays for `unpack_arrays`."""
     out = io.BytesIO()
     np.savez(out, flat=_joined(arrays, np.float32), offsets=np.cumsum([0, *map(len, arrays)], dtype=np.int64))
     return out.getvalue()
 
 
 def unpack_arrays(data: bytes) -> list[NDArray[np.float32]]:
-    """The list that `pack_arrays` took."""
+    """Deserialize the output of `pack_arrays`."""
     with np.load(io.BytesIO(data), allow_pickle=False) as npz:
         offsets, flat = npz["offsets"], npz["flat"]
     return [flat[start:end] for start, end in pairwise(offsets)]
@@ -159,7 +174,10 @@ def unpack_arrays(data: bytes) -> list[NDArray[np.float32]]:
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """Padded arrays of [trajectories, length]. `mask`, `weights`, `old_logprobs` stand at the token they speak of."""
+    """A padded micro-batch, as arrays of shape [samples, length].
+
+    `mask`, `weights` and `rollout_logprobs` are aligned with the token they describe, not shifted.
+    """
 
     tokens: NDArray[np.int64]
     mask: NDArray[np.bool_]
@@ -167,23 +185,23 @@ class MicroBatch:
     weights: NDArray[np.float32]
     rollout_logprobs: NDArray[np.float32]
     rows: tuple[int, ...] = field(default=())
-    """Positions in the list of samples; -1 for padding, which weighs nothing."""
+    """Each row's index in the sample list, or -1 for a zero-weight padding row."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepPlan:
-    """What all ranks train on in a step, before it is split among them."""
+    """A train step's samples, advantages and loss weights, before they are split among ranks."""
 
     samples: tuple[Sample, ...]
     advantages: NDArray[np.float64]
     weights: NDArray[np.float64]
-    """Of each of a sample's generated tokens."""
+    """For each sample, the loss weight of each generated token."""
     num_zero_variance_groups: int
     mean_reward: float
     divisor: int = 0
-    """What the weights were divided by, if that counts more than these samples."""
+    """The count that normalizes the weights, if it covers more than these samples. Otherwise 0."""
     cuts: tuple[int, ...] = ()
-    """The first group id of each mini-batch but the first, if those are fixed by the whole batch."""
+    """The first group id of each mini-batch after the first, if the whole batch fixes these boundaries."""
 
     @property
     def num_trajectories(self) -> int:
@@ -192,7 +210,10 @@ class StepPlan:
 
 
 def begins_trajectory(samples: Sequence[Sample]) -> NDArray[np.bool_]:
-    """Mark the first sample of each trajectory. That can be a fork, if the sequences before it were left out."""
+    """Return a mask of the samples that begin a trajectory.
+
+    A sample with `is_fork` counts if its trajectory's earlier samples were dropped.
+    """
     return np.array(
         [
             not (i and sample.is_fork and sample.trajectory_id == samples[i - 1].trajectory_id)
@@ -210,9 +231,15 @@ def plan_step(
     max_length_tokens: int,
     advantage: str = "grpo",
 ) -> StepPlan:
-    """Advantages and token weights; trajectories that the estimator skips, or without a token of the policy,
-    are left out. aggregation: `sequence_mean` (each trajectory weighs the same) or `token_mean` (each token does).
-    Raises UserError where a trajectory is longer than `max_length_tokens`.
+    """Compute the advantages and token loss weights for a batch.
+
+    Samples that the estimator skips, or that have no generated tokens, are dropped.
+
+    Args:
+        aggregation: `sequence_mean` to weight trajectories equally, or `token_mean` to weight tokens equally.
+
+    Raises:
+        UserError: If a sample is longer than `max_length_tokens`.
     """
     for sample in batch.samples:
         if len(sample.tokens) > max_length_tokens:
@@ -244,7 +271,10 @@ def plan_step(
 
 
 def mini_batches(plan: StepPlan, count: int) -> list[StepPlan]:
-    """At most `count` parts of whole groups, one for each optimizer step. The token weights of each sum to 1."""
+    """Split a train step into at most `count` mini-batches of whole groups, one per optimizer step.
+
+    Each mini-batch's token weights sum to 1.
+    """
     groups = np.array([sample.group_id for sample in plan.samples], np.int64)
     names = np.unique(groups)
     if min(count, len(names)) <= 1:
@@ -260,10 +290,10 @@ def mini_batches(plan: StepPlan, count: int) -> list[StepPlan]:
 
 
 class Streamed:
-    """What a trainer has accumulated towards its next step.
+    """A record of the groups whose gradients streaming training has accumulated for the next step.
 
-    A piece's token weights still lack their divisor, the number of trajectories or tokens in the whole batch.
-    Advantages need no more than a group, so dividing the gradients later gives exactly the whole batch's.
+    Their token weights are not yet divided by the whole batch's trajectory or token count. Advantages depend
+    only on the group, so dividing the gradients later gives exactly the full-batch gradient.
     """
 
     def __init__(self) -> None:
@@ -275,7 +305,11 @@ class Streamed:
         return bool(self._groups)
 
     def add(self, piece: TrainBatch) -> bool:
-        """Note a piece. False, and nothing is noted, if it repeats a group or has another softmax."""
+        """Record the groups of a partial batch as accumulated.
+
+        Returns:
+            False, without recording anything, if the batch repeats a group or uses a different softmax.
+        """
         groups = _members(piece)
         if self and (piece.softmax != self._softmax or not groups.keys().isdisjoint(self._groups)):
             return False
@@ -284,13 +318,13 @@ class Streamed:
         return True
 
     def is_part_of(self, batch: TrainBatch) -> bool:
-        """Whether the batch has every accumulated group, with the same members and rewards."""
+        """Return whether `batch` contains every accumulated group, with the same members and rewards."""
         groups = _members(batch)
         same = all(groups.get(group_id) == members for group_id, members in self._groups.items())
         return bool(self) and same and batch.softmax == self._softmax
 
     def rest_of(self, plan: StepPlan) -> StepPlan:
-        """The part of the whole batch's plan that is not accumulated."""
+        """Return the part of `plan` whose gradients have not been accumulated yet."""
         rows = [i for i, sample in enumerate(plan.samples) if sample.group_id not in self._groups]
         samples = tuple(plan.samples[i] for i in rows)
         return replace(plan, samples=samples, advantages=plan.advantages[rows], weights=plan.weights[rows])
@@ -304,7 +338,7 @@ def _members(batch: TrainBatch) -> dict[int, list[tuple[int, float]]]:
 
 
 def divisor_of(plan: StepPlan, aggregation: str) -> int:
-    """What the plan's token weights were divided by: its trained tokens, or its trajectories."""
+    """Return the token or trajectory count by which the plan's loss weights were divided."""
     return plan.divisor or (
         sum(s.num_loss_tokens for s in plan.samples) if aggregation == "token_mean" else plan.num_trajectories
     )
@@ -320,10 +354,13 @@ def split(
     advantages: NDArray[np.float64] | None = None,
     weights: NDArray[np.float64] | None = None,
 ) -> list[MicroBatch]:
-    """This data-parallel rank's micro-batches: of similar lengths, dealt out so that all ranks have like work.
+    """Return one data-parallel rank's padded micro-batches, grouped by length and balanced across ranks.
 
-    Where the samples do not fill all ranks, copies of weight 0 do. same_length: pad all to one length, as pipeline
-    stages need; otherwise each micro-batch to its own longest.
+    If the samples do not divide evenly, zero-weight copies fill the gaps.
+
+    Args:
+        same_length: Pad all micro-batches to one length, as pipeline parallelism requires. Otherwise pad each
+            to its longest sample.
     """
     order = sorted(range(len(samples)), key=lambda i: (-len(samples[i].tokens), i))
     order += [-1] * (-len(order) % (dp_size * micro_batch_size))
@@ -342,7 +379,7 @@ def _pad(
     advantages: NDArray[np.float64] | None,
     weights: NDArray[np.float64] | None,
 ) -> MicroBatch:
-    # The shortest sample stands in for padding: real tokens, so that nothing divides by zero, but weight 0.
+    # Padding rows copy the shortest sample with weight 0. Real tokens avoid division by zero.
     stand_in = min(range(len(samples)), key=lambda i: len(samples[i].tokens))
     chosen = [samples[i if i >= 0 else stand_in] for i in rows]
     length = length or max(len(s.tokens) for s in chosen)
@@ -368,23 +405,40 @@ def _joined(arrays: Sequence[NDArray[Any]], dtype: Any) -> NDArray[Any]:
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """Figures of one train step; means over generated tokens unless said otherwise.
+    """The metrics of one train step. Means are over generated tokens unless stated otherwise.
 
-    With several mini-batches, loss, grad_norm and kl are their means.
-    version: of the weights that it made. loss: as minimised. grad_norm: before clipping. kl: of policy and reference,
-    0 without one. mean_reward: of all trajectories handed in. num_trajectories, num_tokens: trained on, without
-    those of groups whose rewards are all equal; tokens are generated ones. clip_fraction: tokens whose ratio was
-    clipped. logprob_diff_*: |trainer - engine| of the sampled tokens' log-probs. entropy: nats. train_s: seconds.
-    lr: the learning rate of this step. updated: whether it changed a weight (not at lr 0 or without any signal).
-    offload_s: the part of train_s in which a colocated trainer restored and freed its gradients and reference model.
-    peak_memory_gib: the most that tensors of rank 0 have taken on its GPU since it started; 0 on a CPU.
-    num_streamed: trajectories whose gradients were accumulated before the step; train_s includes that time.
-    num_joiners: lent replicas that trained to the step's end. num_repeated_passes: because one was lost in them.
-    replayed_fraction: of the input tokens, prompts included, those that used the engine's experts in every layer.
-    num_unusable_logprobs: trained tokens whose engine log-prob was NaN, infinite or vLLM's -9999. Their importance
-    weight is 1, and logprob_diff_* leave them out.
-    effective_sample_size: (sum w)^2 / (n sum w^2) of the n tokens' importance weights before any cap, which is 1 for
-    on-policy samples. capped_fraction: tokens whose weight `importance_cap` lowered.
+    With several mini-batches, `loss`, `grad_norm` and `kl` are averaged over them.
+
+    Attributes:
+        version: The weight version that the step produced.
+        loss: The minimized objective.
+        grad_norm: The gradient norm before clipping.
+        kl: The KL divergence from the reference model, or 0 without one.
+        mean_reward: The mean over all submitted trajectories.
+        num_trajectories: The trajectories trained on, excluding groups with all-equal rewards.
+        num_tokens: The generated tokens of those trajectories.
+        clip_fraction: The fraction of tokens whose ratio was clipped.
+        logprob_diff_mean: The mean absolute difference between trainer and engine log-probs of sampled
+            tokens.
+        logprob_diff_max: The largest such difference.
+        entropy: The policy's entropy in nats.
+        train_s: The duration of the step in seconds.
+        lr: The learning rate of this step.
+        updated: Whether any weight changed. False at a learning rate of 0 or without a learning signal.
+        offload_s: The part of `train_s` that a colocated trainer spent restoring and freeing its gradients
+            and reference model.
+        peak_memory_gib: Rank 0's peak GPU tensor memory since startup, or 0 on CPU.
+        num_joiners: The borrowed rollout replicas that trained until the step's end.
+        num_repeated_passes: The passes redone because a borrowed replica was lost.
+        num_streamed: The trajectories whose gradients were accumulated before the step. `train_s` includes
+            that time.
+        replayed_fraction: The fraction of input tokens, including prompts, that used the engine's experts in
+            every layer.
+        num_unusable_logprobs: The trained tokens whose engine log-prob was NaN, infinite or vLLM's -9999.
+            They get importance weight 1 and are excluded from `logprob_diff_*`.
+        effective_sample_size: (sum w)^2 / (n sum w^2) over the n tokens' uncapped importance weights, which
+            is 1 on-policy.
+        capped_fraction: The fraction of tokens whose weight `importance_cap` lowered.
     """
 
     version: int

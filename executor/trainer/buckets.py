@@ -1,4 +1,4 @@
-"""How tensors are grouped for a weight transfer. The rule is that of vLLM's packed NCCL transfer."""
+"""Grouping of tensors into buckets for weight sync, matching vLLM's packed NCCL transfer."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
@@ -8,7 +8,10 @@ BUCKET_BYTES: Final = 2**28
 
 
 def buckets(items: Iterable[_T], size_of: Callable[[_T], int], bucket_bytes: int) -> Iterator[list[_T]]:
-    """A bucket ends with the item that takes it beyond `bucket_bytes`, so with 0 each item goes alone."""
+    """Group items into buckets, each ending with the item that takes it past `bucket_bytes`.
+
+    A limit of 0 gives one item per bucket.
+    """
     bucket: list[_T] = []
     size = 0
     for item in items:

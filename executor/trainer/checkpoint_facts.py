@@ -1,11 +1,13 @@
-"""`trainer.json`, which says what a trainer checkpoint holds. Loads no torch.
+"""Reading and writing a checkpoint's metadata file, `trainer.json`. Does not import torch.
 
-Format 1 (no `format_version` key) has `version` and `with_optimizer`. Format 2 adds `model_path`, the folder that
-training started from, and keeps that model's config and tokenizer in `model/` beside this file. Format 3 adds
-`adam_steps`, which earlier formats keep in Megatron's `common.pt`. Format 4, which only the FSDP backend writes, adds
-`fsdp`: the `lora` settings or null, a digest of the `base` model, and the passes' `dtype`. After a start from an
-adapter it also has `start`, a digest of that adapter. Megatron's checkpoints have `base`, a digest of the start
-model, unless an earlier release wrote them.
+- Format 1 (no `format_version` key) has `version` and `with_optimizer`.
+- Format 2 adds `model_path`, the initial model's folder, and stores that model's config and tokenizer in
+  `model/` beside this file.
+- Format 3 adds `adam_steps`, which earlier formats keep in Megatron's `common.pt`.
+- Format 4, written only by the FSDP backend, adds `fsdp`: the `lora` settings or null, a digest of the `base`
+  model, the compute `dtype` and, if training began from an adapter, its digest as `start`.
+
+Megatron checkpoints also have `base`, a digest of the initial model, unless an earlier release wrote them.
 """
 
 import json
@@ -15,7 +17,7 @@ from typing import Any, Final
 from libra.core.errors import UserError
 
 FORMAT_VERSION: Final = 3
-"""The format of Megatron's checkpoints."""
+"""The format version of Megatron checkpoints."""
 _FSDP_FORMAT: Final = 4
 MODEL_FILES: Final = "model"
 _FACTS: Final = "trainer.json"
@@ -30,7 +32,12 @@ def write_facts(
     fsdp: dict[str, Any] | None = None,
     base: str = "",
 ) -> None:
-    """Write the file into a checkpoint's folder. fsdp: see `fsdp_facts`. base: see `base_digest`."""
+    """Write the metadata file `trainer.json` into a checkpoint folder.
+
+    Args:
+        fsdp: The FSDP backend's metadata, from `fsdp_facts`.
+        base: The initial model's digest, from `base_digest`.
+    """
     facts = {
         "version": version,
         "with_optimizer": with_optimizer,
@@ -45,7 +52,7 @@ def write_facts(
 
 
 def read_facts(folder: str | Path) -> dict[str, Any]:
-    """The file's content. Raises UserError if it is damaged or of a newer format."""
+    """Read a checkpoint's `trainer.json`, raising UserError if it is corrupt or its format too new."""
     path = Path(folder) / _FACTS
     try:
         facts = json.loads(path.read_bytes())

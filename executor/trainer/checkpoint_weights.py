@@ -1,7 +1,7 @@
-"""Reads a checkpoint's weights under their Hugging Face names, in one CPU process and without the optimizer.
+"""Loading of a Megatron checkpoint's weights under Hugging Face names, in one CPU process.
 
-A checkpoint has each weight as one global tensor whatever the trainer's layout was, with layers and then experts as
-leading dimensions, so PyTorch's own reader is enough.
+The optimizer state is not read. Whatever the parallel layout, each weight is stored as one global tensor,
+with layers and then experts as leading dimensions, so PyTorch's own reader suffices.
 """
 
 import pickle
@@ -28,20 +28,24 @@ _NORMS: Final = {
     "self_attention.linear_qkv.layer_norm_weight": "input_layernorm.weight",
     "mlp.linear_fc1.layer_norm_weight": "pre_mlp_layernorm.weight",
 }
-"""Checkpoints name these as TransformerEngine's fused layers do."""
+"""Norm weights, mapped from their checkpoint names (those of TransformerEngine's fused layers) to the model's."""
 DAMAGE: Final = (OSError, EOFError, pickle.UnpicklingError, CheckpointException)
-"""What reading a damaged checkpoint raises."""
+"""The exceptions that reading a corrupt checkpoint can raise."""
 
 
 def damaged(folder: Path) -> UserError:
-    """The error for one of `DAMAGE`."""
+    """Build the `UserError` for a checkpoint with a missing or corrupt file."""
     return UserError(
         f"{folder}: a file of this checkpoint is missing or damaged; copy it again, or use an older one"
     )
 
 
 def stored_name(name: str, in_layer: bool, is_copy: bool) -> str:
-    """The checkpoint's name for a parameter; see `executor.trainer._megatron.shards.Shard` for the arguments."""
+    """Return the name under which a parameter is stored in a checkpoint.
+
+    `name` is relative to its decoder layer if `in_layer`. `is_copy` marks the output layer's copy of a tied
+    embedding. See `executor.trainer._megatron.shards.Shard`.
+    """
     if not in_layer:
         return mapping.EMBEDDING if is_copy else name
     if name.startswith("mlp.experts."):
@@ -50,14 +54,18 @@ def stored_name(name: str, in_layer: bool, is_copy: bool) -> str:
 
 
 def read_weights(folder: Path, shape: ModelShape) -> dict[str, Tensor]:
-    """All weights, in the dtype they were trained in. Raises UserError if damaged or not those of `shape`."""
+    """Load all of a checkpoint's weights under Hugging Face names, in their training dtype.
+
+    Raises:
+        UserError: If the checkpoint is corrupt or does not match `shape`.
+    """
     stored = _read_tensors(folder)
     weights: dict[str, Tensor] = {}
     mismatch = (
         f"{folder}: its weights do not fit the model's config.json; give the run's own model with --model"
     )
     try:
-        while stored:  # each is freed once it is converted
+        while stored:  # Free each tensor once it is converted.
             for name, tensor in _unstack(*stored.popitem()):
                 parts = mapping.to_hf(mapping.rule_of(name, shape), [tensor], shape)
                 weights |= {key: part.clone() for key, part in parts.items()}
@@ -87,7 +95,7 @@ def _read_tensors(folder: Path) -> dict[str, Tensor]:
 
 
 def _unstack(key: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
-    """The weights in a stored tensor, named as in the running model."""
+    """Split a stacked checkpoint tensor into per-layer and per-expert weights, named as in the model."""
     match = _LAYERS.fullmatch(key)
     if match is None:
         yield key, tensor

@@ -1,7 +1,8 @@
-"""The driver's side of the trainer: one method a command, over HTTP.
+"""The driver's HTTP client for the trainer, with one method per command.
 
-Guarantees: a refusal arrives as UserError in one line; a trainer that died as TrainerLost, with its last words
-where the caller watches its processes (`TrainerProcesses.died`). No method retries: a step must not run twice.
+A rejected command raises a one-line UserError. A dead trainer raises TrainerLost, with its last log line if
+the caller monitors its processes (`TrainerProcesses.died`). Commands are never retried, because a step must
+not run twice.
 """
 
 import asyncio
@@ -31,17 +32,19 @@ _T = TypeVar("_T")
 
 
 class TrainerLost(UserError):
-    """A rank has died, or the trainer no longer answers: what it had not saved is gone."""
+    """A trainer rank has died or the trainer has stopped responding, so unsaved state is lost."""
 
 
 class _CommandFailed(UserError):
-    """Rank 0 met an exception, which may be no more than the echo of another rank's end."""
+    """A command raised an exception on rank 0, possibly just because another rank died."""
 
 
 class TrainerClient:
-    """Speaks to rank 0 at `base_url`; use it as an async context manager, or call `close`.
+    """An HTTP client for the trainer's rank 0. Use it as an async context manager, or call `close`.
 
-    died: `TrainerProcesses.died`; with it, waiting ends when the trainer does. silence_s: see `watch`.
+    Args:
+        died: `TrainerProcesses.died`. If given, pending calls fail as soon as the trainer dies.
+        silence_s: The heartbeat timeout for `watch`.
     """
 
     def __init__(
@@ -57,14 +60,16 @@ class TrainerClient:
         self._died = died
         self._session: aiohttp.ClientSession | None = None
         self.notes: tuple[str, ...] = ()
-        """What runs otherwise than configured, one line each, for the manifest; known once ready."""
+        """The trainer's deviations from its config, one line each, for the manifest. Set once it is ready."""
         self.logs = "its logs"
-        """Where errors send the user."""
+        """The log location to mention in error messages."""
         self.command_limit_s = math.inf
-        """Rank 0 answers heartbeats from a thread of its own, also while its GPU hangs. This limit finds that."""
+        """The timeout per command. It detects a hung GPU, which heartbeats miss because a separate thread
+        answers them.
+        """
         self._stuck = ""
         self.gpu_gib: tuple[float, float] | None = None
-        """Free and total memory of the fullest GPU after the trainer's warm-up step; None on CPUs."""
+        """The free and total memory of the fullest GPU after the warm-up step, or None on CPUs."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -73,14 +78,18 @@ class TrainerClient:
         await self.close()
 
     async def close(self) -> None:
-        """Let go of connections; the trainer goes on."""
+        """Close the connections, leaving the trainer running."""
         self._stuck = ""
         if self._session is not None:
             await self._session.close()
             self._session = None
 
     async def wait_ready(self, timeout_s: float = 300.0) -> int:
-        """Wait until the weights are loaded; their version. Raises UserError when it dies or takes longer."""
+        """Wait until the trainer has loaded its weights, and return their version.
+
+        Raises:
+            UserError: If the trainer dies or the timeout expires.
+        """
         try:
             return await asyncio.wait_for(self._unless_dead(self._healthy()), timeout_s)
         except TimeoutError:
@@ -89,7 +98,7 @@ class TrainerClient:
             ) from None
 
     async def watch(self) -> None:
-        """Never returns; raises TrainerLost when a rank dies, or rank 0 is silent for `silence_s` seconds."""
+        """Monitor the trainer forever, raising TrainerLost if a rank dies or heartbeats stop for `silence_s`."""
         try:
             while True:
                 await unless_silent(self._unless_dead(self._healthy()), self._silence_s)
@@ -113,14 +122,17 @@ class TrainerClient:
             return int(health["version"])
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
-        """Train on `batch`, which makes `version` (the one before plus 1)."""
-        body = await asyncio.to_thread(batch.to_bytes)  # with routed experts it takes seconds
+        """Run a train step on `batch` to produce weight `version`, which must be the current one plus 1."""
+        body = await asyncio.to_thread(batch.to_bytes)  # Takes seconds with routed experts.
         return StepResult(**json.loads(await self._call("step", {"version": version}, body)))
 
     async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: Sequence[int] = ()) -> None:
-        """Compute the gradients of whole groups ahead of the step to `version`; an empty piece discards them all.
+        """Accumulate the gradients of complete groups ahead of the train step that produces `version`.
 
-        dp_ranks: the data-parallel ranks that compute; empty for all.
+        An empty `piece` discards all accumulated gradients.
+
+        Args:
+            dp_ranks: The data-parallel ranks to use, or empty for all.
         """
         body = await asyncio.to_thread(piece.to_bytes)
         await self._call("accumulate", {"version": version, "dp_ranks": list(dp_ranks)}, body)
@@ -131,11 +143,12 @@ class TrainerClient:
         mode: Literal["disk", "direct", "final", "final_float32"],
         folder: str | Path | None = None,
     ) -> None:
-        """Make the current weights, which must be `version`, loadable.
+        """Export the current weights, which must have the given version.
 
-        disk: as a Hugging Face folder `weights_folder(folder, version)`. direct: kept for `push`.
-        final: as disk, but with LoRA the whole merged model, and the adapter in `adapter/`.
-        final_float32: the same, merged in float32.
+        Args:
+            mode: `disk` writes a Hugging Face model to `weights_folder(folder, version)`. `direct` keeps the
+                weights for `push`. `final` is like `disk`, but with LoRA writes the merged model, and the
+                adapter in `adapter/`. `final_float32` is like `final`, but merges in float32.
         """
         path = str(weights_folder(folder, version)) if folder is not None else ""
         if mode != "direct" and not path:
@@ -143,23 +156,30 @@ class TrainerClient:
         await self._call("publish", {"version": version, "mode": mode, "folder": path})
 
     async def share(self, version: int, engine_bytes: int) -> dict[str, Any]:
-        """Place the current weights, which must be `version`, in shared memory. See `Snapshot.share`."""
+        """Put the current weights, which must be `version`, in shared memory. See `Snapshot.share`."""
         return json.loads(await self._call("share", {"version": version, "engine_bytes": engine_bytes}))
 
     async def unshare(self, ranks: Sequence[int]) -> None:
-        """Returns when these ranks have freed what they shared."""
+        """Make the given ranks free their shared-memory weights, and wait until they have."""
         await self._call("unshare", {"ranks": list(ranks)})
 
     async def open_handover(self, version: int, ranks: Sequence[int], bucket_bytes: int) -> dict[str, Any]:
-        """Make these ranks offer a buffer to colocated engines, for the current weights, which must be `version`.
+        """Make the given ranks expose a buffer for syncing weights to colocated engines.
 
-        Returns `weights` as `weight_info` does, and `handles` by rank. `hand_over` must follow.
+        `version` must be the current weight version, and `hand_over` must be called next.
+
+        Returns:
+            A dict with `weights`, as from `weight_info`, and buffer `handles` by rank.
         """
         arguments = {"version": int(version), "ranks": list(ranks), "bucket_bytes": bucket_bytes}
         return json.loads(await self._call("open_handover", arguments))
 
     async def hand_over(self, ranks: Sequence[int], timeout_s: float) -> list[str]:
-        """Stream the weights to these ranks' engines, and free the buffers. Returns each rank's error, or ""."""
+        """Stream the weights to these ranks' colocated engines, and free the buffers.
+
+        Returns:
+            Each rank's error message, or "" on success.
+        """
         answer = await self._call("hand_over", {"ranks": list(ranks), "timeout_s": timeout_s})
         return json.loads(answer)["errors"]
 
@@ -174,65 +194,80 @@ class TrainerClient:
         bucket_bytes: int = 0,
         splits: bool = False,
     ) -> None:
-        """Open a transfer group as its rank 0, on `host`:`port`; returns when all engines have joined.
+        """Create a weight broadcast group with the trainer as rank 0, and wait for all engines to join.
 
-        replica_id: of one engine, to name the group. world_size: 1 + all workers, whose ranks start at 1.
-        backend: gloo or nccl. timeout_s: for joining, and later for one transfer. bucket_bytes, splits: see
-        `executor.engines.weights.Packing`.
-        Raises UserError where that time passes, or where the port is taken.
+        Args:
+            replica_id: The id of one member engine, which identifies the group.
+            world_size: 1 plus the number of engine workers, whose ranks start at 1.
+            backend: "gloo" or "nccl".
+            timeout_s: The limit for joining, and later for each transfer.
+            bucket_bytes: The bucket size. See `executor.engines.weights.Packing`.
+            splits: Whether a tensor may span buckets.
+
+        Raises:
+            UserError: If joining times out or the port is in use.
         """
         arguments = {"replica_id": int(replica_id), "host": host, "port": port, "world_size": world_size}
         packing = {"bucket_bytes": bucket_bytes, "splits": splits}
         await self._call("init_direct", {**arguments, "backend": backend, "timeout_s": timeout_s, **packing})
 
     async def abort_direct(self, port: int) -> None:
-        """Abort what the transfer group on `port` is doing, and free it. This does not wait for other commands."""
+        """Abort and free the weight broadcast group on `port`, without waiting for other commands."""
         await self._call("abort_direct", {"port": port})
 
     async def push(self, replica_id: int, version: int) -> int:
-        """Broadcast a published version to one group between steps, in the order of `weight_info`; bytes sent."""
+        """Broadcast published weights to one group of engines, and return the number of bytes sent.
+
+        Tensors are sent between train steps, in the order of `weight_info`.
+        """
         sent = json.loads(await self._call("push", {"replica_id": int(replica_id), "version": int(version)}))
         return int(sent["bytes"])
 
     async def weight_info(self) -> list[tuple[str, str, list[int]]]:
-        """Name, dtype (`float32`) and shape of each tensor that `push` sends."""
+        """Return the name, dtype (such as `float32`) and shape of each tensor that `push` sends."""
         return [tuple(row) for row in json.loads(await self._call("weight_info", {}))["weights"]]
 
     async def save(self, folder: str | Path) -> None:
-        """Write a checkpoint (weights and optimizer) into `folder`, whole or not at all."""
+        """Atomically write a checkpoint of the weights and optimizer to `folder`."""
         await self._call("save", {"folder": str(Path(folder).resolve())})
 
     async def begin_save(self, folder: str | Path) -> None:
-        """As `save`, but returns once the state is taken; it is written while training goes on."""
+        """Snapshot the trainer's state and return, while the checkpoint is written in the background."""
         await self._call("begin_save", {"folder": str(Path(folder).resolve())})
 
     async def finish_save(self) -> None:
-        """Wait until the checkpoint of `begin_save` is complete."""
+        """Wait until the checkpoint started by `begin_save` is complete."""
         await self._call("finish_save", {})
 
     async def logprobs(self, samples: Sequence[Sample], trial_adapter: str = "") -> list[NDArray[np.float32]]:
-        """Log-prob of each token of each sample under the current weights; 0 for the first of each.
+        """Return each sample's token log-probs under the current weights, with 0 for its first token.
 
-        trial_adapter: score with a random adapter instead, and write that into this folder.
+        Args:
+            trial_adapter: If set, score with a random LoRA adapter instead, and write it to this folder.
         """
         body = TrainBatch(tuple(samples)).to_bytes()
         return unpack_arrays(await self._call("logprobs", {"trial_adapter": trial_adapter}, body))
 
     async def score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
-        """Return what `executor.trainer._common.reload.score_written` does, and the `trainer`'s own log-probs."""
+        """Compute the samples' log-probs with both the model exported to `folder` and the live trainer.
+
+        Returns:
+            The result of `executor.trainer._common.reload.score_written`, plus the trainer's log-probs under
+                `trainer`.
+        """
         body = TrainBatch(tuple(samples)).to_bytes()
         return json.loads(await self._call("score_written", {"folder": str(folder)}, body))
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]:
-        """A command of the hybrid pool (`executor.sharing.lending`), whose arguments and answer are JSON."""
+        """Send an Elastic Hybrid Pool command (`executor.sharing.lending`) and return its JSON response."""
         return json.loads(await self._call(name, arguments))
 
     async def empty_cache(self) -> None:
-        """Make colocated ranks empty torch's cache, after any step in flight, so that an engine can start."""
+        """Make colocated ranks empty torch's cache after any running step, so that an engine can start."""
         await self._call("empty_cache", {})
 
     async def stop(self) -> None:
-        """Let all ranks end; returns when they have been told."""
+        """Tell all ranks to exit, without waiting for them to do so."""
         await self._call("stop", {})
 
     async def _call(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
@@ -270,13 +305,13 @@ class TrainerClient:
         return data
 
     async def _unless_dead(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """The result of `work`, or UserError when the trainer dies first."""
+        """Await `work`, raising TrainerLost if the trainer dies first."""
         if self._died is None:
             return await work
         task, death = asyncio.ensure_future(work), asyncio.ensure_future(self._died())
         try:
             await asyncio.wait({task, death}, return_when=asyncio.FIRST_COMPLETED)
-            if _broke(task):  # a connection breaks a moment before its process is seen to have ended
+            if _broke(task):  # The connection breaks shortly before the process exit is detected.
                 await asyncio.wait({death}, timeout=_DEATH_WAIT_S)
             if death.done() and (_broke(task) or not task.done()):
                 raise TrainerLost(death.result())
@@ -288,10 +323,10 @@ class TrainerClient:
 
 
 def weights_folder(folder: str | Path, version: int) -> Path:
-    """Where `publish` with mode disk writes `version`."""
+    """Return the directory to which `TrainerClient.publish` writes a weight version."""
     return Path(folder).resolve() / f"v{version:06d}"
 
 
 def _broke(task: asyncio.Future[Any]) -> bool:
-    """Whether the request ended because the connection did, or as it would when a rank does."""
+    """Return whether a request failed in a way that a dying rank could cause."""
     return task.done() and isinstance(task.exception(), aiohttp.ClientError | _CommandFailed)

@@ -1,8 +1,8 @@
-"""Packs trajectories end to end into micro-batches, and shares these out among ranks. Loads no torch.
+"""Sequence packing of samples into micro-batches for each rank. Does not import torch.
 
-Data-parallel ranks get equal work and the same number of micro-batches. Under context parallelism a sequence is cut
-into 2 x CP chunks, and each rank takes one early and one late chunk, which evens out the cost of causal attention.
-A prompt that several trajectories share is a run of tokens of its own, whose keys each of them attends to first.
+Data-parallel ranks get equal work and the same number of micro-batches. With context parallelism, a sequence
+is cut into 2 x CP chunks and each rank takes one early and one late chunk, which balances causal attention. A
+prompt shared by several trajectories is packed once, and each of them attends to it.
 """
 
 import heapq
@@ -23,12 +23,17 @@ from libra.cost.training._shared_prompts import attention_tokens_of, bundles_of
 
 @dataclass(frozen=True, slots=True)
 class Packer:
-    """How a trainer cuts up a batch.
+    """Splits a batch into packed micro-batches for each trainer rank.
 
-    budget_tokens: of one micro-batch, over all its CP ranks; a longer trajectory goes alone. sequence_shards: TP
-    ranks that split a CP rank's tokens. attention_tokens: the length at which attention costs as much as the weights.
-    routing_replay: pack the samples' routed experts too. share_prompts: pack a group's common prompt once.
-    pads_rows: the model gives each trajectory a row as long as the longest, and that padding counts as tokens.
+    Attributes:
+        budget_tokens: The token limit per micro-batch, across its CP ranks. A longer sample gets its own
+            micro-batch.
+        sequence_shards: The number of TP ranks that split a CP rank's tokens.
+        attention_tokens: The sequence length at which attention costs as much as the weight matmuls.
+        routing_replay: Whether to pack the samples' routed experts too.
+        share_prompts: Whether to pack a group's common prompt only once.
+        pads_rows: Whether the model pads each sample to the micro-batch's longest. Padding then counts as
+            tokens.
     """
 
     budget_tokens: int
@@ -42,7 +47,11 @@ class Packer:
     pads_rows: bool = False
 
     def deal(self, lengths: Sequence[int]) -> list[list[list[int]]]:
-        """By DP rank and micro-batch, the indices of its trajectories, longest first. Some may be empty."""
+        """Assign samples to DP ranks and micro-batches, balancing the work.
+
+        Returns:
+            Sample indices by rank and micro-batch, longest first. A micro-batch may be empty.
+        """
         sizes = [self._rounded(length) for length in lengths]
         return self._dealt(sizes, [size * (1 + size / self.attention_tokens) for size in sizes])
 
@@ -63,7 +72,10 @@ class Packer:
         return dealt
 
     def padded_lengths(self, lengths: Sequence[int]) -> list[int]:
-        """The lengths of a micro-batch's sequences once CP and TP ranks can split them. No rows give a filler."""
+        """Pad a micro-batch's sequence lengths so that CP and TP ranks can split them evenly.
+
+        An empty micro-batch gets one dummy sequence.
+        """
         sizes = [self._rounded(length) for length in lengths or [2]]
         sizes[-1] += -sum(sizes) % math.lcm(self._rounded(1), self.cp_size * self.sequence_shards)
         return sizes
@@ -76,7 +88,11 @@ class Packer:
         advantages: NDArray[np.float64] | None = None,
         weights: NDArray[np.float64] | None = None,
     ) -> list["Packed"]:
-        """One rank's micro-batches. advantages, weights: by sample; without them every token is scored."""
+        """Return one rank's packed micro-batches.
+
+        `advantages` and `weights` have one entry per sample. Without `weights`, log-probs are computed for
+        all tokens, ignoring the loss mask.
+        """
         lengths = [len(sample.tokens) for sample in samples]
         starts = np.cumsum([0, *lengths])
         scored = np.concatenate([sample.loss_mask for sample in samples])
@@ -106,7 +122,7 @@ class Packer:
     def _shared_runs(
         self, samples: Sequence[Sample], starts: NDArray[Any], dp_rank: int
     ) -> list[list["_Run"]]:
-        """The runs of each of a rank's micro-batches: a bundle's prompt, and then the rest of each member."""
+        """Return the token spans of a rank's micro-batches: each shared prompt, then its continuations."""
         families = _families(samples)
         rows = [row for _, members in families for row in members]
         groups = [
@@ -130,7 +146,11 @@ class Packer:
         return micro_batches
 
     def repack(self, padded: MicroBatch, cp_rank: int = 0, *, whole: bool = False) -> "Packed":
-        """A padded micro-batch, each row a sequence. whole: score every token after the first."""
+        """Convert a padded micro-batch to the packed format, with one sequence per row.
+
+        Args:
+            whole: Score every token after the first, ignoring the mask.
+        """
         count, length = padded.tokens.shape
         scored = np.ones_like(padded.mask) if whole else padded.mask
         arrays = (padded.tokens, scored, padded.rollout_logprobs, padded.advantages, padded.weights)
@@ -147,7 +167,7 @@ class Packer:
         cp_rank: int,
         routes: Sequence[NDArray[Any] | None] = (),
     ) -> "Packed":
-        """routes: the routed experts of each run."""
+        """Build one CP rank's micro-batch from token spans. `routes` has each span's routed experts."""
         sizes = self.padded_lengths([run.length for run in spans])
         experts = _joined_routes(routes, [run.length for run in spans], sizes)
         prompts = [run.prompt for run in spans] or [None]
@@ -190,7 +210,7 @@ class Packer:
 
 
 def packer_of(config: TrainerConfig, shape: ModelShape) -> Packer:
-    """The packer of a trainer."""
+    """Create the sequence packer for a trainer config and model."""
     return Packer(
         budget_tokens=config.budget_tokens,
         dp_size=max(1, config.train_dp_size),
@@ -205,16 +225,21 @@ def packer_of(config: TrainerConfig, shape: ModelShape) -> Packer:
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """One rank's part of a micro-batch.
+    """One rank's part of a packed micro-batch.
 
-    tokens, positions: its input. query_lengths: of the runs of tokens that attend together; key_lengths: how many
-    keys each run sees, its own last. key_index: where these keys lie among those of all CP ranks; None without CP
-    and shared prompts.
-    rows: the inputs whose next token is scored. The other arrays describe those next tokens; places: their indices
-    among all samples end to end. routed_experts: [inputs, layers, top-k] to replay, -1 where unknown; None for none.
-    sequences: to which of `num_sequences` each scored token belongs, numbered alike on all CP ranks.
-    runs: those of the whole micro-batch, before CP cuts them. order: [2, its tokens]; where each of these lies among
-    the inputs of all CP ranks end to end, and the inverse of that. It is None without CP.
+    `targets`, `rollout_logprobs`, `advantages` and `weights` have one entry per scored token.
+
+    Attributes:
+        query_lengths: The length of each span of input tokens that attend together.
+        key_lengths: The number of keys that each span attends to, with its own last.
+        key_index: The indices of those keys among all CP ranks' keys, or None without CP and shared prompts.
+        rows: The indices of the inputs whose next token is scored.
+        places: The index of each scored token in the concatenation of all samples.
+        routed_experts: The experts to replay, if any, shaped [inputs, layers, top-k], with -1 for unknown.
+        sequences: Each scored token's sequence index, below `num_sequences` and consistent across CP ranks.
+        runs: The token spans of the whole micro-batch, before the CP split.
+        order: Shaped [2, micro-batch tokens]: each token's index in all CP ranks' concatenated inputs, and
+            the inverse permutation. None without CP.
     """
 
     tokens: NDArray[np.int64]
@@ -237,7 +262,7 @@ class Packed:
 
 @dataclass(frozen=True, slots=True)
 class _Columns:
-    """A value per token, all samples end to end."""
+    """Per-token arrays, concatenated over all samples."""
 
     tokens: NDArray[Any]
     scored: NDArray[Any]
@@ -247,7 +272,7 @@ class _Columns:
 
 
 class _Run(NamedTuple):
-    """Consecutive tokens of the columns. prompt: the index of the run that they continue, if any."""
+    """A token span in the concatenated samples. `prompt` indexes the span that it continues, if any."""
 
     start: int
     length: int
@@ -255,10 +280,10 @@ class _Run(NamedTuple):
 
 
 def _families(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]:
-    """Split each group into sets with a common prompt: its length, and their rows.
+    """Cluster each group's samples by common prompt, and return (prompt length, sample indices) pairs.
 
-    A prompt ends before the first input whose next token is trained. A set takes in a sample with another prompt only
-    if that shortens the common part by less than it saves.
+    A prompt ends before the first input whose next token is trained on. A sample with a different prompt
+    joins a cluster only if that saves more tokens than shortening the common prefix costs.
     """
     prompts = [sample.tokens[: max(0, int(sample.loss_mask.argmax()) - 1)] for sample in samples]
     families: list[tuple[int, list[int]]] = []
@@ -278,7 +303,10 @@ def _families(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]:
 def _joined_routes(
     routes: Sequence[NDArray[Any] | None], lengths: Sequence[int], sizes: Sequence[int]
 ) -> NDArray[np.int16] | None:
-    """Lay the sequences' routes end to end. Padding and each last token, whose outputs are unused, get -1."""
+    """Concatenate the sequences' routed experts, or return None if there are none.
+
+    Padding and each sequence's last token get -1, since their outputs are unused.
+    """
     known = [each for each in routes if each is not None]
     if not known:
         return None
@@ -292,7 +320,7 @@ def _joined_routes(
 
 
 def _balanced(order: Sequence[int], costs: Sequence[float], count: int) -> list[list[int]]:
-    """Each item in turn goes to the bin that costs least so far."""
+    """Distribute items over `count` bins, greedily adding each to the least loaded bin."""
     bins: list[list[int]] = [[] for _ in range(count)]
     loads = [(0.0, number) for number in range(count)]
     for item in order:
@@ -316,7 +344,10 @@ def _first_fit(order: Sequence[int], sizes: Sequence[int], capacity: int) -> lis
 
 
 def _in_rows(order: Sequence[int], sizes: Sequence[int], capacity: int) -> list[list[int]]:
-    """Cut items, longest first, into bins that fit when padded, and in which no item is less than half its row."""
+    """Group items, given longest first, into bins that fit `capacity` when padded to their longest item.
+
+    No item is shorter than half its padded length.
+    """
     bins: list[list[int]] = []
     for item in order:
         if (
@@ -343,14 +374,18 @@ def _whole_runs(sizes: Sequence[int], prompts: Sequence[int | None]) -> tuple[Ru
 def _zigzag(
     sizes: Sequence[int], prompts: Sequence[int | None], cp_size: int, cp_rank: int
 ) -> tuple[NDArray[np.int64], list[int], list[int], NDArray[np.int64], NDArray[np.int64]]:
-    """This rank's token indices, the `query_lengths`, `key_lengths` and `key_index` of its chunks, and `order`.
+    """Split token spans among CP ranks in zigzag order. Without CP, each span is one chunk.
 
-    prompts: for each run, the one whose keys come before its own. Without CP a run is one chunk.
+    Args:
+        prompts: For each span, the index of the shared prompt that it also attends to, or None.
+
+    Returns:
+        This rank's token indices, and `query_lengths`, `key_lengths`, `key_index` and `order` for `Packed`.
     """
     starts, parts = np.cumsum([0, *sizes[:-1]]).tolist(), 2 * cp_size if cp_size > 1 else 1
 
     def chunks(rank: int) -> list[tuple[int, int, int]]:
-        """The run, and where the chunk starts and ends."""
+        """Return (span index, start, end) for each of a rank's chunks."""
         return [
             (run, start + number * size // parts, start + (number + 1) * size // parts)
             for run, (start, size) in enumerate(zip(starts, sizes, strict=True))

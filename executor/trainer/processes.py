@@ -1,7 +1,7 @@
-"""The trainer's ranks, a process each, on the nodes of a launcher.
+"""Launching, monitoring and stopping the trainer's processes, one per rank.
 
-Guarantees: all ranks run or none does: when one ends unasked, `died` tells which was the cause, and why; `stop` ends
-all of them; a driver that is killed leaves none behind (`executor.system.launchers.base`).
+Either all ranks run or none does. If one exits unexpectedly, `died` reports which rank was the cause and why,
+and `stop` terminates them all. A killed driver leaves no orphans (`executor.system.launchers.base`).
 """
 
 import asyncio
@@ -18,16 +18,16 @@ from executor.trainer.spec import TrainerConfig, TrainerSpec
 from libra.system._usercode.shadowing import module_command
 
 NUM_PORTS: Final = 2
-"""On the node of rank 0: of the ranks' rendezvous, and of its server."""
+"""The number of ports needed on rank 0's node, for the rendezvous and the HTTP server."""
 
 _ECHO = re.compile(r"Connection (closed|reset)|Broken pipe|remote process exited|ended with status 0:")
-"""Last words of a rank that ends because another did."""
+"""Matches the last log line of a rank that exited only because another rank did."""
 _CAUSE_WAIT_S: Final = 3.0
 _CUDA_QUEUES: Final = "CUDA_DEVICE_MAX_CONNECTIONS"
 
 
 class TrainerProcesses:
-    """One running trainer. Make it with `start`."""
+    """The processes of one running trainer. Create an instance with `start`."""
 
     def __init__(self, spec: TrainerSpec, master: Node) -> None:
         self.spec = spec
@@ -57,11 +57,20 @@ class TrainerProcesses:
         keeps_memory: bool = False,
         engine_gib: float = 0.0,
     ) -> Self:
-        """Start the ranks, with specification and logs in `folder`; they are not ready yet. Raises UserError.
+        """Launch the trainer's ranks, without waiting for them to be ready.
 
-        config: with train_dp_size filled in. nodes: how many ranks each has, in their order. gpus: theirs on each
-        node, by default its first. secret: what commands must carry; empty admits all. writable, joiner,
-        keeps_memory, engine_gib: see `TrainerSpec`. cpu_threads: of each rank that has no GPU.
+        See `TrainerSpec` for `writable`, `joiner`, `keeps_memory` and `engine_gib`.
+
+        Args:
+            config: Must have `train_dp_size` set.
+            folder: The directory for the spec file and logs.
+            nodes: The number of ranks on each node, in rank order.
+            secret: The token that commands must carry, or "" to accept all.
+            gpus: The GPUs to use on each node, by default the first ones.
+            cpu_threads: The threads per rank when running without GPUs.
+
+        Raises:
+            UserError: If the ranks cannot be launched.
         """
         if config.train_dp_size < 1:
             raise ValueError("train_dp_size must be filled in; see TrainerConfig.with_dp")
@@ -94,7 +103,8 @@ class TrainerProcesses:
                 env = rank_environment(rank, local_rank, on_gpus) | {SECRET_VARIABLE: secret}
                 if not on_gpus:
                     env |= thread_variables(cpu_threads)
-                # Megatron overlaps by the order of kernels in one queue, and FSDP by streams that need several.
+                # Megatron's overlap relies on kernel order in a single CUDA queue, whereas FSDP's streams
+                # need several queues.
                 if on_gpus and not config.fsdp:
                     env[_CUDA_QUEUES] = os.environ.get(_CUDA_QUEUES, "1")
                 log_path = folder / f"trainer_rank{rank}.log"
@@ -106,17 +116,20 @@ class TrainerProcesses:
 
     @property
     def base_url(self) -> str:
-        """Where rank 0 takes commands."""
+        """The URL of rank 0's command server."""
         return f"http://{self.spec.master_address}:{self.spec.control_port}"
 
     async def died(self) -> str:
-        """Wait until a rank ends, asked or not; one line that names it, its status and its last words."""
+        """Wait until a rank exits for any reason, and return one line with its name, status and last output."""
         if self._cause is None:
             self._cause = asyncio.create_task(self._first_to_fail())
         return await asyncio.shield(self._cause)
 
     async def _first_to_fail(self) -> str:
-        """Those that only lost their connection to it may be seen to end before it."""
+        """Wait for a rank to exit, and describe the one that caused the failure.
+
+        Ranks that merely lost their connection to that rank may be seen to exit first.
+        """
         waits = {asyncio.create_task(process.wait()): process for process in self.ranks}
         ended: list[str] = []
         try:
@@ -132,14 +145,14 @@ class TrainerProcesses:
         return next((words for words in ended if not _ECHO.search(words)), ended[0])
 
     async def stop(self, grace_s: float = 10.0) -> None:
-        """End all ranks, and give their ports back."""
+        """Terminate all ranks and release their ports."""
         await asyncio.gather(*(process.stop(grace_s) for process in self.ranks))
         for port in (self.spec.master_port, self.spec.control_port):
             await self._master.give_back(port)
 
 
 def rank_environment(rank: int, local_rank: int, on_gpus: bool) -> dict[str, str]:
-    """local_rank: among the ranks of its node, and so the GPU that it takes."""
+    """Return the environment variables for a trainer rank. `local_rank` selects its GPU on the node."""
     env = {
         "RANK": str(rank),
         "LOCAL_RANK": str(local_rank),
@@ -148,7 +161,8 @@ def rank_environment(rank: int, local_rank: int, on_gpus: bool) -> dict[str, str
         "PYTHONUNBUFFERED": "1",
     }
     if not on_gpus:
-        return env | {"OMP_NUM_THREADS": "1"}  # ranks on a CPU share its cores
-    # With dumps on, an NCCL error in any group, such as the link to a lost joiner, makes torch's monitor abort every
-    # rank minutes later. The signal is a static flag as well as a key, so a store for each link would not contain it.
+        return env | {"OMP_NUM_THREADS": "1"}  # CPU ranks share the machine's cores.
+    # With dumps enabled, an NCCL error in any group, such as the link to a lost borrowed replica, makes
+    # torch's monitor abort every rank minutes later. The signal is a static flag as well as a store key, so a
+    # separate store per link would not isolate it.
     return env | {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}

@@ -1,7 +1,6 @@
-"""Preflight's collective: `RANK=N python -m executor.trainer.round_trip ADDRESS PORT NUM_RANKS BACKEND TIMEOUT_S`.
+"""A preflight check that runs an all-reduce across the trainer's ranks.
 
-Ends with status 0 only where the sum is right and all ranks have the same torch and megatron-core.
-With the number of ranks on each node as a further argument, it then times the links, and prints them as JSON.
+Usage: `RANK=N python -m executor.trainer.round_trip ADDRESS PORT NUM_RANKS BACKEND TIMEOUT_S`.
 """
 
 import json
@@ -23,7 +22,11 @@ _SIZE_MIB: Final = 16
 def main(
     address: str, port: str, num_ranks: str, backend: str, timeout_s: str, ranks_per_node: str = ""
 ) -> None:
-    """See the module."""
+    """Run and time an all-reduce as one rank of the preflight check.
+
+    Exit with an error unless the sum is correct and this rank has the same torch and megatron-core versions
+    as rank 0. If `ranks_per_node` is given, also print link bandwidths as JSON.
+    """
     rank, size = int(os.environ["RANK"]), int(num_ranks)
     if backend == "nccl":
         torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
@@ -33,7 +36,7 @@ def main(
     store.set(f"versions/{rank}", own)
     first = store.get("versions/0").decode()
     ones = torch.ones(_SIZE_MIB * 2**18, device="cuda" if backend == "nccl" else "cpu")
-    dist.all_reduce(ones.clone())  # connections and buffers are made before the clock starts
+    dist.all_reduce(ones.clone())  # Set up connections and buffers before timing.
     dist.barrier()
     began_s = time.perf_counter()
     dist.all_reduce(ones)

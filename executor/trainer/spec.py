@@ -1,6 +1,7 @@
-"""A trainer rank's orders, their validation and a memory estimate. Loads no torch.
+"""The trainer's launch specification, config validation and memory estimate. Does not import torch.
 
-In a run, the layout and memory settings come from the experiment's section `trainer` (`executor.startup.trainer`).
+In a run, the layout and memory settings come from the experiment's `trainer` section
+(`executor.startup.trainer`).
 """
 
 import dataclasses
@@ -24,16 +25,23 @@ from libra.cost.training.memory import footprint_of, train_memory
 
 @dataclass(frozen=True, slots=True)
 class TrainerSpec:
-    """One worker process's orders, the same for all ranks; `rank` comes from its environment.
+    """The launch settings shared by all trainer ranks. Each reads its rank from the environment.
 
-    model_path: Hugging Face folder; its weights are the start, and the reference where `kl_coef` is above 0.
-    checkpoint: folder of `save` to go on from, empty for none. start_version: of the weights after that.
-    master_port, control_port: ports on `master_address`, of the ranks' rendezvous and of rank 0's HTTP server.
-    timeout_s: how long a rank waits for the others in one collective operation.
-    colocated: engines use its GPUs between steps. writable: folders below which it may write; empty for anywhere.
-    joiner: the ranks are a copy of the model that trains for another trainer (`executor.sharing.hybrid`).
-    on_gpus: a rank refuses to start without a working GPU. keeps_memory: colocated engines only pause, so it frees
-    nothing for them. engine_gib: what a colocated engine keeps on each GPU during a train step.
+    Attributes:
+        model_path: The Hugging Face folder of the initial model, which is also the reference if `kl_coef` >
+            0.
+        master_port: The rendezvous port on `master_address`.
+        control_port: The port of rank 0's HTTP server.
+        start_version: The weight version at startup, after loading any checkpoint.
+        checkpoint: The checkpoint folder to resume from, or "".
+        timeout_s: The timeout of each collective operation.
+        colocated: Whether rollout engines use the same GPUs between steps.
+        writable: The folders under which the trainer may write, or empty for anywhere.
+        joiner: Whether these ranks are an extra model replica for another trainer
+            (`executor.sharing.hybrid`).
+        on_gpus: Whether each rank requires a working GPU to start.
+        keeps_memory: Whether colocated engines only pause, so that the trainer frees no memory for them.
+        engine_gib: The memory that a colocated engine occupies on each GPU during a train step.
     """
 
     config: TrainerConfig
@@ -52,7 +60,7 @@ class TrainerSpec:
     engine_gib: float = 0.0
 
     def check_writable(self, folder: str) -> None:
-        """Raises UserError unless `folder`, which is about to be replaced, lies below one of `writable`."""
+        """Raise UserError if `writable` is set and `folder`, about to be replaced, is not below any entry."""
         path, roots = Path(folder).resolve(), set(map(Path, self.writable))
         if roots and (path in roots or roots.isdisjoint(path.parents)):
             raise UserError(
@@ -65,12 +73,12 @@ class TrainerSpec:
         return self.config.model_gpus * self.config.train_dp_size
 
     def write(self, path: str | Path) -> None:
-        """Store it as JSON."""
+        """Write the specification to a JSON file."""
         Path(path).write_text(json.dumps(dataclasses.asdict(self), indent=2) + "\n", encoding="utf-8")
 
     @classmethod
     def read(cls, path: str | Path) -> Self:
-        """What `write` stored. Raises UserError."""
+        """Load a specification saved by `write`, raising UserError if it is unreadable or invalid."""
         try:
             plain = json.loads(Path(path).read_text(encoding="utf-8"))
             config, plain["writable"] = plain.pop("config"), tuple(plain.get("writable", ()))
@@ -92,10 +100,12 @@ def check_trainer(
     group_size: int | None = None,
     max_length_tokens: int | None = None,
 ) -> None:
-    """Refuse what could not run, in one UserError.
+    """Raise UserError if the trainer config cannot run with these GPUs, model and batch.
 
-    num_trajectories: of one train step. group_size: trajectories of a prompt. max_length_tokens: longest trajectory
-    that the rollout may make.
+    Args:
+        num_trajectories: The trajectories per train step.
+        group_size: The trajectories per prompt.
+        max_length_tokens: The longest trajectory that rollout can produce.
     """
     layout = config.with_dp(train_gpus)
     if model.num_heads % model.num_kv_heads:
@@ -127,8 +137,13 @@ def check_trainer(
 
 @dataclass(frozen=True, slots=True)
 class MemoryEstimate:
-    """GiB on the fullest rank. activations_gib: with logits and temporaries. workspace_gib: CUDA's and NCCL's.
-    offloaded_gib: optimizer state in host memory, which is not part of the total."""
+    """The estimated memory of the most loaded trainer rank, in GiB.
+
+    Attributes:
+        activations_gib: Includes logits and temporaries.
+        workspace_gib: The CUDA and NCCL overhead.
+        offloaded_gib: Optimizer state in host memory, excluded from the total.
+    """
 
     weights_gib: float
     grads_gib: float
@@ -140,11 +155,11 @@ class MemoryEstimate:
 
     @property
     def total_gib(self) -> float:
-        """All parts on the device."""
+        """The total device memory, excluding offloaded state."""
         return sum(dataclasses.astuple(self)) - self.offloaded_gib
 
     def parts(self) -> str:
-        """The parts on the device, for a message."""
+        """Format the breakdown of device memory for a message."""
         return (
             f"weights {self.weights_gib:.2f}, gradients {self.grads_gib:.2f}, optimizer {self.optimizer_gib:.2f}, "
             f"activations {self.activations_gib:.2f}, reference {self.reference_gib:.2f}, workspace "
@@ -153,7 +168,10 @@ class MemoryEstimate:
 
 
 def running_layout(config: TrainerConfig, *, on_gpu: bool = True, colocated: bool = False) -> TrainLayout:
-    """The trainer in the cost model's terms. It is the same on GPUs and CPUs, so `on_gpu` makes no difference."""
+    """Convert a trainer config to the cost model's `TrainLayout`.
+
+    `on_gpu` is ignored, because the layout is the same on GPUs and CPUs.
+    """
     optimizer = config.optimizer.as_run(colocated=colocated)
     offloaded = optimizer.optimizer_offload_fraction if optimizer.optimizer_cpu_offload else 0.0
     return TrainLayout(
@@ -188,7 +206,7 @@ def estimate_memory(
     colocated: bool = False,
     gpu: Gpu | None = None,
 ) -> MemoryEstimate:
-    """The peak of a step with full micro-batches, by the model that simulator and planner use."""
+    """Estimate a train step's peak memory with full micro-batches, as the simulator and planner do."""
     layout = running_layout(config, colocated=colocated)
     memory = train_memory(
         model.priced.with_lora(config.lora),
@@ -209,7 +227,7 @@ def estimate_memory(
 
 @dataclass(frozen=True, slots=True)
 class Switches:
-    """The optimizer's memory switches that act. notes: a line for each one that cannot."""
+    """The optimizer's memory-saving options in effect. `notes` has a line for each that cannot apply."""
 
     distributed: bool
     precision_aware: bool
@@ -218,7 +236,7 @@ class Switches:
 
 
 def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> Switches:
-    """Each switch acts as it is set, with or without TransformerEngine."""
+    """Return the optimizer's memory-saving options exactly as configured, regardless of TransformerEngine."""
     return Switches(
         config.use_distributed_optimizer,
         config.use_precision_aware_optimizer,
@@ -228,10 +246,10 @@ def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> 
 
 
 def acting_here(config: OptimizerConfig, *, on_gpu: bool = False) -> Switches:
-    """As `decide`: the switches act on GPUs and CPUs alike."""
+    """Return the optimizer's memory-saving options, which are the same on GPUs and CPUs."""
     return decide(config)
 
 
 def has_transformer_engine() -> bool:
-    """Whether this interpreter could import it."""
+    """Return whether TransformerEngine is installed."""
     return importlib.util.find_spec("transformer_engine") is not None

@@ -1,6 +1,6 @@
-"""One rank of the trainer as a program: `RANK=N python -m executor.trainer.worker SPEC.json`.
+"""The entry point of one trainer rank: `RANK=N python -m executor.trainer.worker SPEC.json`.
 
-Importing it costs nothing and starts nothing, so helper processes may import the main module anew.
+Importing this module is cheap and has no side effects, so helper processes can re-import it.
 """
 
 import os
@@ -11,4 +11,5 @@ if __name__ == "__main__":
 
     if status := main(sys.argv[1:]):
         sys.stderr.flush()
-        os._exit(status)  # an orderly end would tear down groups in which the others still wait
+        # A clean exit would tear down process groups in which other ranks are still waiting.
+        os._exit(status)

@@ -1,5 +1,5 @@
 # pyright: standard
-"""A framework's settings as flat keys, each with its place, and the reader of Hydra-style YAML files."""
+"""An RL framework's settings as dotted keys with source locations, and a Hydra YAML reader."""
 
 import math
 import re
@@ -16,7 +16,7 @@ from libra.config.document import Document
 from libra.core.errors import Text, UserError
 
 ENTRY: Final = "entry point"
-"""The key of the program that a script starts."""
+"""The pseudo-key for the program that a launch script runs."""
 MAX_SIZE: Final = 1_000_000
 MAX_GPUS: Final = 16_384
 _MAX_DEPTH: Final = 16
@@ -29,12 +29,16 @@ _RESOLVERS: Final[dict[str, Callable[[float, float], float]]] = {
 _OFF: Final = ("", "null", "none", "false", "0", "0.0", "-1", "disabled", "{}", "[]")
 
 Changes = dict[str, str | None]
-"""New values by key. None removes a key, and an empty value is a flag that takes none."""
+"""Config edits by key. None removes the key, and "" sets a flag that takes no value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One value as text. words: the arguments that gave it, flag and values, for each time that it was given."""
+    """The value of one setting, as text.
+
+    Attributes:
+        words: The command-line arguments (flag and values) of each occurrence of the setting.
+    """
 
     value: Word
     words: tuple[tuple[Word, ...], ...] = ()
@@ -42,10 +46,12 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The version of a framework that runs a job. evidence: how it is known, as a sentence for the user.
+    """The version of the RL framework that runs a job.
 
-    base: the defaults of that very copy, from its checkout or its log; empty where the built-in ones stand in.
-    roles: the keys of a fork that give `turns` or tool `calls`.
+    Attributes:
+        evidence: A sentence for the user on how the version was determined.
+        base: The defaults from the job's own checkout or log. If empty, built-in defaults apply.
+        roles: A fork's config keys for its limits on `turns` and tool `calls`.
     """
 
     version: tuple[int, int] = (99, 0)
@@ -57,7 +63,7 @@ class Release:
 
 @dataclass(slots=True)
 class Settings:
-    """The settings of one file. It records which keys were asked for, their values, and which defaults stood in."""
+    """The settings from one config file, with a record of the keys read and the defaults applied."""
 
     source: str
     entries: dict[str, Entry] = field(default_factory=dict)
@@ -70,19 +76,19 @@ class Settings:
         return key in self.entries
 
     def put(self, key: str, value: Word, words: tuple[Word, ...] = ()) -> None:
-        """Set a key; the last value counts. A null also removes the keys below it."""
+        """Set a key, replacing any earlier value. A null also removes its nested keys."""
         before = self.words(key)
         if value.text == "null":
             self.remove(key)
         self.entries[key] = Entry(value, (*before, words) if words else before)
 
     def remove(self, key: str) -> None:
-        """Remove a key, and those below it."""
+        """Remove a key and its nested keys."""
         below = f"{key}."
         self.entries = {own: each for own, each in self.entries.items() if not f"{own}.".startswith(below)}
 
     def changed(self, changes: Mapping[str, str | None], place: str = "the advice") -> "Settings":
-        """Return a copy with these changes, of which nothing has been read yet."""
+        """Return a copy with `changes` applied and no keys marked as read."""
         copy = Settings(self.source, dict(self.entries), release=self.release)
         for key, value in changes.items():
             if value is None:
@@ -92,7 +98,7 @@ class Settings:
         return copy
 
     def differences(self, other: "Settings") -> Changes:
-        """Return the changes that make `other` of these settings."""
+        """Return the changes that turn these settings into `other`."""
         changes: Changes = {key: None for key in self.entries if key not in other}
         for key, entry in other.entries.items():
             if key not in self or self.entries[key].value.text != entry.value.text:
@@ -100,29 +106,29 @@ class Settings:
         return changes
 
     def words(self, key: str) -> tuple[tuple[Word, ...], ...]:
-        """Return the arguments that gave a key, as in `Entry`; none if it is absent."""
+        """Return the command-line arguments of each occurrence of a key, or () if it is absent."""
         return self.entries[key].words if key in self else ()
 
     def place(self, key: str) -> str:
-        """Return the file and line of a key."""
+        """Return the file and line at which a key is set, or just the config file if it is absent."""
         return self.entries[key].value.place if key in self else self.source
 
     def error(self, key: str, problem: Text) -> UserError:
-        """Return a UserError at a key."""
+        """Build a `UserError` that points to a key and its source location."""
         return UserError(problem, place=self.place(key), key=key)
 
     def peek(self, key: str) -> str:
-        """Return a value without requiring that all of it is known; empty if there is none."""
+        """Return a key's value, or "" if absent or null, tolerating unresolved references."""
         self.asked.add(key)
         return self._shown(key) if key in self else ""
 
     def setting(self, key: str) -> str:
-        """Like `peek`, but an absent key has the default of the framework's own copy, where that is known."""
+        """Return a key's value like `peek`, falling back to the framework release's default if known."""
         self.asked.add(key)
         return self._shown(key) if key in self or key in self.release.base else ""
 
     def is_on(self, key: str) -> bool:
-        """Return whether a key is given, with a value that switches something on or as a flag without one."""
+        """Return whether a key is set to a value that enables something, or is a bare flag."""
         is_bare_flag = key in self and key[0] == "-" and not self.entries[key].value.text
         return is_bare_flag or (key in self and self._shown(key).lower() not in _OFF)
 
@@ -134,7 +140,11 @@ class Settings:
         return "" if text.lower() in ("null", "none") else text
 
     def text(self, key: str, default: object = "") -> str:
-        """Return a value, or the default for an absent or null one. Raises UserError if it is not known."""
+        """Return a key's resolved value, or the default if it is absent or null.
+
+        Raises:
+            UserError: If the value cannot be resolved.
+        """
         self.asked.add(key)
         text = self._resolved(key, 0) if key in self else "null"
         if text.lower() not in ("null", "none"):
@@ -147,14 +157,22 @@ class Settings:
         return "" if default is None else str(default)
 
     def flag(self, key: str, default: bool = False) -> bool:
-        """Return true or false; a flag without a value is true. Raises UserError."""
+        """Return a key's value as a boolean. A command-line flag without a value is true.
+
+        Raises:
+            UserError: If the value is not a boolean.
+        """
         text = self.text(key, default).lower() or ("true" if key.startswith("--") else "")
         if text not in ("true", "false", "1", "0", "yes", "no", "on", "off"):
             raise self.error(key, f"{text[:40]!r} is neither true nor false; give one of them")
         return text in ("true", "1", "yes", "on")
 
     def number(self, key: str, default: float | None = None, most: float = MAX_SIZE) -> float:
-        """Return a number from 0 to `most`. Without a default the key is required. Raises UserError."""
+        """Return a key's value as a number from 0 to `most`.
+
+        Raises:
+            UserError: If the value is invalid, or the key is absent and has no default.
+        """
         text = self.text(key, default)
         if not text and key not in self:
             raise UserError(f"{self.source}: {key} is missing", fix=("give it with ", setting(key)))
@@ -166,26 +184,51 @@ class Settings:
         return value
 
     def count(self, key: str, default: int | None = None, most: int = MAX_SIZE) -> int:
-        """Return a whole number of at least 1, or of at least 0 if that is the default. Raises UserError."""
+        """Return a key's value as a positive integer. Zero is also allowed if `default` is 0.
+
+        Raises:
+            UserError: If the value is invalid, or the key is absent and has no default.
+        """
         value, least = self.number(key, default, most), int(default != 0)
         if value != int(value) or value < least:
             raise self.error(key, f"{value:g} is not a whole number of {least} or more; correct it")
         return int(value)
 
     def degree(self, key: str) -> int:
-        """Return a degree of parallelism, which is 1 if it is absent or 0. Raises UserError."""
+        """Return a key's value as a parallelism size, such as TP, or 1 if it is absent or 0.
+
+        Raises:
+            UserError: If the value is invalid.
+        """
         return self.count(key, 0, MAX_GPUS) or 1
 
     def own(self, role: str) -> int:
-        """Return the number that a fork's key with this role gives; 0 if there is none. Raises UserError."""
+        """Return a limit that a fork of the framework sets through a custom config key, or 0 if none.
+
+        Args:
+            role: Which limit to read: "turns", or "calls" for tool calls.
+
+        Raises:
+            UserError: If the value is invalid.
+        """
         return self.count(self.release.roles[role], 0) if role in self.release.roles else 0
 
     def own_turns(self) -> int:
-        """Return a fork's limit on the turns of a trajectory, which answers after its last tool call; else 0."""
+        """Return the turn limit per trajectory that a fork of the framework sets, or 0.
+
+        A limit on tool calls allows one more turn, for the final answer.
+        """
         return self.own("turns") or (calls := self.own("calls")) + bool(calls)
 
     def matching(self, patterns: Mapping[str, str]) -> list[str]:
-        """Return each topic whose pattern matches an unread `key=value` that is switched on, with that setting."""
+        """Search the enabled settings that have not been read, to report features that are not modelled.
+
+        Args:
+            patterns: For each topic, a regex to match against `key=value`.
+
+        Returns:
+            A string "topic (key)" for each topic that matches.
+        """
         shown = {
             key: f"{key}={self._shown(key)}"
             for key in self.entries
@@ -231,7 +274,7 @@ class Settings:
 
 
 def to_number(value: Any) -> float:
-    """Return a value as a number; NaN if it is none."""
+    """Convert a value to a float, or to NaN if it is not a number."""
     try:
         return float(value)
     except (TypeError, ValueError, OverflowError):
@@ -239,20 +282,20 @@ def to_number(value: Any) -> float:
 
 
 def hydra_overrides(settings: Settings, words: list[Word]) -> None:
-    """Apply arguments of the forms `key=value`, `+key=value`, `++key=value` and `~key`."""
+    """Apply Hydra command-line overrides: `key=value`, `+key=value`, `++key=value` and `~key`."""
     for word in words:
         if removed := re.fullmatch(r"~([\w.]+)(=.*)?", word.text):
             settings.remove(removed[1])
         elif match := re.fullmatch(r"(?s)(\+{0,2})([a-z_][\w.@/]*)=(.*)", word.text):
             for key, text in members(match[2], match[3]).items():
-                # A member of a dictionary is changed by a further argument, since it has none of its own.
+                # A dict member has no argument of its own, so synthesize one with which to override it.
                 own = word if key == match[2] else Word(f"{'++' if match[1] else ''}{key}={text}", word.place)
                 is_known = own is not word and not re.search("[$`]", text)
                 settings.put(key, replace(own if is_known else word, text=text), (own,))
 
 
 def members(key: str, text: str) -> dict[str, str]:
-    """Return a value under its key, or each member of a dictionary such as `{a:1,b:{c:2}}` under a dotted key."""
+    """Flatten a dict literal such as `{a:1,b:{c:2}}` into dotted keys. Other text stays under `key`."""
     if not (match := re.fullmatch(r"""(?s)\s*['"]?\{(\s*['"]?[\w.]+['"]?\s*:.*)\}['"]?\s*""", text)):
         return {key: text}
     found: dict[str, str] = {}
@@ -262,7 +305,7 @@ def members(key: str, text: str) -> dict[str, str]:
 
 
 def split_outside(text: str, separator: str) -> list[str]:
-    """Split a text at the separators that are outside of brackets and quotes."""
+    """Split text at each separator that is outside brackets and quotes."""
     parts, depth = [""], 0
     for token in re.findall(r"""(?s)"[^"]*"|'[^']*'|.""", text):
         depth += (token in "([{") - (token in ")]}")
@@ -274,9 +317,14 @@ def split_outside(text: str, separator: str) -> list[str]:
 
 
 def read_yaml(path: Path, absent: Callable[[str, str], None], files: list[Path], depth: int = 0) -> Settings:
-    """Read a YAML file on top of those that its `defaults` name. Raises UserError.
+    """Read a Hydra YAML file, merged over the files in its `defaults` list.
 
-    absent: is given the name and place of each default that is no file here. files: collects those that were read.
+    Args:
+        absent: Called with the name and source location of each default whose file is not found.
+        files: Collects the paths that were read.
+
+    Raises:
+        UserError: If a file is invalid, or the defaults are circular or too many.
     """
     if depth > _MAX_DEPTH or len(files) > 10 * _MAX_DEPTH:
         raise UserError(f"{path}: defaults: is circular, or names too many files; remove one")
@@ -301,7 +349,7 @@ def read_yaml(path: Path, absent: Callable[[str, str], None], files: list[Path],
 
 
 def _group_file(path: Path, default: str) -> tuple[Path, str] | None:
-    """Return the file of a Hydra default such as `actor@model.actor=dp`, and the prefix of its keys."""
+    """Return the file and key prefix for a Hydra default such as `actor@model.actor=dp`, or None."""
     match = re.fullmatch(r"(?:override )?([\w./]+)?(?:@([\w.]+))?=(\w[\w./-]*)", default)
     if match is None:
         return None
@@ -315,7 +363,7 @@ def _group_file(path: Path, default: str) -> tuple[Path, str] | None:
 
 
 def _group_entries(file: Path, prefix: str, files: list[Path], depth: int) -> dict[str, Entry]:
-    """Return the settings in a group's file. One that is empty or a list, as of data sets, has none."""
+    """Read a Hydra config group's file. An empty file or a list, such as of datasets, has no settings."""
     if re.match(r"(- |\Z)", re.sub(r"(?m)^\s*#.*", "", read_text(file)).strip()):
         return {}
     entries = read_yaml(file, lambda name, place: None, files, depth).entries
@@ -323,9 +371,10 @@ def _group_entries(file: Path, prefix: str, files: list[Path], depth: int) -> di
 
 
 def chosen_groups(config: Path, arguments: Settings, files: list[Path]) -> dict[str, Entry]:
-    """Return the settings of the groups beside `config` that arguments such as `+experiment=[a,b]` choose.
+    """Read the Hydra config groups beside `config` that arguments like `+experiment=[a,b]` select.
 
-    Raises UserError.
+    Raises:
+        UserError: If a selected file is missing or invalid.
     """
     entries: dict[str, Entry] = {}
     for key in arguments.entries:
@@ -341,12 +390,12 @@ def chosen_groups(config: Path, arguments: Settings, files: list[Path]) -> dict[
 
 
 def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
-    """Return a nested configuration as flat keys, all at one place."""
+    """Flatten a nested config into dotted keys, all with the source location `place`."""
     return {key: Entry(word) for key, word in _flattened(Document(source=place), tree)}
 
 
 def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield each value of nested dictionaries after its keys."""
+    """Yield the key path and value of each leaf of a nested dict."""
     for keys, value in _key_tree.leaves(tree, place=path):
         yield tuple(map(str, keys)), value
 
@@ -357,5 +406,5 @@ def _flattened(document: Document, tree: dict[str, Any]) -> Iterator[tuple[str, 
 
 
 def holding(facts: dict[str, Any]) -> tuple[str, ...]:
-    """Return the keys whose values are true."""
+    """Return the keys whose values are truthy."""
     return tuple(text for text, holds in facts.items() if holds)

@@ -1,8 +1,8 @@
 # pyright: standard
-"""Expands the words of a shell script: quotes, variables, defaults, arrays and arithmetic.
+"""Static expansion of shell words: quotes, variables, defaults, arrays and arithmetic.
 
-A value that only a running shell could know stays in the text as a marker, so that the rest of a word, such as the
-end of a path, can still be used.
+A value that only a running shell could know is replaced by a placeholder, so that the rest of the word, such
+as the end of a path, remains usable.
 """
 
 import ast
@@ -21,7 +21,9 @@ from libra.core.errors import UserError
 
 _MARKER: Final = re.compile("\ue000(\\d+)\ue001")
 ANY: Final = ""
-"""The variable that stands for all unset ones, once a statement may have set any."""
+"""A wildcard variable name. After a statement that could have set any variable, looking up an unset variable
+returns the wildcard's value.
+"""
 _BLANKS: Final = " \t\n"
 _MAX_CHARACTERS: Final = 100_000
 _MAX_STEPS: Final = 100_000
@@ -60,15 +62,19 @@ _OPERATORS: Final[dict[type, Callable[..., Any]]] = {
 }
 
 _Piece = tuple[str, bool]
-"""Text, and whether it is protected from being split at white space."""
+"""A text fragment, and whether it is exempt from word splitting."""
 Span = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Word:
-    """One argument. place: file and line. span: its bytes in the user's script, if it is written there by itself.
+    """An expanded shell argument with its source location.
 
-    missing: why a part of it is not known. variable: the name by which `--set` supplies that part.
+    Attributes:
+        place: The file and line.
+        span: The byte range in the user's script, if the argument is a separate word there.
+        missing: Why part of the value is unknown.
+        variable: The name under which `--set` can supply the unknown part.
     """
 
     text: str
@@ -87,7 +93,11 @@ class _Unknown:
 
 
 class Code:
-    """Parsed shell text. place: of text that is no file, such as the argument of `eval`."""
+    """Shell source code and its syntax tree.
+
+    Args:
+        place: The location to report for inline code, such as the argument of `eval`.
+    """
 
     def __init__(self, text: str, path: Path, *, is_main: bool = False, place: str = "") -> None:
         self.path, self.is_main, self.inline_at = path, is_main, place
@@ -96,20 +106,23 @@ class Code:
         self.root = Parser(Language(tree_sitter_bash.language())).parse(masked).root_node
 
     def between(self, start: int, end: int) -> str:
-        """Return the text of a range of bytes."""
+        """Return the source text in a byte range."""
         return self.source[start:end].decode("utf-8", "surrogateescape")
 
     def text(self, node: Node) -> str:
-        """Return the text of a node."""
+        """Return the source text of a syntax node."""
         return self.between(node.start_byte, node.end_byte)
 
     def place(self, node: Node) -> str:
-        """Return the file and line of a node."""
+        """Return the file and line of a syntax node."""
         return self.inline_at or f"{self.path}:{node.start_point.row + 1}"
 
 
 def _masked(source: bytes) -> bytes:
-    """Blank out, byte for byte, valid shell that the grammar misreads. Values are read from the original."""
+    """Mask valid shell syntax that tree-sitter misparses, preserving byte offsets.
+
+    Values are still read from the original source.
+    """
     masked = bytearray(source)
     for match in re.finditer(
         rb"\$\(\(((?:[^()\n]|\((?:[^()\n]|\((?:[^()\n]|\([^()\n]*\))*\))*\))+)\)\)", source
@@ -119,18 +132,19 @@ def _masked(source: bytes) -> bytes:
         masked[match.start() : match.end()] = b" " * len(match[0])
     for match in re.finditer(rb"\$\{\w+:?[-=](\[[^}\n]*\])\}", source):
         masked[match.start(1)] = masked[match.end(1) - 1] = ord("_")
-    for match in re.finditer(rb"(?<=[\s=/])<[A-Za-z/][\w ./'-]*\w>", source):  # a blank for the user to fill
+    # A <placeholder> for the user to fill in.
+    for match in re.finditer(rb"(?<=[\s=/])<[A-Za-z/][\w ./'-]*\w>", source):
         masked[match.start() : match.end()] = b"_" * len(match[0])
     # The grammar ends the assignment `a=$b/$c/d` at its second `$`, unless a colon follows the name.
     for assignment in re.finditer(rb'(?<=\w=)(?:\$\{\w+\}|[\w$"./:@%+,~=-])+', source):
         for match in re.finditer(rb"\$\w+[./@%+,~=-]", assignment[0]):
             masked[assignment.start() + match.end() - 1] = ord(":")
-    # It also takes `$1_x` for one name, and `/$1` for a word.
+    # The grammar also parses `$1_x` as one name, and `/$1` as a plain word.
     return re.sub(rb"\$\d(\w?)", lambda match: b"$a" + b":" * len(match[1]), bytes(masked)) + b"\n"
 
 
 def _with_continuations_mended(source: bytes) -> tuple[bytes, list[int]]:
-    """Continue arguments past comments and spaces at which a shell would end them; also return those lines."""
+    """Repair line continuations broken by comments or trailing spaces, and list the repaired lines."""
     lines, mended, is_continued = source.split(b"\n"), list[int](), False
     is_code = [bool(line.strip()) and not line.lstrip().startswith(b"#") for line in lines]
     for i, line in enumerate(lines):
@@ -145,11 +159,12 @@ def _with_continuations_mended(source: bytes) -> tuple[bytes, list[int]]:
 
 
 def edited(text: str, edits: Sequence[tuple[Span, str]]) -> str:
-    """Return a text with these ranges of its bytes replaced."""
+    """Return the text with each given byte range replaced."""
     content = text.encode("utf-8", "surrogateescape")
     for (start, end), new in sorted(set(edits), reverse=True):
         before, after = content[:start], content[end:]
-        if not new and start < end:  # also take the space, the continuation or the line that held the word
+        # When deleting a word, also remove its leading space, line continuation or emptied line.
+        if not new and start < end:
             before = before.rstrip(b" \t")
             if before.endswith(b"\\\n"):
                 before = before[:-2].rstrip(b" \t")
@@ -160,14 +175,16 @@ def edited(text: str, edits: Sequence[tuple[Span, str]]) -> str:
 
 
 def is_position(name: str) -> bool:
-    """Return whether a name is that of a script's argument, as in `$1`."""
+    """Return whether a variable name is a positional parameter, such as the 1 in `$1`."""
     return bool(re.fullmatch(r"[1-9][0-9]?", name))
 
 
 class Expander:
-    """Holds a script's variables and expands its words.
+    """Stores a shell script's variables and expands its words without running it.
 
-    pinned: values from `--set`, which no assignment changes. Those named by a number are the script's arguments.
+    Args:
+        pinned: Values from `--set`, which override all assignments. Numeric names are the script's positional
+            arguments.
     """
 
     def __init__(self, code: Code, pinned: Mapping[str, str]) -> None:
@@ -182,7 +199,7 @@ class Expander:
         self._num_steps = 0
 
     def count_step(self, node: Node, count: int = 1) -> None:
-        """Raise UserError once the script has taken more steps than any launch script does."""
+        """Count evaluation steps, and raise UserError once they exceed what a launch script needs."""
         self._num_steps += count
         if self._num_steps > _MAX_STEPS:
             raise UserError(
@@ -191,11 +208,11 @@ class Expander:
             )
 
     def substitute(self, node: Node) -> str | None:
-        """Return the output of a command substitution, or None if it needs execution."""
+        """Return the output of a command substitution, or None if the command would have to be run."""
         return None
 
     def assign(self, name: str, words: list[Word]) -> None:
-        """Set a variable; a scalar is a list of one word."""
+        """Set a shell variable. A scalar is a list of one word."""
         if len(words) == 1 and ANY not in self.variables:
             for unknown in self._unknowns_in(words[0].text):
                 unknown.variable = unknown.variable or name
@@ -213,7 +230,7 @@ class Expander:
         return self.variables.get("@" if name == "*" else name, self.variables.get(ANY))
 
     def unknown(self, node: Node, name: str = "", reason: str = "needs execution") -> str:
-        """Return the marker of an unset variable, or else of a node whose value is not known."""
+        """Return a placeholder for the unset variable `name`, or else for the node's unknown value."""
         source = f"${{{name}}}" if name else self.code.text(node).strip()
         what = f"{name} is not set" if name else f"{' '.join(source.split())[:60]} {reason}"
         self._unknowns.append(_Unknown(source, f"{self.code.place(node)}: {what}", name, bool(name)))
@@ -224,11 +241,11 @@ class Expander:
         return [self._unknowns[number] for number in numbers if number < len(self._unknowns)]
 
     def known(self, text: str) -> str | None:
-        """Return the text with unset variables left empty, or None if it needs execution."""
+        """Return the text with unset variables expanded to "", or None if any other part is unknown."""
         return _MARKER.sub("", text) if all(each.is_unset for each in self._unknowns_in(text)) else None
 
     def finished(self, word: Word) -> Word:
-        """Return the word with its markers written as in the script, and with the reason for the first."""
+        """Replace a word's placeholders with their source text, and record why the first is unknown."""
         if not (unknowns := self._unknowns_in(word.text)):
             return word
         text = _MARKER.sub(
@@ -237,7 +254,7 @@ class Expander:
         return replace(word, text=text, missing=unknowns[0].reason, variable=unknowns[0].variable)
 
     def value(self, node: Node | None) -> str:
-        """Expand a word without splitting it."""
+        """Expand a shell word without word splitting."""
         return "" if node is None else "".join(text for text, _ in self._pieces(node, quoted=False))
 
     def expanded(self, node: Node) -> str:
@@ -259,7 +276,8 @@ class Expander:
         whole = re.fullmatch(
             r'("?)\$(?:\{(\w+)\[@\]\}|@|\{@\})\1', code.between(first.start_byte, group[-1].end_byte)
         )
-        if whole and (whole[1] or not self._own_separators()):  # the elements keep their own places
+        # The array's elements keep their source locations.
+        if whole and (whole[1] or not self._own_separators()):
             elements = self.lookup(whole[2] or "@") or []
             self.count_step(first, len(elements))
             if whole[1]:
@@ -282,7 +300,7 @@ class Expander:
         return [Word(text, code.place(first), span) for text in texts]
 
     def _own_separators(self) -> set[str]:
-        """Return the characters at which IFS or its default splits; none if they are the same."""
+        """Return the characters of the current and default IFS, or an empty set if IFS is unchanged."""
         own = words[0].text if (words := self.variables.get("IFS")) else _BLANKS
         return set() if own == _BLANKS else set(own + _BLANKS)
 
@@ -369,7 +387,7 @@ class Expander:
         return [texts[int(number)]] if -len(texts) <= int(number) < len(texts) else None
 
     def _edited(self, node: Node, values: list[str], op: str, operand: str, is_list: bool) -> list[str]:
-        """Apply a slice, a change of case, a replacement, or the removal of a prefix or suffix."""
+        """Apply a parameter expansion: slicing, case change, replacement, or prefix or suffix removal."""
         unknown = [self.unknown(node, reason="is not understood")]
         if op == ":":
             numbers = [self.arithmetic(each, node) for each in operand.split(":")[:2]]
@@ -391,7 +409,7 @@ class Expander:
         return [_trimmed(each, op, operand) for each in values]
 
     def arithmetic(self, text: str, node: Node) -> str:
-        """Return the value of an arithmetic expression as text, or a marker."""
+        """Evaluate a shell arithmetic expression to text, or to a placeholder if its value is unknown."""
         if "$" in text or '"' in text:
             text = self._expanded_text(text.replace('"', ""), node)
         text = " ".join(text.split()) or "0"
@@ -406,7 +424,7 @@ class Expander:
             return marker[0]
         try:
             return str(self._number(ast.parse(_as_python(text), mode="eval").body, node))
-        except NameError as error:  # it holds the marker of an operand
+        except NameError as error:  # The error carries the placeholder of an unknown operand.
             return error.args[0]
         except (SyntaxError, KeyError, ValueError, ZeroDivisionError, MemoryError):
             return self.unknown(node, reason="is not arithmetic on whole numbers")
@@ -448,7 +466,7 @@ class Expander:
 
 
 def _as_python(text: str) -> str:
-    """Rewrite shell arithmetic in Python's syntax, which is only parsed."""
+    """Translate shell arithmetic into Python syntax, to be parsed but never executed."""
     text = re.sub(r"\b10#0*(?=\d)", "", text.replace("&&", " and ").replace("||", " or "))
     text = re.sub(r"!(?!=)", " not ", text)
     if choice := re.fullmatch(r"([^?]*)\?([^:]*):(.*)", text):

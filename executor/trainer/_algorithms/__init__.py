@@ -1,1 +1,1 @@
-"""Advantage estimators and policy losses: the built-in ones, and a user's own functions."""
+"""Built-in and user-defined advantage estimators and policy losses."""

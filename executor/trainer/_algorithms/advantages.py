@@ -1,4 +1,4 @@
-"""Advantage estimators. Each maps the rewards of a group, or of the whole batch, to advantages. Loads no torch."""
+"""Advantage estimators, computed from a group's or the whole batch's rewards. Does not import torch."""
 
 import functools
 from collections.abc import Callable
@@ -14,16 +14,20 @@ from libra.config.job._algorithm import ESTIMATORS, Traits, traits_of
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
 _EQUAL_REWARDS: Final = 1e-8
-"""Rewards of a group within this range count as equal."""
+"""The tolerance within which a group's rewards count as equal."""
 _STD_FLOOR: Final = 1e-6
 
 
 def group_advantages(
     rewards: Floats, group_ids: Integers, normalize_std: bool
 ) -> tuple[Floats, NDArray[np.bool_]]:
-    """Each reward minus its group's mean, over the group's (population) standard deviation if `normalize_std`.
+    """Compute GRPO advantages by subtracting each group's mean reward.
 
-    Also which trajectories belong to a group whose rewards are all equal: nothing can be learnt from them.
+    If `normalize_std` is set, also divide by the group's population standard deviation.
+
+    Returns:
+        The advantages, and a mask of trajectories whose group has all-equal rewards and thus no learning
+            signal.
     """
     _, member = np.unique(group_ids, return_inverse=True)
     sizes = np.bincount(member)
@@ -39,12 +43,12 @@ def group_advantages(
 
 
 def _rloo(rewards: Floats, **_: Any) -> Floats:
-    """Subtract the mean reward of the group's other members (arXiv:2402.14740)."""
+    """Compute RLOO advantages: each reward minus the mean of its group's others (arXiv:2402.14740)."""
     return rewards - (rewards.sum() - rewards) / (len(rewards) - 1)
 
 
 def _reinforce_pp(rewards: Floats, lengths: Integers, **_: Any) -> Floats:
-    """Normalise the return over all generated tokens of the batch (arXiv:2501.03262)."""
+    """Compute REINFORCE++ advantages: rewards normalized over all generated tokens (arXiv:2501.03262)."""
     if not lengths.any() or np.ptp(rewards[lengths > 0]) <= _EQUAL_REWARDS:
         return np.zeros_like(rewards)
     centred = rewards - np.average(rewards, weights=lengths)
@@ -57,9 +61,17 @@ _BUILT_IN: Final = {"rloo": _rloo, "reinforce_pp": _reinforce_pp}
 def estimate(
     name: str, rewards: Floats, group_ids: Integers, lengths: Integers, normalize_std: bool
 ) -> tuple[Floats, NDArray[np.bool_], int]:
-    """Return each trajectory's advantage, which are skipped, and how many groups of equal rewards teach nothing.
+    """Compute each trajectory's advantage with the named estimator.
 
-    lengths: trained tokens. Raises UserError if a user's estimator fails.
+    Args:
+        lengths: The number of trained tokens per trajectory.
+
+    Returns:
+        The advantages, a mask of skipped trajectories, and the number of equal-reward groups with no learning
+            signal.
+
+    Raises:
+        UserError: If a custom estimator fails.
     """
     advantages, flat = group_advantages(rewards, group_ids, normalize_std and name == "grpo")
     if name in ("grpo", "dr_grpo"):
@@ -75,7 +87,11 @@ def estimate(
 
 @functools.cache
 def load_estimator(name: str) -> tuple[Callable[..., Floats], Traits]:
-    """Return an estimator other than GRPO's two, and what it declares. Raises UserError."""
+    """Load an advantage estimator other than `grpo` and `dr_grpo`, and return it with its declared traits.
+
+    Raises:
+        UserError: If a custom estimator is invalid.
+    """
     if name in _BUILT_IN:
         return _BUILT_IN[name], ESTIMATORS[name]
     plugin, traits = Plugin("advantage", name, ("rewards", "lengths", "group_ids")), traits_of(name)

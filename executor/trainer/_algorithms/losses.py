@@ -1,4 +1,4 @@
-"""Policy losses. Each gives one value for each trained token of a micro-batch, whose sequences lie end to end.
+"""Policy losses, each returning one value per trained token of a packed micro-batch.
 
 The caller applies the importance weight, adds the KL term and averages (`executor.trainer._common.loss`).
 """
@@ -16,9 +16,9 @@ from executor.trainer.spec import GrpoConfig
 from libra.core.errors import UserError
 
 SequenceMean = Callable[[Tensor], Tensor]
-"""Replaces each token's value by the mean over its sequence, wherever the sequence's other tokens are."""
+"""A function that replaces each token's value with its sequence's mean, even if the sequence spans ranks."""
 _MAX_LOG_RATIO: Final = 20.0
-"""Log-ratios are cut here, so that one broken token cannot make the step infinite."""
+"""The clamp on log-ratios, so that one bad token cannot make the update infinite."""
 _OFFERED: Final[tuple[str, ...]] = (
     "logprobs",
     "old_logprobs",
@@ -29,25 +29,27 @@ _OFFERED: Final[tuple[str, ...]] = (
 )
 
 failures: Final[list[str]] = []
-"""Why a user's loss failed on this rank. Raising at once would leave the other ranks waiting in a collective."""
+"""The errors from a custom loss on this rank. Raising them immediately would leave other ranks waiting in a
+collective.
+"""
 
 
 def bounded_exp(log_ratio: Tensor) -> Tensor:
-    """Return a probability ratio that is finite and positive."""
+    """Exponentiate a log-ratio, clamped so that the result is finite and positive."""
     return log_ratio.clamp(-_MAX_LOG_RATIO, _MAX_LOG_RATIO).exp()
 
 
 def policy_loss(
     config: GrpoConfig, logprobs: Tensor, old: Tensor, advantages: Tensor, sequence_mean: SequenceMean
 ) -> tuple[Tensor, Tensor]:
-    """Return each token's loss, and whether it was clipped. A user's loss that fails gives NaN."""
+    """Return the per-token loss and a mask of clipped tokens. A failing custom loss yields NaN."""
     low, high = config.clip, config.clip if config.clip_high is None else config.clip_high
     log_ratio = logprobs - old
     if config.loss == "cispo":  # arXiv:2506.13585
         ratio = bounded_exp(log_ratio.detach())
         weight = ratio.clamp(1 - low, 1 + high)
         return -weight * advantages * logprobs, weight != ratio
-    if config.loss == "gspo":  # The token form of arXiv:2507.18071, which has the same value and gradient.
+    if config.loss == "gspo":  # The token-level form of arXiv:2507.18071, with the same value and gradient.
         log_ratio = sequence_mean(log_ratio.detach()) + (logprobs - logprobs.detach())
     elif config.loss != "clipped":
         given: dict[str, Any] = dict(
@@ -61,14 +63,14 @@ def policy_loss(
 
 @functools.cache
 def load_loss(name: str) -> Plugin:
-    """Return a user's loss. Raises UserError."""
+    """Load a user-defined loss function, raising UserError if it is invalid."""
     return Plugin("loss", name, _OFFERED)
 
 
 def _users_loss(plugin: Plugin, given: dict[str, Any]) -> Tensor:
     logprobs: Tensor = given["logprobs"]
     try:
-        # The copies keep an edit in place away from the metrics and the KL term.
+        # Pass copies, so that in-place edits cannot affect the metrics or the KL term.
         loss = plugin(
             **{name: each.clone() if torch.is_tensor(each) else each for name, each in given.items()}
         )
@@ -80,7 +82,7 @@ def _users_loss(plugin: Plugin, given: dict[str, Any]) -> Tensor:
         if logprobs.requires_grad and not loss.requires_grad:
             raise plugin.error("returned a loss without a gradient; compute it from logprobs, in torch")
     except UserError as error:
-        if len(logprobs) and not failures:  # A micro-batch without tokens has no loss to get wrong.
+        if len(logprobs) and not failures:  # Ignore failures on an empty micro-batch.
             failures.append(str(error))
             sys.stderr.write(f"{error}\n")
         return logprobs + torch.nan

@@ -1,4 +1,4 @@
-"""Loads and calls an estimator or a loss. Arguments go by name, so a function lists only those it needs."""
+"""Loading and calling of user-defined advantage estimators and losses."""
 
 import inspect
 from collections.abc import Callable
@@ -11,7 +11,15 @@ from libra.system._usercode.loading import load_module, module_name
 
 
 class Plugin:
-    """A user's function. key: `advantage` or `loss`. offered: the arguments that it can get. Raises UserError."""
+    """A user-defined advantage estimator or loss, called with only the keyword arguments it declares.
+
+    Args:
+        key: The config key, `advantage` or `loss`.
+        offered: The argument names that the function may declare.
+
+    Raises:
+        UserError: If the function cannot be loaded or called.
+    """
 
     def __init__(self, key: str, name: str, offered: tuple[str, ...]) -> None:
         self._key, self._name = f"executor.trainer.grpo.{key}", Function(name)
@@ -34,7 +42,7 @@ class Plugin:
         return self._guarded(self.function, **{name: offered[name] for name in self._wanted})
 
     def error(self, what: str) -> UserError:
-        """Return an error that names the function and its file."""
+        """Build a `UserError` that names the function and its file."""
         return UserError((self._name, f" {what}"), key=self._key)
 
     def _guarded(self, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:

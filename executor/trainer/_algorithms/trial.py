@@ -1,6 +1,7 @@
-"""Runs a user's estimator and loss on a small batch: `python -m executor.trainer._algorithms.trial GRPO_JSON SIZE`.
+"""A smoke test of a user-defined advantage estimator and loss on a small batch.
 
-Its last line of output is JSON, with an `error` or with `notes`. SIZE is that of a group.
+Usage: `python -m executor.trainer._algorithms.trial GRPO_JSON SIZE`, where SIZE is the group size. The last
+line of output is JSON with either `error` or `notes`.
 """
 
 import importlib.util

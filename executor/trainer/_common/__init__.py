@@ -1,1 +1,1 @@
-"""The interface between the training loop and its backends, and the code that both backends share."""
+"""The interface between the training loop and the Megatron and FSDP backends, and their shared code."""

@@ -1,4 +1,4 @@
-"""The AdamW update of both backends, and the start of their master weights."""
+"""The AdamW update and master weight initialization, shared by the Megatron and FSDP backends."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -12,17 +12,21 @@ from executor.trainer.spec import OptimizerConfig
 
 _DITHER_CHUNK: Final = 2**22
 _NORM_CHUNK: Final = 2**21
-"""Gradient elements that a CPU holds in float64 at a time. A GPU's kernel widens them as it reads them."""
+"""The number of gradient elements that a CPU converts to float64 at once. GPU kernels convert on the fly."""
 _GOLDEN: Final = 2654435761
-"""2^32 over the golden ratio, whose multiples spread evenly."""
+"""2^32 divided by the golden ratio, whose multiples are evenly distributed modulo 2^32."""
 
 
 def dither(master: Tensor, first_row: int) -> Tensor:
-    """Move float32 weights that are exact in bfloat16 to pseudo-random places that round to the same, in place.
+    """Add in-place noise to float32 master weights without changing their bfloat16 rounding.
 
-    Otherwise all start in the middle of their rounding intervals, and none changes in bfloat16 until its updates add
-    up to half a spacing. This is stochastic rounding with one draw for each weight, so the rounded weights follow the
-    updates without bias. first_row: of `master` in its tensor, so that ranks which share a weight draw alike.
+    Only weights that are exact in bfloat16 move. Without noise, they start in the middle of their rounding
+    intervals, and none changes in bfloat16 until its updates reach half a spacing. This is stochastic
+    rounding with one pseudo-random draw per weight, so the rounded weights track the updates without bias.
+
+    Args:
+        first_row: The row offset of `master` in the full tensor, so that ranks sharing a weight draw the same
+            noise.
     """
     first = first_row * master.shape[1:].numel()
     for part in master.view(-1).split(_DITHER_CHUNK):
@@ -34,9 +38,10 @@ def dither(master: Tensor, first_row: int) -> Tensor:
 
 
 def squared_norm(gradients: Sequence[Tensor], device: torch.device) -> Tensor:
-    """The squared norm of the gradients of all ranks, which must call this together.
+    """Return the squared gradient norm over all ranks, which must all call this together.
 
-    A sum in float32 would depend on how the ranks cut the gradients, and so would every clipped update.
+    The sum uses float64. In float32, the norm and every clipped update would depend on how gradients are
+    sharded.
     """
     parts = [part for gradient in gradients for part in gradient.reshape(-1).split(_NORM_CHUNK)]
     squares = torch.zeros(1, dtype=torch.float64, device=device)
@@ -50,9 +55,13 @@ def squared_norm(gradients: Sequence[Tensor], device: torch.device) -> Tensor:
 def adam_update(
     rows: Sequence[tuple[Tensor, ...]], config: OptimizerConfig, num_steps: int, norm: float
 ) -> None:
-    """Update each row of float32 weight, gradient and two moments in place. Norms and biases do not decay.
+    """Apply an in-place AdamW step to float32 (weight, gradient, first moment, second moment) tuples.
 
-    num_steps: those taken before this one. norm: of the whole model's gradient, which is clipped by it.
+    Norm weights and biases get no weight decay.
+
+    Args:
+        num_steps: The number of earlier optimizer steps.
+        norm: The whole model's gradient norm, for clipping.
     """
     excess = (norm + 1e-6) / config.clip_grad if config.clip_grad else 0.0
     for decays in (False, True):

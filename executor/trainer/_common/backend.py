@@ -1,4 +1,4 @@
-"""The interface between the training loop and a backend. Loads no Megatron."""
+"""The interface between the training loop and a training backend. Does not import Megatron."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +19,11 @@ from executor.trainer.spec import GrpoConfig, OptimizerConfig
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """This rank's place, and the group over which ranks agree on what to do next (gloo, CPU tensors)."""
+    """This rank's position in the parallel layout.
+
+    Attributes:
+        control: The gloo group, for CPU tensors, over which ranks agree on what to do next.
+    """
 
     rank: int
     tp_rank: int
@@ -33,19 +37,21 @@ class Place:
 
     @property
     def is_last_stage(self) -> bool:
-        """Whether logits and losses are computed here."""
+        """Whether this rank is in the last pipeline stage, which computes logits and losses."""
         return self.pp_rank == self.pp_size - 1
 
     @property
     def speaks_for_stage(self) -> bool:
-        """One rank of each pipeline stage."""
+        """Whether this rank is the single representative of its pipeline stage."""
         return self.tp_rank == self.cp_rank == self.dp_rank == 0
 
 
 class Stream(Protocol):
-    """The weights that engines load, under the names of the model's files.
+    """A source of the weights that rollout engines load, named as in the model's files.
 
-    described: each of them in the order of `read`, as a meta tensor. shards: this rank's parts, each with a `weight`.
+    Attributes:
+        described: A meta tensor for each weight, in the order of `read`.
+        shards: This rank's parameter shards, each with a `weight`.
     """
 
     described: dict[str, Tensor]
@@ -54,31 +60,44 @@ class Stream(Protocol):
     def shards(self) -> Sequence[Any]: ...
 
     def held(self) -> Iterator[tuple[Any, Tensor]]:
-        """Yield the shards that this rank contributes to rank 0's weights, with their current values."""
+        """Yield each shard that this rank contributes to rank 0's full weights, with its current value."""
         ...
 
     def read(self, copies: Mapping[Any, Tensor] | None = None) -> Iterator[tuple[str, Tensor]]:
-        """Yield all weights on every rank, which must take them all. copies: earlier values of `held`."""
+        """Yield each full weight with its name. Every rank must consume the whole iterator.
+
+        Args:
+            copies: An earlier snapshot from `held`, to use instead of the current values.
+        """
         ...
 
     def pieces(self, most_bytes: int) -> Iterator[Tensor]:
-        """Yield the bytes of `read`, with larger weights cut into pieces at multiples of 16 bytes."""
+        """Yield the weights from `read` as bytes, splitting large ones at multiples of 16 bytes."""
         ...
 
 
 class Optimizer(Protocol):
-    """is_offloaded: a checkpoint reads its state in place, so a step must wait until that is written."""
+    """The interface of a training backend's optimizer.
+
+    Attributes:
+        is_offloaded: Whether the state is offloaded. Checkpoints then read it in place, so a step must wait
+            until they are written.
+    """
 
     config: OptimizerConfig
     is_offloaded: bool
 
     def step(self) -> tuple[bool, float, None]:
-        """Return whether the gradient was finite and so applied, and its norm before clipping."""
+        """Update the weights if the gradient is finite, and return (applied, norm before clipping, None)."""
         ...
 
 
 class Offloading(Protocol):
-    """Frees a colocated rank's GPU between steps. elapsed_s: of the last restore and offload."""
+    """Frees a colocated rank's GPU memory between train steps.
+
+    Attributes:
+        elapsed_s: The duration of the last restore and offload.
+    """
 
     elapsed_s: float
 
@@ -87,10 +106,13 @@ class Offloading(Protocol):
 
 
 class Backend(ABC):
-    """One rank's part of a model: it computes log-probs and gradients, updates the weights and stores them.
+    """One rank's shard of a model, which computes log-probs and gradients and updates and saves weights.
 
-    All ranks call each method together. weights: this rank's trained tensors. notes: what runs otherwise than a user
-    might expect, a line each.
+    All ranks must call each method together.
+
+    Attributes:
+        weights: This rank's trainable tensors.
+        notes: Behavior that a user might not expect, one line each.
     """
 
     place: Place
@@ -102,12 +124,12 @@ class Backend(ABC):
     @cached_property
     @abstractmethod
     def optimizer(self) -> Optimizer:
-        """The optimizer, which is built at its first use."""
+        """The optimizer, built on first use."""
 
     @cached_property
     @abstractmethod
     def stream(self) -> Stream:
-        """The weights for engines, which are described at their first use."""
+        """The source of weights to sync to rollout engines, built on first use."""
 
     @property
     @abstractmethod
@@ -116,11 +138,11 @@ class Backend(ABC):
 
     @abstractmethod
     def zero_gradients(self) -> None:
-        """Forget the accumulated gradients."""
+        """Reset the accumulated gradients."""
 
     @abstractmethod
     def score(self, batches: list[Packed], softmax: Softmax, reference: bool = False) -> list[Tensor]:
-        """Return each micro-batch's log-probs under the policy or the reference; [] on a rank without logits."""
+        """Return each micro-batch's policy or reference log-probs, or [] on a rank without logits."""
 
     @abstractmethod
     def train(
@@ -131,34 +153,42 @@ class Backend(ABC):
         before: list[Tensor] | None,
         dp_size: int,
     ) -> dict[str, Tensor]:
-        """Accumulate the gradients of `micro_batch_loss`, and return its sums. dp_size: ranks that reduce them."""
+        """Accumulate the gradients of `micro_batch_loss`, and return its summed metrics.
+
+        Args:
+            dp_size: The number of ranks that reduce the gradients.
+        """
 
     @abstractmethod
     def reduce_gradients(self) -> None:
-        """Sum the accumulated gradients over the ranks, once for each optimizer step."""
+        """Sum the accumulated gradients across ranks. Call this once per optimizer step."""
 
     @abstractmethod
     def offloader(self) -> Offloading:
-        """Return what frees this rank's GPU between steps."""
+        """Return the object that frees this rank's GPU memory between train steps."""
 
     @abstractmethod
     def write(self, folder: str, copies: Mapping[Any, Tensor] | None, final: bool) -> None:
-        """Write what engines load into a folder. final: write a whole model, also of an adapter."""
+        """Write the weights to a folder for rollout engines to load.
+
+        Args:
+            final: Write a full model even when training a LoRA adapter.
+        """
 
     @abstractmethod
     def stage(self, version: int, folder: str | Path) -> Callable[[Any], None]:
-        """Take a checkpoint, and return what writes it with a gloo group."""
+        """Snapshot a checkpoint, and return a function that takes a gloo group and writes the snapshot."""
 
     @abstractmethod
     def load(self, folder: str | Path) -> int:
-        """Resume from a checkpoint, and return its version. Raises UserError."""
+        """Load a checkpoint and return its weight version, raising UserError if it cannot be used."""
 
     def trying_adapter(self, folder: str) -> AbstractContextManager[None]:
-        """Write a random adapter into a folder, and score with it for a while. Only a backend with LoRA can."""
+        """Return a context that uses a random LoRA adapter, also written to `folder`. Requires LoRA support."""
         raise NotImplementedError
 
     def accumulate(self, work: Work, split: Split) -> dict[str, float]:
-        """Add this rank's gradients to `gradients`. Returns its sums of metrics, empty if it has no logits."""
+        """Accumulate this rank's gradients, and return its summed metrics (empty if it has no logits)."""
         batches, softmax, references, before = self._pack(work, split), work.softmax, None, None
         if self._settings.kl_coef > 0:
             references = self.score(batches, softmax, reference=True)
@@ -169,7 +199,7 @@ class Backend(ABC):
         return {name: float(value) for name, value in sums.items()}
 
     def warm_up(self, work: Work) -> None:
-        """Compute and reduce gradients under the default loss, since a user's own may keep state."""
+        """Run a warm-up pass and gradient reduction with the default loss, as a custom one may be stateful."""
         settings, self._settings = self._settings, GrpoConfig(kl_coef=self._settings.kl_coef)
         try:
             self.accumulate(work, Split(self.place.dp_size, 0, self.place.dp_size))
@@ -178,15 +208,21 @@ class Backend(ABC):
         self.reduce_gradients()
 
     def logprobs(self, work: Work, split: Split) -> Tensor:
-        """Those of this rank's trained tokens, and 0 elsewhere, so that all ranks' add up to `Work.before`."""
+        """Return the log-probs of this rank's trained tokens in a batch-wide vector, with 0 elsewhere.
+
+        Summing over all ranks gives `Work.before`.
+        """
         return self.scatter(self._pack(work, split), work.num_tokens, work.softmax)
 
     def probe(self, batches: list[Packed], num_tokens: int) -> Tensor:
-        """As `scatter`, outside a train step."""
+        """Compute a flat vector of token log-probs like `scatter`, but outside a train step."""
         return self.scatter(batches, num_tokens)
 
     def scatter(self, batches: list[Packed], num_tokens: int, softmax: Softmax = RAW) -> Tensor:
-        """Score the micro-batches, and put each log-prob at its token's index. Only one TP rank's count."""
+        """Compute the micro-batches' log-probs, placed by token index in a vector of `num_tokens`.
+
+        Only TP rank 0 of the last pipeline stage contributes. Other ranks return zeros.
+        """
         rows = self.score(batches, softmax)
         flat = torch.zeros(num_tokens, device="cpu")
         if self.place.is_last_stage and self.place.tp_rank == 0:

@@ -1,1 +1,1 @@
-"""Prices a framework's job. Start at `experiment.py`."""
+"""Time and memory estimates for other RL frameworks' jobs. Start at `experiment.py`."""

@@ -1,4 +1,7 @@
-"""Turns a framework's job into the Libra experiment that prices it, with that framework's cost profile."""
+"""Conversion of another RL framework's job into a Libra experiment that predicts its performance.
+
+The experiment uses that framework's cost profile.
+"""
 
 import math
 from copy import copy
@@ -39,16 +42,20 @@ _ENGINE: Final = "heterogeneous_rollout.engine."
 _SPREAD: Final = "cost.rollout.expert_parallel"
 _COMPUTE: Final = "cost.train.compute."
 _BALANCED_FLOPS_PER_BYTE: Final = 150.0
-"""That of an A100. A GPU with fewer, such as the H20, waits less for its memory and comes nearer to its peak."""
+"""An A100's ratio of peak FLOPs to memory bandwidth. A GPU with a lower ratio, such as the H20, is less
+memory-bound and runs closer to its peak.
+"""
 _SGLANG_GRAPHS: Final = {20: (8, 8), 35: (24, 80), 60: (32, 160), 160: (256, 512), math.inf: (512, 512)}
-"""SGLang's largest batch with a CUDA graph by default, on GPUs of less than so many GiB: below TP 4, and from it."""
+"""SGLang's default maximum CUDA graph batch size, as (below TP 4, from TP 4), for GPUs with less memory than
+the key, in GiB.
+"""
 _FUSED_TARGETS: Final = {
     "linear_qkv": ("q_proj", "k_proj", "v_proj"),
     "linear_proj": ("o_proj",),
     "linear_fc1": ("gate_proj", "up_proj"),
     "linear_fc2": ("down_proj",),
 }
-"""Megatron's names of the matrices that LoRA adapts."""
+"""The Hugging Face names for each of Megatron's LoRA target modules."""
 _SWITCHED: Final = (
     "deployment",
     "micro_batch_size",
@@ -61,15 +68,21 @@ _SWITCHED: Final = (
     "critic",
     "reward_model",
 )
-"""The fields of a job that a switch may change."""
+"""The `Job` fields that enabling an optional optimization (`Job.switches`) may change."""
 
 
 class Pricing:
-    """Prices the deployments of one job on one kind of GPU.
+    """A time and memory model for the possible deployments of one job on one GPU type.
 
-    model_config: the value of `model_arch_config`. mean_tokens: of a sample. scorers: critic and reward model.
-    fused: the job's kernels never hold all logits.
-    unexplained_gib: what a logged peak of memory exceeds its estimate by. factors: see `Stages`.
+    Args:
+        model_config: The value of `model_arch_config`.
+        mean_tokens: The mean sample length.
+        scorers: The critic and the reward model.
+        fused: Whether the job's kernels avoid materializing all logits.
+
+    Attributes:
+        unexplained_gib: The amount by which the logged peak memory exceeds the estimate.
+        factors: Multipliers on each training stage's time, fitted to a log.
     """
 
     def __init__(
@@ -111,17 +124,17 @@ class Pricing:
 
     @property
     def draft_tokens(self) -> int:
-        """The length of the drafts that are priced. A head that the model's shape lacks cannot be."""
+        """The speculative draft length to model, or 0 if it needs an MTP head that the model lacks."""
         return 0 if self.job.drafts_by_mtp and not self.model.has_mtp_head else self.job.draft_tokens
 
     def unpriced(self) -> list[str]:
-        """Return the topics that were read, but that this model cannot be priced with."""
+        """List the configured features whose cost cannot be estimated for this model."""
         if self.job.draft_tokens and not self.draft_tokens:
             return [f"speculative decoding (the shape of {self.model.name} has no MTP head)"]
         return []
 
     def layout_assumptions(self) -> list[str]:
-        """Return where engines with data parallelism are priced otherwise than they are written."""
+        """Describe how data-parallel engines are modelled differently from their configuration."""
         dp, redundant = self.job.deployment.engines.dp, self.served.redundant_experts
         if dp == 1:
             return []
@@ -157,7 +170,11 @@ class Pricing:
         return document
 
     def switched(self, read: Job, *, fused: bool) -> "Pricing":
-        """Return the pricing of the job with switches applied. read: that job, as its changed file gives it."""
+        """Return a copy of this cost model with optional optimizations, such as offloading, applied.
+
+        Args:
+            read: The job as parsed from the config that enables them.
+        """
         other = copy(self)
         job = other.job = replace(self.job, **{name: getattr(read, name) for name in _SWITCHED})
         buffers = buffers_of(self._profile, fsdp=job.fsdp, fused=fused or self._is_fused, bf16=job.bf16_state)
@@ -170,7 +187,14 @@ class Pricing:
         return other
 
     def layout(self, trainer: Trainer, num_gpus: int, mean_tokens: float = 0.0) -> TrainLayout:
-        """Return the trainer on so many GPUs. mean_tokens: in place of this one's. Raises UserError."""
+        """Return the trainer's parallel layout on `num_gpus` GPUs.
+
+        Args:
+            mean_tokens: If nonzero, overrides the mean sample length.
+
+        Raises:
+            UserError: If the parallelism sizes do not suit the GPU count or the model.
+        """
         if mean_tokens:
             return self.with_mean(mean_tokens).layout(trainer, num_gpus)
         job, per_copy = self.job, trainer.tp * trainer.pp * trainer.cp
@@ -193,18 +217,23 @@ class Pricing:
         return layout
 
     def memory(self, layout: TrainLayout, *, whole_logits: bool = False) -> TrainMemory:
-        """Return the trainer's memory with the longest sample. whole_logits: as if the loss had no special kernel."""
+        """Estimate the trainer's peak GPU memory with the longest sample.
+
+        Args:
+            whole_logits: Assume that the loss materializes all logits, unless it is known to be fused.
+        """
         memory = self.stages.memory(layout, cautious=whole_logits)
         return replace(memory, buffers_gib=memory.buffers_gib + self.unexplained_gib)
 
     def train_s(self, layout: TrainLayout) -> float:
-        """Return the seconds of all the trainer's stages in a step."""
+        """Return the total seconds of all training stages in one step."""
         return sum(self.stages.seconds(layout).values())
 
     def priced_tp(self, tp: int) -> int:
-        """Return the GPUs of the replicas as which an engine of `tp` GPUs is priced.
+        """Return the number of GPUs per replica with which an engine of `tp` GPUs is modelled.
 
-        A pipeline need not divide the heads, and then counts as several replicas, as do a dense model's ranks.
+        An engine counts as several replicas if pipeline parallelism gives it a size that does not divide the
+        attention heads, or if it has data-parallel ranks of a dense model.
         """
         if "rollout_tp" not in self.job.fixed:
             return tp
@@ -214,24 +243,30 @@ class Pricing:
         return rank_tp * dp if self.model.num_experts else rank_tp
 
     def holds_longest(self, engines: Engines) -> bool:
-        """Return whether each attention rank's KV cache has room for the longest sample."""
+        """Return whether the longest sample fits in each attention rank's KV cache."""
         ranks = self.served.dp_of(self.priced_tp(engines.tp))
         return self.kv_tokens(engines.tp, engines.memory_share) // ranks >= self.job.max_model_len
 
     def kv_tokens(self, tp: int, memory_share: float) -> int:
-        """Return the tokens that a replica's KV cache holds; 0 if the model does not fit."""
+        """Return a replica's KV cache capacity in tokens, or 0 if the model does not fit."""
         try:
             return kv_capacity_tokens(self.gpu, self.served, self.priced_tp(tp), memory_share)
         except UserError:
             return 0
 
     def graph_limit(self, engines: Engines) -> int:
-        """Return the largest batch with a CUDA graph; 0 for vLLM's default, which follows the sequence limit."""
+        """Return the largest batch size with a CUDA graph, or 0 for vLLM's default.
+
+        That default depends on `max_num_seqs`.
+        """
         usual = next(each for gib, each in _SGLANG_GRAPHS.items() if self.gpu.memory_gib < gib)
         return engines.graph_limit or (usual[engines.tp >= 4] if engines.is_sglang else 0)
 
     def engine_costs(self, engines: Engines) -> dict[str, Any]:
-        """Return the keys of `cost.rollout` that depend on the engines. SGLang's graphs hold a batch's drafts too."""
+        """Return the `cost.rollout` settings that depend on the engine configuration.
+
+        SGLang's CUDA graphs also cover a batch's draft tokens.
+        """
         is_moe = self.model.num_experts > 0
         tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)
         return {
@@ -241,17 +276,24 @@ class Pricing:
         }
 
     def experiment(self, job: Job, sizes: TrajectorySizes | None = None) -> dict[str, Any]:
-        """Return the experiment of `job`, which differs from this one's in its deployment only. Raises UserError."""
+        """Build the Libra experiment config that simulates `job`.
+
+        `job` may differ from `self.job` only in its deployment.
+
+        Raises:
+            UserError: If the deployment is infeasible.
+        """
         if sizes is not None:
             return self.with_mean(float(sizes.context_tokens.mean())).experiment(job)
-        if (own := self.job).turns.mini_batch or own.step_tokens:  # the file does not give the batch
+        # The config does not specify the batch size.
+        if (own := self.job).turns.mini_batch or own.step_tokens:
             job = replace(
                 job, batch_size=own.batch_size, mini_batches=own.mini_batches, generated=own.generated
             )
         deployment, mode = job.deployment, job.deployment.mode
         document, generated = self.rollout_experiment(job), job.generated or job.batch_size
         layout = self.layout(deployment.trainer, deployment.train_gpus)
-        # The simulator's trainer takes the generated batch once, and its engines generate it once.
+        # The simulator generates one batch per step and trains on it once.
         stages = replace(self.stages, job=job)
         settings = {
             "cost.train.time_factor": sum(stages.seconds(layout).values())
@@ -271,7 +313,11 @@ class Pricing:
         return document.tree
 
     def rollout_experiment(self, job: Job) -> Document:
-        """Return the experiment of the job's engines, without its trainer. Raises UserError."""
+        """Build the Libra experiment config for the job's rollout engines, without the trainer.
+
+        Raises:
+            UserError: If the engine size does not divide the rollout GPUs, or the model does not fit.
+        """
         deployment = job.deployment
         engines = replace(deployment.engines, tp=self.priced_tp(deployment.engines.tp))
         if deployment.rollout_gpus % engines.tp:
@@ -282,20 +328,20 @@ class Pricing:
         per_node = min(job.gpus_per_node, deployment.num_gpus)
         in_flight = job.max_in_flight or trajectories_in_flight(job, deployment)
         drafts = self.draft_tokens
-        # SGLang's budget limits only prefills, so its drafts always have room.
+        # SGLang's token budget limits only prefills, so its draft tokens always fit.
         decoded = engines.rank_seqs * (drafts + 1 if engines.is_sglang else 1)
         step_tokens = max(decoded, job.priced[BATCHED_TOKENS] // engines.ranks_in_limit)
         replicas = [engines.tp] * (deployment.rollout_gpus // engines.tp)
         settings = {
             **{f"cost.rollout.{key}": value for key, value in self.engine_costs(engines).items()},
             "name": "advice",
-            "workload": {"kind": "preset"},  # the step timer supplies the trajectories
+            "workload": {"kind": "preset"},  # The step timer supplies the trajectories.
             "cluster": {"num_nodes": -(-deployment.num_gpus // per_node), "gpus_per_node": per_node},
             "batch_size": job.generated or job.batch_size,
             "n_samples": job.n_samples,
             "max_concurrent_rollouts": in_flight,
             "sim.metrics_period_s": 0,
-            "trainer.expert_tensor_parallel_size": 1,  # in place of the 0 that stands for the trainer's TP
+            "trainer.expert_tensor_parallel_size": 1,  # Replaces 0, which means the trainer's TP size.
             "heterogeneous_rollout.instances": instances_of(replicas, self.served.attention_dp),
             "heterogeneous_rollout.max_model_len": job.max_model_len,
             "heterogeneous_rollout.gpu_memory_utilization": engines.memory_share,
@@ -309,7 +355,7 @@ class Pricing:
         }
         if self.served.redundant_experts:
             settings[f"{_ENGINE}num_redundant_experts"] = self.served.redundant_experts
-        if drafts:  # a framework drafts at every batch size that its steps have room for
+        if drafts:  # Frameworks speculate at every batch size whose drafts fit in the token budget.
             most = min(engines.rank_seqs, step_tokens // (drafts + 1))
             settings[f"{_ENGINE}speculation"] = {
                 "enabled": True,
@@ -322,11 +368,12 @@ class Pricing:
         return document
 
     def _memory_settings(self, deployment: Deployment, layout: TrainLayout) -> dict[str, Any]:
-        """Give the engines the framework's share of the whole GPU, and the trainer the room that it needs.
+        """Return memory settings that reproduce the framework's KV cache size and let the trainer fit.
 
-        Libra's share is of what an idle colocated trainer leaves, and it refuses a trainer that its estimate does not
-        fit. The frameworks offload an idle trainer, and whether one fits is decided by the search. So the priced GPU
-        gets more memory where that is needed, and the KV cache stays as large as on the real one.
+        A framework's memory fraction refers to the whole GPU, whereas Libra's refers to what an idle
+        colocated trainer leaves free. Libra also rejects a trainer that it estimates will not fit. The
+        frameworks offload an idle trainer, and the deployment search checks the fit itself, so the modelled
+        GPU is enlarged if necessary.
         """
         memory = train_memory(self.model, layout, longest_sequence_tokens=self.job.max_model_len)
         real_gib = self.gpu.memory_gib
@@ -345,7 +392,10 @@ class Pricing:
 
 
 def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
-    """Return the trainer's efficiencies on this GPU. The time that they lose follows its FLOPs per byte."""
+    """Return the trainer's compute efficiencies, adjusted for this GPU.
+
+    The time lost to inefficiency scales with the GPU's ratio of FLOPs to memory bandwidth.
+    """
     share = min(1.0, gpu.peak_bf16_flops / gpu.memory_bytes_per_s / _BALANCED_FLOPS_PER_BYTE)
     names = ("gemm_efficiency", "attention_efficiency", "trainer_efficiency", "moe_factor")
     own = {_COMPUTE + name: settings.get(_COMPUTE + name, getattr(ComputeConfig(), name)) for name in names}
@@ -353,13 +403,19 @@ def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
 
 
 def trajectories_in_flight(job: Job, deployment: Deployment) -> int:
-    """Return the trajectories that the framework has submitted at most."""
+    """Return the maximum number of trajectories that the framework has in flight at once."""
     num_batches = deployment.mode.staleness + 1 if deployment.mode.in_flight else 1
     return math.ceil((job.generated or job.batch_size) * num_batches)
 
 
 def resized(job: Job, num_gpus: int) -> Deployment:
-    """Return the job's deployment on so many GPUs, with the nearest split that divides. Raises UserError."""
+    """Return the job's deployment scaled to `num_gpus` GPUs.
+
+    Unless the train/rollout split is fixed, choose the closest split that the parallelism sizes divide.
+
+    Raises:
+        UserError: If the GPUs span partial nodes, or are too few for a disaggregated deployment.
+    """
     given = job.deployment
     nodes, per_node = nodes_of(num_gpus, job.gpus_per_node)
     if given.mode.colocate:

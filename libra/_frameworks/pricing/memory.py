@@ -1,6 +1,7 @@
-"""Estimates what one model of a framework's trainer takes of a GPU, where that differs from the generic trainer.
+"""Framework-specific corrections to the generic estimate of a trainer's GPU memory.
 
-The terms are counted from the frameworks' code, and checked against logged peaks by `benchmarks.advice_runs`.
+The terms are derived from the frameworks' code, and `benchmarks.advice_runs` checks them against logged
+peaks.
 """
 
 from collections.abc import Collection
@@ -16,12 +17,14 @@ _FLOAT32_BYTES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Buffers:
-    """What depends on a framework's code.
+    """The framework-specific parameters of the trainer's memory estimate.
 
-    logits_bytes: per token and entry of the vocabulary, if a micro-batch's logits exist at once; 0 for chunks.
-    frozen_bytes: of a weight that FSDP shards and LoRA does not train.
-    state_share: of the float32 size of FSDP's weights, gradients and moments. is_fused: the logits are known to be
-    computed in chunks.
+    Attributes:
+        logits_bytes: Bytes per logit if a micro-batch's logits are all materialized, or 0 if they are
+            chunked.
+        frozen_bytes: Bytes per FSDP-sharded weight that LoRA leaves frozen.
+        state_share: The size of FSDP's weights, gradients and moments relative to float32.
+        is_fused: Whether the logits are known to be chunked.
     """
 
     logits_bytes: int = 0
@@ -30,15 +33,19 @@ class Buffers:
     is_fused: bool = False
 
     def cautious(self) -> "Buffers":
-        """Return these with the logits of a loss that has no special kernel."""
+        """Return parameters that assume all logits are materialized, unless the loss is known to be fused."""
         return self if self.is_fused else replace(self, logits_bytes=LOGITS_BYTES)
 
 
 def buffers_of(profile: str, *, fsdp: bool, fused: bool, bf16: bool = False) -> Buffers:
-    """Return those of a cost profile. fused: the job's kernels never hold all logits.
+    """Return the memory parameters for a framework's cost profile.
 
-    verl loads the policy in float32 unless `bf16`. With FSDP it holds bf16 logits and the gradients of the loss and
-    the entropy. With Megatron it holds float32 logits, a copy for the entropy, and their softmax.
+    verl loads the policy in float32 unless `bf16` is set. With FSDP it stores bf16 logits and the gradients
+    of the loss and entropy. With Megatron it stores float32 logits, a copy for the entropy, and their
+    softmax.
+
+    Args:
+        fused: Whether the job's kernels avoid materializing all logits.
     """
     if profile != "verl":
         return Buffers()
@@ -49,9 +56,14 @@ def buffers_of(profile: str, *, fsdp: bool, fused: bool, bf16: bool = False) -> 
 def model_memory(
     model: Model, layout: TrainLayout, longest_tokens: int, buffers: Buffers, forward_gib: float = 0.0
 ) -> TrainMemory:
-    """Return the peak of a step. forward_gib: what a pass without gradients needs beside the model's state."""
+    """Estimate one model's peak GPU memory during a train step.
+
+    Args:
+        forward_gib: The memory that a no-grad pass needs in addition to the model's state.
+    """
     footprint = Footprint(
-        # A layer of transformers keeps the FFN's activation too. One that is recomputed frees it as gradients come.
+        # A `transformers` layer also stores the FFN's activation output. A recomputed layer frees it during
+        # the backward pass.
         ffn_tensors=4 if layout.fsdp and layout.recompute == "none" else 3,
         logits_bytes=buffers.logits_bytes or LOGITS_BYTES,
     )
@@ -68,12 +80,12 @@ def _with_fsdp(
     memory: TrainMemory, model: Model, layout: TrainLayout, longest_tokens: int, buffers: Buffers
 ) -> TrainMemory:
     held = stage_params(model, layout, first=True, last=True)
-    # The embedding and the output layer form FSDP's root unit, which stays gathered beside two layers.
+    # The embedding and output layer form FSDP's root unit, which stays gathered along with two layers.
     ends = _root_params(model, layout)
     layer = (held.total - ends) * layout.pp / model.num_layers
     gathered = BF16_BYTES * (ends + 2 * layer - 2 * max(layer, model.embedding_params / layout.tp))
     activations_gib = memory.activations_gib
-    if layout.recompute == "none":  # each norm keeps its input in float32, and the result before its weight
+    if layout.recompute == "none":  # Each norm stores its input in float32, and its output before scaling.
         tokens = max(layout.micro_batch_tokens, longest_tokens) / layout.cp / layout.sequence_shards
         activations_gib += _FLOAT32_BYTES * model.hidden * model.num_blocks / layout.pp * tokens / GIB
     frozen = (buffers.frozen_bytes - BF16_BYTES) * owned_params(layout, held) if model.lora else 0.0
@@ -91,14 +103,20 @@ def _root_params(model: Model, layout: TrainLayout) -> float:
 
 
 def _after_backward_gib(model: Model, layout: TrainLayout) -> float:
-    """FSDP reduces the root unit's gradient in float32, and then PyTorch's Adam copies one of its moments."""
+    """Return the peak temporary memory after FSDP's backward pass.
+
+    FSDP reduces the root unit's gradient in float32, and then PyTorch's Adam copies one moment.
+    """
     trained = trained_params(model, stage_params(model, layout, first=True, last=True))
     params = max(0.0 if model.lora else _root_params(model, layout), owned_params(layout, trained))
     return _FLOAT32_BYTES * params / GIB
 
 
 def waiting_gib(model: Model, layout: TrainLayout, memory: TrainMemory) -> float:
-    """Return the most that a model keeps while another is at work. FSDP frees what it has gathered."""
+    """Return the most GPU memory that an idle model occupies while another model runs.
+
+    FSDP frees its gathered weights.
+    """
     if not layout.fsdp:
         return memory.weights_gib + memory.gradients_gib + memory.optimizer_gib
     frozen = BF16_BYTES * model.num_params if model.lora else 0.0
@@ -106,9 +124,12 @@ def waiting_gib(model: Model, layout: TrainLayout, memory: TrainMemory) -> float
 
 
 def kept_gib(model: Model, layout: TrainLayout, memory: TrainMemory, swapped: Collection[str]) -> float:
-    """Return what a model keeps on a GPU between steps. swapped: its parts that move to the host.
+    """Return the GPU memory that a model occupies between train steps.
 
-    FSDP frees its gradients, and its weights are a third of the optimizer's state unless they are frozen.
+    FSDP frees its gradients, and its weights are a third of the optimizer state unless frozen.
+
+    Args:
+        swapped: The parts that are offloaded to the host ("weights", "optimizer").
     """
     weights, optimizer = memory.weights_gib + memory.gradients_gib, memory.optimizer_gib
     if layout.fsdp and model.lora:

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Prices the stages of a framework's train step in time and memory, with a critic and a reward model."""
+"""Time and memory estimates for each stage of a train step, including critic and reward model."""
 
 import math
 from collections.abc import Mapping
@@ -14,16 +14,18 @@ from libra.cost.training.memory import MOMENTS_BYTES, OPTIMIZER_BYTES, TrainMemo
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 
 _FULLER: Final = 1.25
-"""An allowance for the fullest part of a mini-batch, against the mean one."""
+"""A safety factor for imbalance: the tokens in the largest part of a mini-batch, relative to the mean part."""
 _VALUE_HEAD: Final = 128
-"""A vocabulary that costs as little as a head with one output, and that every TP size divides."""
+"""A small vocabulary size used to model a scalar value head. It costs as little, and every TP size divides it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stages:
-    """The trainer of one job. mean_tokens: of a sample. critic, reward_model: their shapes, if any.
+    """A time and memory model of the stages in one job's train step.
 
-    factors: on the stages' times, from a log.
+    Attributes:
+        mean_tokens: The mean sample length.
+        factors: Multipliers on each stage's time, fitted to a log.
     """
 
     job: Job
@@ -37,16 +39,20 @@ class Stages:
     factors: Mapping[str, float] = field(default_factory=dict)
     _memories: dict[object, TrainMemory] = field(default_factory=dict, init=False, compare=False)
     _times_s: dict[object, float] = field(default_factory=dict, init=False, compare=False)
-    """With `_memories`, the policy's figures, which a search asks for several times."""
+    """The policy's step times, cached like `_memories` because a search requests them repeatedly."""
 
     def sample_tokens(self, padded: bool) -> float:
-        """Return the tokens that a pass computes for each sample."""
+        """Return the mean number of tokens computed per sample, including any padding."""
         return max(self.job.max_model_len, self.mean_tokens) if padded else self.mean_tokens
 
     def micro_batch_tokens(self, batch: MicroBatch, cp: int, padded: bool, dp: int = 0) -> int:
-        """Return the tokens that a data-parallel replica computes at once. A token budget does not count padding.
+        """Return the tokens in one data-parallel replica's micro-batch, including padding.
 
-        dp: of an update, in which a replica has no more than its part of a mini-batch.
+        A token budget does not count padding.
+
+        Args:
+            dp: The DP size of an update pass, which caps a micro-batch at one replica's part of the
+                mini-batch.
         """
         samples = batch.tokens * cp / self.mean_tokens if batch.tokens else batch.samples
         if dp and batch.tokens:
@@ -55,12 +61,15 @@ class Stages:
         return max(1, round(samples * self.sample_tokens(padded)))
 
     def plain_s(self, layout: TrainLayout, batch_size: int) -> float:
-        """Return the seconds that the simulator's own trainer takes for so many samples."""
+        """Return the seconds that the simulator's default trainer takes for `batch_size` samples."""
         cost = self._cost(self.model, layout, self.config)
         return cost.step_s(batch_size * self.mean_tokens, self.mean_tokens)
 
     def seconds(self, layout: TrainLayout) -> dict[str, float]:
-        """Return the seconds of each stage of a step. `fixed` is what the driver and offloading add to rollout."""
+        """Return the seconds of each stage of a train step, by stage name.
+
+        `fixed` is the overhead that the driver and offloading add to rollout.
+        """
         job, model = self.job, self.model
         update = replace(layout, reference_model=False)
         stages = {
@@ -91,7 +100,7 @@ class Stages:
         }
 
     def long_weight(self, layout: TrainLayout, long_tokens: float) -> float:
-        """Return the weight that the loss gives a token of a sample of this length, where 1 is the exact mean's."""
+        """Return the per-token loss weight of a sample of `long_tokens`, relative to an exact token mean."""
         job, mean = self.job, self.mean_tokens
         is_dynamic = job.deployment.trainer.tokens_per_gpu > 0
         samples = layout.micro_batch_tokens / self.sample_tokens(job.padded)
@@ -99,13 +108,13 @@ class Stages:
         return ((1 + others) * mean / (long_tokens + others * mean)) ** job.reweighting[is_dynamic]
 
     def _host_s(self, stage: str, layout: TrainLayout) -> float:
-        """Return what a stage waits for the driver's padded batch, and for offloaded state to come and go."""
+        """Return the seconds that a stage spends receiving its padded batch and moving offloaded state."""
         job = self.job
         num_calls = {"fixed": 2, "critic": 2}.get(stage, 1)
         sending_s = num_calls * job.host.padded_token_s * job.batch_size * job.max_model_len
         weights_s, optimizer_s = self._round_trips_s(self.model, layout)
         moving_s = 0.0
-        if stage in ("update", "log-probs", "fixed"):  # the last is the weight sync's
+        if stage in ("update", "log-probs", "fixed"):  # "fixed" covers the weight sync.
             moving_s = weights_s * ("weights" in job.swapped)
             moving_s += optimizer_s * (stage == "update" and "optimizer" in job.swapped)
             if job.swapped:
@@ -119,9 +128,9 @@ class Stages:
         return self.gpu.pcie_bytes_per_s * self.config.pinned_copy_efficiency
 
     def _round_trips_s(self, model: Model, layout: TrainLayout) -> tuple[float, float]:
-        """Return the time for a GPU's weights to come and go, and that for its optimizer's state.
+        """Return the seconds to offload and reload one GPU's weights, and its optimizer state.
 
-        FSDP's weights are the float32 masters, which move in a few pinned buffers at the speed of the bus.
+        FSDP's weights are the float32 masters, which move in a few pinned buffers at PCIe speed.
         """
         trip_s = 2 * self.job.host.offloaded_byte_s
         state = model.trained_params / layout.num_gpus * (1 - layout.optimizer_offload_fraction)
@@ -133,9 +142,10 @@ class Stages:
         return weights * trip_s, OPTIMIZER_BYTES * state * trip_s
 
     def memory(self, layout: TrainLayout, *, cautious: bool = False) -> TrainMemory:
-        """Return the memory at the fullest stage. What other models take then stands under `buffers_gib`.
+        """Estimate the peak GPU memory over all stages, counting other models under `buffers_gib`.
 
-        cautious: the loss has no special kernel.
+        Args:
+            cautious: Assume that the loss materializes all logits, unless it is known to be fused.
         """
         job = self.job
         actor = self._actor_memory(layout, cautious)
@@ -155,7 +165,7 @@ class Stages:
         return replace(actor, buffers_gib=actor.buffers_gib + max(critic_gib, peak_gib - actor.total_gib))
 
     def resident_gib(self, layout: TrainLayout) -> float:
-        """Return what a colocated trainer keeps on each GPU during rollout."""
+        """Return the memory that a colocated trainer occupies on each GPU during rollout."""
         job, actor = self.job, self._actor_memory(layout, False)
         gib = kept_gib(self.model, layout, actor, job.swapped) * job.stays_on_gpu
         if job.reference_stays and layout.reference_model and not self.model.lora:
@@ -175,7 +185,7 @@ class Stages:
         return memory
 
     def _logprob_gib(self, layout: TrainLayout) -> float:
-        """Return the logits of the pass for log-probs, whose micro-batches may be larger than the update's."""
+        """Return the logits memory of the log-prob pass, whose micro-batches may exceed the update's."""
         job, batch = self.job, self.job.logprob_batch
         if batch is None or batch.tokens < 0 or not self.config.recompute_logprobs:
             return 0.0
@@ -186,7 +196,10 @@ class Stages:
         return self.buffers.logits_bytes * tokens / layout.cp * self.model.vocabulary / layout.tp / GIB
 
     def _fullest(self, layout: TrainLayout, batch: MicroBatch, padded: bool) -> TrainLayout:
-        """Return the layout with the fullest micro-batch of a run. One that counts samples may hold the longest."""
+        """Return the layout with `micro_batch_tokens` set to the largest micro-batch expected in a run.
+
+        A micro-batch with a fixed sample count may contain the longest sample.
+        """
         if batch.tokens or padded:
             return layout
         longest = self.job.max_model_len
@@ -200,7 +213,7 @@ class Stages:
         return replace(model_memory(headless, layout, self.job.max_model_len, Buffers()), logits_gib=0.0)
 
     def _scorer_layout(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainLayout:
-        """With FSDP a scorer has a layout of its own, and with Megatron the actor's."""
+        """Return a critic's or reward model's layout: its own with FSDP, or the actor's with Megatron."""
         if actor.fsdp:
             cp = scorer.cp if actor.num_gpus % scorer.cp == 0 else 1
             actor = replace(actor, tp=1, pp=1, ep=1, etp=1, cp=cp, dp=actor.num_gpus // cp)
@@ -228,13 +241,16 @@ class Stages:
         return seconds
 
     def _num_micro_batches(self, layout: TrainLayout, padded: bool) -> int:
-        """Return those that each rank computes in a step."""
+        """Return the number of micro-batches per rank in a train step."""
         tokens, cost = self.sample_tokens(padded), self._cost(self.model, layout, self.config)
         count, *_ = cost.micro_batches(self.job.batch_size * tokens / layout.mini_batches, tokens)
         return layout.mini_batches * count
 
     def _update_s(self, model: Model, layout: TrainLayout, padded: bool) -> float:
-        """Forward and backward, the GPU waits three times as long as in a forward pass."""
+        """Return the seconds of the forward and backward passes over one batch.
+
+        The GPU idles three times as long as in a forward pass alone.
+        """
         waits_s = self._num_micro_batches(layout, padded) * 3 * self._pass_wait_s(model, layout)
         return self._step_s(model, layout, padded) + waits_s
 
@@ -250,7 +266,12 @@ class Stages:
         *,
         from_host: bool = False,
     ) -> float:
-        """from_host: the weights lie in host memory. FSDP then copies a rank's shard for every micro-batch."""
+        """Return the seconds of a forward pass over the batch.
+
+        Args:
+            from_host: Whether the weights are in host memory. FSDP then copies a rank's shard for every
+                micro-batch.
+        """
         if batch is not None:
             tokens = self.micro_batch_tokens(batch, layout.cp, padded) if batch.tokens >= 0 else 0
             layout = replace(layout, micro_batch_tokens=tokens or layout.micro_batch_tokens, mini_batches=1)
@@ -259,6 +280,6 @@ class Stages:
         shards = layout.num_gpus if layout.fsdp else layout.num_gpus / layout.dp / layout.cp
         copy_s = BF16_BYTES * model.num_params / shards / self._pinned_bytes_per_s()
         count = self._num_micro_batches(layout, padded)
-        # Otherwise it takes the policy's place for a while.
+        # Without per-micro-batch copies, the model is temporarily swapped with the policy.
         copies = count if layout.fsdp and batch is not None else 3
         return seconds + count * self._pass_wait_s(model, layout) + copies * copy_s * from_host

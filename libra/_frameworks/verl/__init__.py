@@ -1,6 +1,6 @@
-"""Reads and changes the settings of verl, from 0.2 on, and of forks that keep its keys, such as Search-R1.
+"""Reading and editing the configs of verl 0.2 and later, and of compatible forks like Search-R1.
 
-Built-in defaults are those of `verl/trainer/config` at the last release of each version, up to v0.9.0.
+Built-in defaults come from `verl/trainer/config` at the last release of each version, up to v0.9.0.
 """
 
 from libra._frameworks.verl.changing import changes, modes, refusals

@@ -1,4 +1,4 @@
-"""Writes another deployment in verl's keys, and checks it against verl's assertions."""
+"""Translation of a new deployment into verl config changes, and checks of verl's assertions."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLO
 
 
 def refusals(settings: Settings, job: Job) -> list[str]:
-    """Return verl's own assertions that these settings fail."""
+    """Return a message for each of verl's own assertions that these settings would fail."""
     setup, trainer, engines = job.deployment, job.deployment.trainer, job.deployment.engines
     dp = max(1, setup.train_gpus // (trainer.tp * trainer.pp * trainer.cp))
     mini, is_static = job.turns.mini_batch or job.batch_size // job.mini_batches, not trainer.tokens_per_gpu
@@ -51,13 +51,17 @@ def refusals(settings: Settings, job: Job) -> list[str]:
 
 
 def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
-    """Return the modes with so many batches ahead that verl offers for the job. They keep its limit on the age."""
-    if not staleness:  # leaving an older experimental trainer takes keys that are not known here
+    """Return the scheduling modes that verl offers with rollout `staleness` batches ahead.
+
+    The modes respect the job's limit on sample age.
+    """
+    if not staleness:  # The keys needed to leave an older version's experimental trainer are unknown.
         return [Mode(True)] * (job.deployment.colocated or versions.minor_of(settings) == versions.NEWEST)
     if versions.program_of(settings) == "recipe" or not versions.has_key(settings, f"{V1}trainer_mode"):
         return []
     placements, program = (True,) if job.reward_model else (True, False), versions.program_of(settings)
-    if program == "one_step_off":  # It has no sampler, and its samples are as old as they are ahead.
+    # This trainer has no sampler, so sample age equals the number of batches ahead.
+    if program == "one_step_off":
         return [Mode(colocate, staleness, True) for colocate in placements]
     if program == "fully_async" and staleness == job.deployment.mode.staleness:
         return []  # The main trainer would drop old groups, which this job trains on.
@@ -66,7 +70,7 @@ def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
-    """Return the settings that set the job up as `wanted`."""
+    """Return the verl config changes that give the job the `wanted` deployment."""
     given, program = job.deployment, versions.program_of(settings)
     found: Changes = {}
     if wanted.mode != given.mode:
@@ -89,7 +93,10 @@ def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
 
 
 def _to_main_trainer(settings: Settings, job: Job) -> Changes:
-    """Leave an experimental trainer for `main_ppo`, with the same batch, steps and loss."""
+    """Return the changes that replace an experimental trainer with `main_ppo`.
+
+    The batch size, step count and loss stay the same.
+    """
     own = (
         "async_training.",
         "rollout.",
@@ -141,11 +148,11 @@ def _trainer_changes(settings: Settings, job: Job, wanted: Trainer) -> Changes:
         sizes = [(name, MEGATRON + key) for name, key in keys.SIZES.items()]
     for name, key in sizes:
         found |= jobs.changed_fields(given, wanted, {name: key})
-    for key, value in list(found.items()):  # the reference model shares the actor's process groups
+    for key, value in list(found.items()):  # The reference model shares the actor's process groups.
         if (twin := key.replace(".actor.", ".ref.")) in settings:
             found[twin] = value
     if wanted.cp < given.cp and wanted.tokens_per_gpu:
-        # The log-prob passes must still hold the longest sequence.
+        # The longest sequence must still fit in the log-prob passes' token budgets.
         limits = (f"{section}log_prob_max_token_len_per_gpu" for section in (keys.REFERENCE, ROLLOUT))
         for key in (each for each in limits if each in settings):
             if settings.count(key, most=10 * jobs.MAX_TOKENS) * wanted.cp < job.max_model_len:

@@ -1,4 +1,4 @@
-"""Reads how a verl job is set up on its GPUs, and which parts of that must stay."""
+"""Parsing of a verl job's GPU deployment, and of which settings must not be changed."""
 
 import math
 import re
@@ -18,7 +18,7 @@ from libra.core._asynchrony import NO_AGE_LIMIT
 def read_deployment(
     settings: Settings, program: str, strategy: str, notes: list[str]
 ) -> tuple[Deployment, int]:
-    """Return the deployment, and the GPUs of a node."""
+    """Return the verl job's deployment and its number of GPUs per node."""
     mode = _mode(settings, program, notes)
     per_node = settings.count("trainer.n_gpus_per_node", 8, jobs.MAX_GPUS)
     train_gpus = rollout_gpus = settings.count("trainer.nnodes", 1, jobs.MAX_GPUS) * per_node
@@ -32,7 +32,11 @@ def read_deployment(
 
 
 def is_padded(settings: Settings, section: str, since: int) -> bool:
-    """since: the minor version from which padding is removed by default."""
+    """Return whether the model in a config section trains on padded samples.
+
+    Args:
+        since: The verl minor version from which padding is removed by default.
+    """
     return not settings.flag(f"{section}use_remove_padding", minor_of(settings) >= since)
 
 
@@ -52,7 +56,7 @@ def _mode(settings: Settings, program: str, notes: list[str]) -> Mode:
 
 
 def prompts_in_flight(settings: Settings, deployment: Deployment, prompts: int) -> int:
-    """Return the prompts that the fully asynchronous rollouter keeps in flight."""
+    """Return how many prompts verl's fully asynchronous rollouter keeps in flight."""
     replicas = max(1, deployment.rollout_gpus // deployment.engines.tp)
     allowed = int(prompts * (1 + settings.number("async_training.staleness_threshold", 0.1)))
     return min(allowed, replicas * settings.count("async_training.concurrent_samples_per_replica", 16))
@@ -64,7 +68,8 @@ def read_trainer(settings: Settings, strategy: str) -> Trainer:
     if strategy == "megatron":
         tp, pp, cp, ep = (settings.count(MEGATRON + key, 0, jobs.MAX_GPUS) for key in keys.SIZES.values())
         granularity = settings.text(f"{RECOMPUTE}granularity")
-        if settings.peek(f"{RECOMPUTE}method") == "uniform":  # every layer is recomputed, as is priced
+        # Every layer is recomputed, as the cost model assumes.
+        if settings.peek(f"{RECOMPUTE}method") == "uniform":
             settings.used |= {
                 key: settings.peek(key) for key in settings.entries if key.startswith(RECOMPUTE)
             }
@@ -72,7 +77,7 @@ def read_trainer(settings: Settings, strategy: str) -> Trainer:
             older = f"{MODEL}gradient_checkpointing_kwargs.activations_checkpoint_granularity"
             granularity = granularity or settings.text(older)
         if granularity == "selective" and re.search(r"\b(mlp|moe)\b", settings.peek(f"{RECOMPUTE}modules")):
-            granularity = "full"  # the FFN holds most of a layer's activations
+            granularity = "full"  # The FFN accounts for most of a layer's activations.
         tp = tp or (4 if minor_of(settings) < 4 else 1)
         return Trainer(tp, pp or 1, cp or 1, ep or 1, jobs.recompute_of(granularity), tokens)
     recompute = "full" if settings.flag(f"{MODEL}enable_gradient_checkpointing", True) else "none"
@@ -94,7 +99,8 @@ def read_engines(settings: Settings) -> Engines:
     engines = Engines(
         settings.count(keys.ENGINE_KEYS["tp"], 2, jobs.MAX_GPUS) * dp * pp,
         settings.number(keys.ENGINE_KEYS["memory_share"], 0.5, 1),
-        most if minor >= 6 else 1024 if minor >= 4 else 256,  # before, vLLM's default on an 80 GB GPU
+        # Before verl 0.6, vLLM's default for an 80 GB GPU applies.
+        most if minor >= 6 else 1024 if minor >= 4 else 256,
         settings.flag(keys.ENGINE_KEYS["eager"], minor < 6) and not ignores_eager,
         is_sglang=is_sglang,
         dp=dp,
@@ -103,7 +109,7 @@ def read_engines(settings: Settings) -> Engines:
 
 
 def read_drafts(settings: Settings, engines: Engines) -> dict[str, Any]:
-    """Return the job's fields for speculation: by verl's own switch for the MTP head, or by the engine's options."""
+    """Return the `Job` fields for speculative decoding, from verl's MTP settings or engine options."""
     mtp = f"{MODEL}mtp."
     if not (settings.is_on(f"{mtp}enable") and settings.is_on(f"{mtp}enable_rollout")):
         if engines.is_sglang:
@@ -131,13 +137,14 @@ def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:
         if not has_key(settings, f"{RECOMPUTE}granularity"):
             fixed.add("recompute")
         if settings.text("algorithm.adv_estimator", "gae") == "gae" or settings.is_on("reward_model.enable"):
-            fixed |= set(keys.SIZES)  # their models share the actor's process groups
+            fixed |= set(keys.SIZES)  # The critic and reward model share the actor's process groups.
     engine = settings.setting(f"{ROLLOUT}name")
     sizes = ("data_parallel_size", "expert_parallel_size", keys.SIZES["pp"])
     widths = {settings.peek(ROLLOUT + key) for key in sizes}
     facts = {
         "max_num_seqs": minor_of(settings) < 6,
-        # That vLLM cannot free the KV cache below a CUDA graph, and that SGLang is not given options for graphs.
+        # In these versions, vLLM cannot free a KV cache that CUDA graphs use, and SGLang receives no graph
+        # options.
         "eager": minor_of(settings) < (6 if engine.startswith("sglang") else 3),
         "engines": engine == "hf",
         "rollout_tp": engine == "hf" or not widths <= {"", "1"},

@@ -1,4 +1,4 @@
-"""Names verl's keys and metrics, and says which keys are harmless or not modelled."""
+"""verl's config keys and log metrics, including the keys that are harmless or not modelled."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Reads the data, reward and algorithm of a verl job, for Libra's executor."""
+"""Parsing of a verl job's dataset, reward and algorithm settings, for Libra's executor."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ def read_objective(settings: Settings) -> Algorithm:
     loss = settings.setting(f"{ACTOR}policy_loss.loss_mode") or settings.setting(f"{ACTOR}loss_mode")
     both = coefficient(settings, f"{ACTOR}clip_ratio", 0.2)
     keys = f"{ACTOR}clip_ratio_low", f"{ACTOR}clip_ratio_high"
-    # From 0.4 on each bound has a default of its own, and `clip_ratio` counts only where one is null.
+    # From verl 0.4, each bound has its own default, and `clip_ratio` applies only to a null bound.
     low, high = (
         coefficient(settings, key, both if minor_of(settings) < 4 or key in settings else 0.2) for key in keys
     )
@@ -40,7 +40,7 @@ def read_objective(settings: Settings) -> Algorithm:
         loss or "vanilla",
         is_true(settings, "algorithm.norm_adv_by_std_in_grpo", True),
         (low, high),
-        # The modes that sum a trajectory's tokens differ from the token mean in scale alone.
+        # The modes that sum over a trajectory's tokens differ from the token mean only in scale.
         settings.setting(f"{ACTOR}loss_agg_mode") != "seq-mean-token-mean" and loss != "gspo",
         coefficient(settings, f"{ACTOR}kl_loss_coef", 0.001) if has_kl else 0.0,
         holding(omitted),

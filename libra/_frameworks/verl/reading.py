@@ -1,5 +1,5 @@
 # pyright: standard
-"""Reads what a verl job computes: its batch, turns, passes and further models."""
+"""Parsing of a verl job's batch sizes, turn limits, forward passes, critic and reward model."""
 
 import re
 from typing import Any, Final
@@ -44,11 +44,11 @@ _CONDITIONAL: Final = (
     f"{ROLLOUT}mode",
     keys.FREE_CACHE,
 )
-"""Keys that are read where they have an effect, which depends on the trainer."""
+"""Keys that are read only if they affect the trainer in use."""
 
 
 def read(settings: Settings) -> Job:
-    """Return the job. Raises UserError."""
+    """Parse verl settings into a job, raising UserError if they are invalid."""
     program, strategy, minor, notes = program_of(settings), strategy_of(settings), minor_of(settings), []
     settings.asked.update(_CONDITIONAL)
     n, mini = settings.count(f"{ROLLOUT}n", 1), settings.count(f"{ACTOR}ppo_mini_batch_size", 256)
@@ -62,7 +62,8 @@ def read(settings: Settings) -> Job:
     else:
         prompts = settings.count("data.train_batch_size", 1024)
         if not filters and (minor < NEWEST or program == "recipe"):
-            prompts = settings.count("data.gen_batch_size", 0) or prompts  # the loader's batch is trained
+            # verl trains on the data loader's whole batch.
+            prompts = settings.count("data.gen_batch_size", 0) or prompts
         steps = settings.count("trainer.total_training_steps", 0, jobs.MAX_STEPS)
     deployment, per_node = read_deployment(settings, program, strategy, notes)
     n_samples, turns = n * copies, _turns(settings)
@@ -117,7 +118,7 @@ def read(settings: Settings) -> Job:
 
 
 def _has_own_pool(settings: Settings, program: str) -> bool:
-    """Whether an experimental trainer keeps engines off its own GPUs, as it does by default."""
+    """Return whether an experimental verl trainer keeps rollout engines off its GPUs, as by default."""
     if program != "fully_async":
         return program == "one_step_off"
     names = ("use_trainer_do_validate", "use_dynamic_resource_scheduling")
@@ -125,7 +126,7 @@ def _has_own_pool(settings: Settings, program: str) -> bool:
 
 
 def _copies(settings: Settings) -> int:
-    """Return how often Search-R1 and verl-agent repeat a prompt before they cut mini-batches."""
+    """Return how many times Search-R1 or verl-agent repeats each prompt before forming mini-batches."""
     copies = settings.count(f"{ROLLOUT}n_agent", 0) or 1
     if _has_environments(settings) and not settings.setting("env.rollout.n").startswith("-"):
         return settings.count("env.rollout.n", 0) or 1
@@ -133,25 +134,31 @@ def _copies(settings: Settings) -> int:
 
 
 def _model(settings: Settings) -> str:
-    """A checkout's default model is a placeholder, unless it refers to another key."""
+    """Return the path of the policy model.
+
+    A verl checkout's default path is only a placeholder, so it is ignored unless it refers to another key.
+    """
     default = settings.release.base.get(keys.MODEL_KEY)
     is_reference = default and "${" in default.value.text
     return settings.setting(keys.MODEL_KEY) if is_reference else settings.peek(keys.MODEL_KEY)
 
 
 def _has_environments(settings: Settings) -> bool:
-    """Whether this is verl-agent or a fork of it, which steps a batch of environments together."""
+    """Return whether the job uses verl-agent or a fork, which steps a batch of environments together."""
     return bool(settings.setting("env.env_name")) and any(
         key in settings or key in settings.release.base for key in ("env.rollout.n", "env.max_steps")
     )
 
 
 def _turns(settings: Settings) -> Turns:
-    """Read verl's agent loop, or the loop of Search-R1 and its forks, which answers after `max_turns` tool calls."""
+    """Read the multi-turn limits of verl's agent loop or of a fork's custom loop.
+
+    Search-R1 and its forks give a final answer after `max_turns` tool calls.
+    """
     if _has_environments(settings):
         mini = settings.count(f"{ACTOR}ppo_mini_batch_size", 256)
         return Turns(settings.count("env.max_steps", 50, jobs.MAX_TURNS), mini_batch=mini)
-    if is_true(settings, f"{ROLLOUT}agent.activate_agent"):  # the loop of DeepEyes and its forks
+    if is_true(settings, f"{ROLLOUT}agent.activate_agent"):  # The agent loop of DeepEyes and its forks.
         return Turns(settings.count(f"{ROLLOUT}agent.max_turns", 0, jobs.MAX_TURNS) or jobs.UNLIMITED_TURNS)
     given = [key for key in (*settings.entries, *settings.release.base) if not key.startswith(MULTI_TURN)]
     own, size, switch = (
@@ -166,7 +173,7 @@ def _turns(settings: Settings) -> Turns:
         if not settings.flag(f"{MULTI_TURN}enable") and (own in settings or switch in settings):
             return Turns()
     has_agent = settings.text(f"{ROLLOUT}agent.default_agent_loop") not in ("", "single_turn_agent")
-    # With one of these files, each row of the data may name its own loop.
+    # With any of these files, each dataset row may specify its own agent loop.
     has_agent |= any(settings.is_on(ROLLOUT + key) for key in _AGENT_FILES)
     has_agent &= settings.setting(f"{ROLLOUT}mode") != "sync"
     if not (settings.flag(f"{MULTI_TURN}enable") | has_agent):
@@ -181,15 +188,16 @@ def _turns(settings: Settings) -> Turns:
 
 
 def _limits(settings: Settings, turns: Turns) -> tuple[int, int]:
-    """Return the tokens that may follow a prompt, and those of a whole trajectory."""
+    """Return the maximum response length and maximum trajectory length, in tokens."""
     prompt = settings.count("data.max_prompt_length", 512, jobs.MAX_TOKENS)
     response = settings.count("data.max_response_length", 512, jobs.MAX_TOKENS)
     own = settings.entries.get(key := f"{ROLLOUT}response_length")
-    if own and turns.most == 1 and (own.words or own.value.place == "--set"):  # else it follows the data's
+    # Unless set explicitly, this key follows `data.max_response_length`.
+    if own and turns.most == 1 and (own.words or own.value.place == "--set"):
         response = settings.count(key, response, jobs.MAX_TOKENS)
     start = settings.count("data.max_start_length", 0, jobs.MAX_TOKENS)
     if start and turns.most > 1 and not turns.mini_batch:
-        # Search-R1 limits each turn, and cuts their sum at the prompt's limit.
+        # Search-R1 limits each turn, and truncates their total to `max_prompt_length`.
         prompt, response = start, min(prompt, response + (turns.most - 1) * (response + turns.result_tokens))
     return response, prompt + response
 
@@ -199,7 +207,7 @@ def _offloaded(settings: Settings, section: str) -> frozenset[str]:
 
 
 def _samples(settings: Settings, prefix: str, ranks: int) -> int:
-    """Return a micro-batch for each GPU, which the older key gives for all ranks together; 0 if neither is given."""
+    """Return the micro-batch size per GPU, or 0 if unset. The legacy key is a total over all ranks."""
     key, older = f"{prefix}micro_batch_size_per_gpu", f"{prefix}micro_batch_size"
     if (key in settings or older not in settings) and (own := settings.count(key, 0)):
         return own
@@ -207,12 +215,12 @@ def _samples(settings: Settings, prefix: str, ranks: int) -> int:
 
 
 def _own_count(settings: Settings, key: str) -> int:
-    """Return a value whose default follows another key; 0 unless the file gives it."""
+    """Return an integer setting whose default follows another key, or 0 if it is not set explicitly."""
     return settings.count(key, 0, 10 * jobs.MAX_TOKENS) if settings.peek(key) else 0
 
 
 def _logprob_batch(settings: Settings, section: str, trainer: Trainer, ranks: int) -> MicroBatch:
-    """A token budget of -1 follows that of the update."""
+    """Read the micro-batch size of a log-prob pass. A token budget of -1 means the same as the update's."""
     key = f"{section}log_prob_use_dynamic_bsz"
     if settings.flag(key) if settings.peek(key) else trainer.tokens_per_gpu:
         return MicroBatch(tokens=_own_count(settings, f"{section}log_prob_max_token_len_per_gpu") or -1)
@@ -245,7 +253,10 @@ def _critic(settings: Settings, strategy: str, deployment: Deployment) -> Scorer
 
 
 def _reward_model(settings: Settings, deployment: Deployment) -> Scorer | None:
-    """Return a reward model that scores on the trainer's GPUs. From 0.7 on it may be served by an engine instead."""
+    """Return the reward model that runs on the trainer's GPUs, or None.
+
+    From verl 0.7, an inference engine may serve it instead.
+    """
     section = next(
         (each for each in ("reward_model.", "reward.reward_model.") if settings.is_on(f"{each}enable")), ""
     )
@@ -262,7 +273,7 @@ def _reward_model(settings: Settings, deployment: Deployment) -> Scorer | None:
 
 
 def _has_reference(settings: Settings) -> bool:
-    in_reward = "algorithm.use_kl_in_reward"  # before that key, the reference model always ran
+    in_reward = "algorithm.use_kl_in_reward"  # Before this key existed, verl always ran the reference model.
     return (
         settings.flag(f"{ACTOR}use_kl_loss") | settings.flag(in_reward) | (not has_key(settings, in_reward))
     )

@@ -1,4 +1,4 @@
-"""Reads verl's two limits of asynchrony: the batches that start ahead, and its sampler's limit on their age."""
+"""Parsing of verl's two staleness limits: batches started ahead, and maximum sample age."""
 
 from dataclasses import replace
 from math import ceil
@@ -15,18 +15,21 @@ _USUAL_THRESHOLD: Final = 8
 
 
 def batches_of(settings: Settings, key: str, default: float) -> float:
-    """Return a number of batches, which is an integer if it is whole."""
+    """Read a possibly fractional number of batches, as an int if it is whole."""
     return plain_number(settings.number(key, default, MAX_STALENESS))
 
 
 def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
-    """Return the mode of a V1 trainer that starts so many batches ahead, under the job's own sampler."""
+    """Return the scheduling mode of verl's V1 trainer when rollout starts `ahead` batches early.
+
+    The job's sampler settings supply the limit on sample age.
+    """
     drops = settings.text(STRATEGY, "drop") != "wait"
     if THRESHOLD in settings and not settings.peek(THRESHOLD):
-        settings.text(THRESHOLD)  # It counts as read.
+        settings.text(THRESHOLD)  # Mark the key as read.
         max_age, drops = NO_AGE_LIMIT, False
     else:
-        # The threshold counts the current version.
+        # The threshold includes the current weight version.
         max_age = settings.count(THRESHOLD, _USUAL_THRESHOLD, NO_AGE_LIMIT) - 1
     if not ahead:
         return Mode(colocate)
@@ -36,12 +39,16 @@ def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
 
 
 def exceeds_age_limit(mode: Mode) -> bool:
-    """Return whether more starts ahead than the trainer can take within the age limit."""
+    """Return whether rollout starts more batches ahead than the limit on sample age allows."""
     return mode.max_age is not None and mode.staleness > mode.max_age
 
 
 def as_verl_runs(mode: Mode, notes: list[str]) -> Mode:
-    """A sampler that waits never drops a finished group, however old, so its limit then does not hold."""
+    """Return the mode with the maximum sample age that verl really reaches, adding a note if it differs.
+
+    A sampler with the "wait" strategy never drops a finished group, however old, so samples can exceed its
+    configured limit.
+    """
     if mode.drops or not exceeds_age_limit(mode):
         return mode
     age = ceil(mode.staleness)

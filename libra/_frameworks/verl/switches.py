@@ -1,4 +1,4 @@
-"""Reads how a verl job batches and stores its training, and lists the switches that it does not use yet."""
+"""Parsing of a verl job's batching and offloading settings, and of its unused optimizations."""
 
 from dataclasses import replace
 
@@ -10,7 +10,10 @@ from libra._frameworks.verl.versions import has_engine_workers, minor_of
 
 
 def with_switches(job: Job, settings: Settings, strategy: str) -> Job:
-    """Return the job with its switches, and with what decides their effect."""
+    """Return the job with the optimizations that it could still enable, such as dynamic batching.
+
+    Also record the settings that determine their effect.
+    """
     is_flash = settings.setting(f"{MODEL}override_config.attn_implementation") not in ("sdpa", "eager")
     offloads = settings.peek(f"{REFERENCE}megatron.param_offload").lower() == "true"
     if minor_of(settings) >= 7 and not settings.peek(f"{REFERENCE}megatron.param_offload"):
@@ -30,7 +33,11 @@ def with_switches(job: Job, settings: Settings, strategy: str) -> Job:
 
 
 def _reweighting(job: Job, settings: Settings) -> tuple[int, int]:
-    """Before 0.8 the loss is a mean in each micro-batch. FSDP weighs those by their samples, and Megatron equally."""
+    """Return `Job.reweighting`, the exponents for how micro-batching skews token loss weights.
+
+    Before verl 0.8, the loss is averaged per micro-batch. FSDP weights these averages by sample count, and
+    Megatron weights them equally.
+    """
     if has_engine_workers(settings):
         return 0, 0
     by_token = int(settings.setting(f"{ACTOR}loss_agg_mode") in ("", "token-mean"))

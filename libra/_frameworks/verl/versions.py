@@ -1,4 +1,4 @@
-"""Finds which version, program and training backend of verl a job runs."""
+"""Detection of the verl version, entry point and training backend that a job uses."""
 
 import re
 from collections.abc import Sequence
@@ -50,13 +50,13 @@ _LIFETIMES: Final = {
     f"{ACTOR}fsdp_config.grad_offload": (2, 2),
     f"{ROLLOUT}n_agent": (2, 2),
 }
-"""Telltale keys, with the first and the last minor version that has each."""
+"""Keys that identify verl versions, with the first and last minor version that has each."""
 _ADDED: Final = ("trainer.val_before_train", "trainer.val_only", f"{RECOMPUTE}granularity")
-"""Scripts for older versions often add these, so a log that has them proves nothing."""
+"""Keys that scripts for older versions often add, so their presence in a log does not identify the version."""
 
 
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
-    """Return the version: the user's word, that of the log or the checkout, or one that fits the keys."""
+    """Determine the verl version from the user's choice, else the log or checkout, else the keys used."""
     if version is not None and not (0, 2) <= version <= (0, NEWEST):
         raise UserError(f"the keys of verl 0.2 to 0.{NEWEST} are known; give the nearest", place=VERSION)
     base, name, evidence = settings.release.base, "", "the log's configuration"
@@ -83,12 +83,12 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
 
 
 def _overrides(settings: Settings, key: str) -> bool:
-    """Whether a command gives the key without `+`, which Hydra accepts only for keys that exist."""
+    """Return whether the command line sets the key without `+`, which Hydra allows only if it exists."""
     return any(words[0].text[0] != "+" for words in settings.words(key))
 
 
 def _upper_bounds(settings: Settings) -> list[tuple[int, str]]:
-    """Return the newest versions that accept the settings, each with the setting that says so."""
+    """Return upper bounds on verl's minor version, each with the setting that implies it."""
     bounds: list[tuple[int, str]] = []
     for key, (first, last) in _LIFETIMES.items():
         if _overrides(settings, key) and last < NEWEST:
@@ -103,7 +103,7 @@ def _upper_bounds(settings: Settings) -> list[tuple[int, str]]:
 
 
 def _checkout(settings: Settings, folders: Sequence[Path]) -> Path | None:
-    """Return the package `verl` of the job's repository that is nearest to its program, or else to its file."""
+    """Find the `verl` package in the job's repository, nearest its entry point or else its config."""
     config, program = "verl/trainer/config/ppo_trainer.yaml", program_file(settings.peek(ENTRY), folders)
     folders = [program.parent, *folders] if program else folders
     near = (root / inner / config for root in roots_of(folders) for inner in ("", "verl"))
@@ -112,7 +112,7 @@ def _checkout(settings: Settings, folders: Sequence[Path]) -> Path | None:
 
 
 def _defaults_of(package: Path, settings: Settings, folders: Sequence[Path]) -> dict[str, Entry]:
-    """Return a checkout's defaults, below those of the file that the program's `hydra.main` names."""
+    """Read a verl checkout's default settings, overlaid with the entry point's `hydra.main` config."""
     name = "ppo_megatron_trainer.yaml" if strategy_of(settings) == "megatron" else "ppo_trainer.yaml"
     config = package / "trainer" / "config"
     paths = [config / f"_generated_{name}", config / name]
@@ -127,7 +127,7 @@ def _defaults_of(package: Path, settings: Settings, folders: Sequence[Path]) -> 
 
 
 def has_key(settings: Settings, key: str) -> bool:
-    """Whether this copy of verl has a key of `_LIFETIMES`."""
+    """Return whether the job's verl version supports `key`, which must be in `_LIFETIMES`."""
     if _overrides(settings, key) or settings.release.base:
         return key in settings or key in settings.release.base
     return _LIFETIMES[key][0] <= minor_of(settings)
@@ -138,12 +138,12 @@ def minor_of(settings: Settings) -> int:
 
 
 def has_engine_workers(settings: Settings) -> bool:
-    """Whether the job trains with the workers that replaced the separate ones for FSDP and Megatron."""
+    """Return whether the job uses verl's unified workers, which replaced the FSDP and Megatron ones."""
     return minor_of(settings) >= 8 or settings.peek("trainer.use_legacy_worker_impl") == "disable"
 
 
 def program_of(settings: Settings) -> str:
-    """Return `fully_async`, `one_step_off`, `main` for the standard trainer, or `recipe` for any other."""
+    """Classify the entry point as `fully_async`, `one_step_off`, `main` (standard) or `recipe` (other)."""
     entry = settings.peek(ENTRY)
     named = f"{entry} {settings.peek('--config-name')} {settings.peek('defaults')}"
     if "fully_async" in named or (not entry and "async_training.staleness_threshold" in settings):
