@@ -146,7 +146,7 @@ test-compiled: $(STAMPS)/dev compiled  ## the same engines, stories, replays and
 	$(PYTEST) $(if $(LIBRA_SOAK),,--tier quick) tests/unit/libra/core tests/unit/sim/model/engine tests/golden \
 	  $(addprefix tests/system/,policies/test_policy_defects.py policies/test_stalls.py records/test_stored_formats.py) \
 	  tests/system/project/test_compiled_results.py $(if $(LIBRA_SOAK),$(COMPILED_SOAK),tests/property/test_engine_identity.py)
-	$(if $(LIBRA_SOAK),$(PY) -m benchmarks.compiled --gate)
+	$(if $(LIBRA_SOAK),$(PY) -m benchmarks.speed.compiled --gate)
 
 check: $(STAMPS)/dev  ## lint, types and the tests of `make test` that need no real engine
 	+@tools/stages.sh "make check:20" unit+lint,types
@@ -172,14 +172,14 @@ docs: $(STAMPS)/dev  ## the manual as a site in build/site; fails on a broken li
 	@echo "To read it: $(PY) -m http.server --bind 127.0.0.1 --directory build/site"
 
 bench: $(STAMPS)/dev  ## the speed gates that count calls and events, which load does not raise
-	for name in engine scale routing; do $(PY) -m benchmarks.$$name --counts || exit 1; done
-	$(PY) -m benchmarks.planner --gate
+	for name in engine scale routing; do $(PY) -m benchmarks.speed.$$name --counts || exit 1; done
+	$(PY) -m benchmarks.speed.planner --gate
 
 bench-timed: $(STAMPS)/dev uncompiled  ## the speed gates that compare CPU times; for an idle machine
-	$(PY) -m benchmarks.engine --case step48 --reps 7 --gate
-	$(PY) -m benchmarks.scale --reps 3 --gate
-	$(PY) -m benchmarks.driver --gate
-	$(PY) -m benchmarks.routing --gate
+	$(PY) -m benchmarks.speed.engine --case step48 --reps 7 --gate
+	$(PY) -m benchmarks.speed.scale --reps 3 --gate
+	$(PY) -m benchmarks.execution.driver --gate
+	$(PY) -m benchmarks.speed.routing --gate
 
 # Agent and RL frameworks conflict with vLLM's packages, so their tests get environments of their own.
 .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed: .venv-%/.installed: requirements/%.txt
@@ -210,25 +210,25 @@ soak-newest: $(STAMPS)/dev $(STAMPS)/real  ## the FSDP backend's tests on the ne
 soak-verl: .venv-verl/.installed  ## verl's own trainer through Libra on CPU engines, in .venv-verl; needs unshare and ip
 	LIBRA_SOAK=1 unshare --map-root-user --net sh -ec 'ip link set lo up; exec "$$@"' sh \
 	  .venv-verl/bin/python -m pytest -p no:nbmake -rsfEP $(ARGS) tests/in_verl
-	$(PY) -m benchmarks.verl_calls --gate
+	$(PY) -m benchmarks.frameworks.verl_calls --gate
 
 soak-tests: .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed  ## all tests with their repeats, and property tests with their full number of random examples
 	+@LIBRA_SOAK=1 tools/stages.sh "make soak-tests:600" uncompiled test-fast test-real notebooks test-compiled uncompiled
 
 soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated test-emulated-oldest bench-timed  ## the long runs: seeds, scale, every experiment with its replay
-	$(PY) -m benchmarks.engine_script 0 20000
-	$(PY) -m benchmarks.scale --case steps100,gpus1008 --reps 1
-	$(PY) -m benchmarks.sweep --cells 40
-	$(PY) -m benchmarks.traces --gate
-	$(PY) -m benchmarks.dumps --gate
-	$(PY) -m benchmarks.concurrency --gate
+	$(PY) -m benchmarks.speed.engine_script 0 20000
+	$(PY) -m benchmarks.speed.scale --case steps100,gpus1008 --reps 1
+	$(PY) -m benchmarks.speed.sweep --cells 40
+	$(PY) -m benchmarks.speed.traces --gate
+	$(PY) -m benchmarks.speed.dumps --gate
+	$(PY) -m benchmarks.execution.concurrency --gate
 	$(PY) -m benchmarks.agents --gate
-	$(PY) -m benchmarks.advice
-	$(PY) -m benchmarks.direct_sync
-	$(PY) -m benchmarks.containers --gate
-	$(PY) -m benchmarks.slots --gate
-	$(PY) -m benchmarks.shared_prompts --gate
-	rm -rf runs/soak/start_ahead && $(PY) -m benchmarks.start_ahead --out runs/soak/start_ahead
+	$(PY) -m benchmarks.frameworks.advice
+	$(PY) -m benchmarks.execution.direct_sync
+	$(PY) -m benchmarks.execution.containers --gate
+	$(PY) -m benchmarks.accuracy.slots --gate
+	$(PY) -m benchmarks.accuracy.shared_prompts --gate
+	rm -rf runs/soak/start_ahead && $(PY) -m benchmarks.accuracy.start_ahead --out runs/soak/start_ahead
 	for name in quickstart quickstart_methods qwen3_14b_a800_48gpu; do \
 	  $(PY) -m sim sweep experiments/$$name.yaml --out runs/soak/$$name --fresh && \
 	  $(PY) -m sim replay runs/soak/$$name || exit 1; done

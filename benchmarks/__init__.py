@@ -1,4 +1,4 @@
-"""Benchmarks, each run as `python -m benchmarks.NAME`."""
+"""Benchmarks, grouped by what they measure. Each runs as `python -m benchmarks.FOLDER.NAME`."""
 
 import os
 import sys

@@ -1,6 +1,6 @@
 """Draws the manual's plots, by running the examples that they illustrate: `python -m tools.pictures`.
 
-The README's picture comes from its study's result. `python -m benchmarks.suite write` draws the benchmark's.
+The README's picture comes from its study's result. `python -m benchmarks.quality.suite write` draws the benchmark's.
 """
 
 import shutil

@@ -16,9 +16,9 @@ def summary(routers: Times, loop: Times) -> Result:
     arms = load_document(ROOT / "experiments/cmlfq_authors/loop.yaml").tree["sweep"]["axes"]["policy"]
     return Result(
         "routers",
-        command="python -m benchmarks.cmlfq_authors",
+        command="python -m benchmarks.accuracy.cmlfq_authors",
         hardware="C-MLFQ's authors measured the times on eight H20-3e, and Libra simulates the same layouts.",
-        inputs=hashes(["experiments/cmlfq_authors", "benchmarks/cmlfq_authors.py", *SIMULATOR]),
+        inputs=hashes(["experiments/cmlfq_authors", "benchmarks/accuracy/cmlfq_authors.py", *SIMULATOR]),
         differences=[
             f"In the loop, `{arm}` sets {settings_of(point['heterogeneous_rollout.scheduling'])}."
             for arm, point in arms.items()

@@ -36,10 +36,10 @@ STUDIES: Final = {
     **_small("search", "asynchrony", "equal_replicas", "routing", "streaming", "kv_pressure"),
     **_small("elastic_pool", "rollout_speedups", "shared_pools", "planner_steps"),
     "length_prediction": _resumable("benchmarks.studies length_prediction", _TURNS),
-    "routers": Study(("benchmarks.cmlfq_authors --publish",)),
-    "verl_gains": Study(("benchmarks.verl_gains --publish",)),
+    "routers": Study(("benchmarks.accuracy.cmlfq_authors --publish",)),
+    "verl_gains": Study(("benchmarks.frameworks.verl_gains --publish",)),
     "verl_asynchrony": Study(("benchmarks.asynchrony.published --publish",)),
-    "advice": Study(("benchmarks.advice_runs --publish",)),
+    "advice": Study(("benchmarks.frameworks.advice_runs --publish",)),
     "engines": Study(("benchmarks.engines data/engines --publish",), ("data/engines",)),
     "published_steps": Study(
         (
@@ -48,9 +48,9 @@ STUDIES: Final = {
         ),
         (_STEPS,),
     ),
-    "published_methods": Study(("benchmarks.papers --out {out} --publish",)),
+    "published_methods": Study(("benchmarks.accuracy.papers --out {out} --publish",)),
     "paper": _resumable("benchmarks.studies.paper"),
-    "benchmark": Study(("benchmarks.suite write --out {out} --jobs {jobs}",)),
+    "benchmark": Study(("benchmarks.quality.suite write --out {out} --jobs {jobs}",)),
     "static_split": _resumable("benchmarks.studies.mechanisms"),
     "random_jobs": _resumable("benchmarks.studies.random_jobs"),
 }

@@ -44,9 +44,9 @@ def summary(gains: Sequence[Gain]) -> Result:
     found = scores([(float(each.row["published"]), each.simulated) for each in scored])
     return Result(
         "published_methods",
-        command="python -m benchmarks.papers",
+        command="python -m benchmarks.accuracy.papers",
         hardware="Each experiment's file names its GPUs and its model. It is simulated on one to three seeds.",
-        inputs=hashes(["experiments/papers", "benchmarks/papers.py", *SIMULATOR]),
+        inputs=hashes(["experiments/papers", "benchmarks/accuracy/papers.py", *SIMULATOR]),
         differences=[
             f"In `{row['experiment']}`, `{row['method']}` differs from `{row['baseline']}` {difference}."
             for row, _, _, difference in scored

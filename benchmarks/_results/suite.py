@@ -21,7 +21,7 @@ def summary(result: BenchmarkResult) -> Result:
     shares = frame[frame["method"] == suite.BASELINE].set_index("scenario")["train_share"]
     return Result(
         "benchmark",
-        command="python -m benchmarks.suite write",
+        command="python -m benchmarks.quality.suite write",
         hardware="Each scenario is simulated on its own GPUs, on six seeds.",
         inputs=hashes(["experiments/benchmark", "experiments/base/benchmark_v2.yaml", *SIMULATOR]),
         differences=[f"`{name}` sets {settings_of(_short(each))}." for name, each in references.items()],

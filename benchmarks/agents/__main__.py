@@ -29,7 +29,7 @@ from statistics import median
 from typing import Any, Final
 
 from benchmarks.agents import agent
-from benchmarks.driver import Load, endpoints
+from benchmarks.execution.driver import Load, endpoints
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Parts, execute
 from executor.runtime.store.run_folder import RunFolder

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import executor
 import sim
-from benchmarks import ranking
+from benchmarks.accuracy import ranking
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import ResultWarning
 from libra.record.reader import Run
@@ -37,7 +37,7 @@ ARMS: Final[dict[str, dict[str, Any]]] = {
 
 
 def job(model: Path) -> dict[str, Any]:
-    """Return the job of `benchmarks.ranking` with a longer tail, and with prompts to spare."""
+    """Return the job of `benchmarks.accuracy.ranking` with a longer tail, and with prompts to spare."""
     experiment = ranking.job(model, STEPS)
     tail = {"tail_weight": 1.5, "length_scale": 0.003, "max_new_tokens": 800}
     experiment["workload"] |= {"num_prompts": 8 * STEPS, "num_epochs": 1, **tail}

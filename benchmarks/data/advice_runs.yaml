@@ -1,5 +1,5 @@
-# Published runs, which `python -m benchmarks.advice_runs` scores. The figures are their authors'. A source is one author
-# or team. The files themselves are not here: `python -m benchmarks.advice_sources` writes and checks each file's `read`.
+# Published runs, which `python -m benchmarks.frameworks.advice_runs` scores. The figures are their authors'. A source is one author
+# or team. The files themselves are not here: `python -m benchmarks.frameworks.advice_sources` writes and checks each file's `read`.
 #
 # A run has a `file`, or else a `program` and typed settings, or is `like` another. Its `set` holds the published values
 # that differ from that. `names` abbreviates verl's keys. tokens: mean prompt and response. s: seconds of the step,

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import sim
-from benchmarks import verl_prediction
+from benchmarks.frameworks import verl_prediction
 from executor.testing.tiny_model import make_tiny_model
 from libra.record.reader import Run
 from tests.support.verl_cpu import jobs
@@ -107,7 +107,7 @@ def test_the_record_gives_a_sweep(job):
 
 
 def test_two_steps_calibrate_a_simulation_of_the_next_two(job):
-    """The errors are those of wall times, so `benchmarks.verl_prediction` judges them, on an idle machine."""
+    """The errors are wall times, so `benchmarks.frameworks.verl_prediction` judges them on an idle machine."""
     print("errors:", found := verl_prediction.errors(job.folder, 2, *POLICIES[job.kind]))
     assert np.isfinite(found).tolist() == [True] * 2
 

@@ -1,11 +1,11 @@
-"""Both engine implementations, driven by the same random script, agree to the bit (`benchmarks.engine_script`)."""
+"""Both engine implementations agree to the bit on the random scripts of `benchmarks.speed.engine_script`."""
 
 from dataclasses import replace
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.engine_script import Run, Script, draw_script, with_drafts
+from benchmarks.speed.engine_script import Run, Script, draw_script, with_drafts
 from tests.support.examples import examples
 
 SCRIPTS = st.builds(

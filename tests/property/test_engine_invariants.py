@@ -1,10 +1,10 @@
-"""Laws that hold on any script, whichever implementation runs it (`benchmarks.engine_script`)."""
+"""Laws that hold on any script, whichever implementation runs it (`benchmarks.speed.engine_script`)."""
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.engine_script import HORIZON, Outcome, Run, Script, draw_script
+from benchmarks.speed.engine_script import HORIZON, Outcome, Run, Script, draw_script
 from tests.support.examples import examples
 
 QUICK = settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))

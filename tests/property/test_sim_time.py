@@ -11,7 +11,7 @@ import math
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from benchmarks.engine_script import scaled as scaled_cost
+from benchmarks.speed.engine_script import scaled as scaled_cost
 from libra.core.events import MetricsSampled
 from libra.core.ids import EndReason
 from libra.core.step import Step

@@ -6,7 +6,7 @@ import zlib
 from collections import Counter
 from pathlib import Path
 
-from benchmarks.verl_calls import Output, StandInJob
+from benchmarks.frameworks.verl_calls import Output, StandInJob
 from executor.verl._turns import Engines, ServerLeft, Turn
 from libra.core.ids import EndReason
 from libra.record.reader import Run

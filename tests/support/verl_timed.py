@@ -9,7 +9,7 @@ import itertools
 import random
 from unittest import mock
 
-from benchmarks import verl_calls as calls
+from benchmarks.frameworks import verl_calls as calls
 from executor.verl._link import GroupArrived
 from executor.verl._watching import WATCHED, WatchedSample, watching
 from libra.core.ids import EndReason

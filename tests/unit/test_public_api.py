@@ -190,3 +190,8 @@ def test_the_source_uses_new_paths_only():
         for module, names in re.findall(r"^ *from (\S+) import (.*)", path.read_text(), re.MULTILINE):
             used |= {module, *(f"{module}.{name.split()[0]}" for name in names.split(", "))}
         assert [each for each in used if current_path(each) != each] == [], path
+
+
+def test_a_benchmarks_released_command_still_runs():
+    done = python("-m", "benchmarks.planner", "--help")
+    assert (done.returncode, "benchmarks.speed.planner" in done.stdout) == (0, True), done.stderr

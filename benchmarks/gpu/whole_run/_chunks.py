@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.chunks import rollout_seconds, slowdowns
+from benchmarks.accuracy.chunks import rollout_seconds, slowdowns
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.whole_run._comparison import compare, with_sets
 from benchmarks.gpu.whole_run.e2e import write_experiment
@@ -34,7 +34,7 @@ def _arms(
     job: Job, sizes: tuple[int, ...], sets: list[str], folder: Path, model: str, hardware: str, weights: str
 ) -> dict[str, Document]:
     document = load_document(write_experiment(folder, job, model, hardware, weights))
-    router = {"scheduler_type": "benchmarks.chunks:Chunks", "sizes": [0, 0, *sizes]}
+    router = {"scheduler_type": "benchmarks.accuracy.chunks:Chunks", "sizes": [0, 0, *sizes]}
     return {_ARM: with_sets(document, f"heterogeneous_rollout.scheduling={json.dumps(router)}", *sets)}
 
 

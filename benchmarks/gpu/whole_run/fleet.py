@@ -18,6 +18,7 @@ import numpy as np
 import pandas as pd
 import yaml
 
+from benchmarks.execution.handover import run_shared, step_ends
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.train import require_one_gpu
 from benchmarks.gpu.whole_run.e2e import (
@@ -31,7 +32,6 @@ from benchmarks.gpu.whole_run.e2e import (
     write_json,
 )
 from benchmarks.gpu.whole_run.job import Job, JobEnvironment, reward_of
-from benchmarks.handover import run_shared, step_ends
 from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
 from executor.tasks.environments.base import End, Observation, Task, ToolCall
 from executor.tasks.tools.result import ToolResult

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 import sim
-from benchmarks import cmlfq_authors as authors
+from benchmarks.accuracy import cmlfq_authors as authors
 from executor.cli.loading import load
 from executor.runtime.store.run_folder import RunFolder
 from libra.config.policies.sections import as_recorded

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from benchmarks.chunks import job, rollout_seconds, slowdowns
+from benchmarks.accuracy.chunks import job, rollout_seconds, slowdowns
 from libra.cost.serving.calibration import load_calibration
 from sim.model.engine.base import Request
 from sim.validation.calibrate_run import calibrate_run

@@ -8,10 +8,10 @@ import pytest
 
 from benchmarks._results import suite
 from benchmarks._results.store import ROOT, read_results
+from benchmarks.quality.suite import shipped_outcomes
 from benchmarks.studies import _cpu_runs
 from benchmarks.studies.mechanisms import _summary as mechanisms
 from benchmarks.studies.random_jobs import _summary as random_jobs
-from benchmarks.suite import shipped_outcomes
 from sim._benchmark import shipped
 from sim._benchmark.result import BenchmarkResult
 

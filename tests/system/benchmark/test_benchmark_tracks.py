@@ -12,7 +12,7 @@ import yaml
 
 import libra
 import sim
-from benchmarks.suite import halved, shipped_outcomes
+from benchmarks.quality.suite import halved, shipped_outcomes
 from libra import api
 from libra.core.errors import UserError
 from libra.workloads.preset import load_preset
@@ -177,7 +177,8 @@ def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     # The methods take the scenarios in turn. In soak, the baseline takes all.
     sample = own if IS_SOAK and method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
-        "the simulator's results have changed; run `python -m benchmarks.suite write`, and restate docs/benchmark.md"
+        "the simulator's results have changed; run `python -m benchmarks.quality.suite write`, and restate "
+        "docs/benchmark.md"
     )
 
 

@@ -310,7 +310,7 @@ def test_no_gate_of_make_bench_counts_the_drivers_calls_which_move_with_load():
     done = subprocess.run(
         ["make", "-n", "bench"], cwd=ROOT, env=quiet, capture_output=True, text=True, check=True
     )
-    assert "benchmarks.planner" in done.stdout
+    assert "benchmarks.speed.planner" in done.stdout
     assert "driver" not in done.stdout
 
 

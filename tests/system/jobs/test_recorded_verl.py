@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import sim
-from benchmarks.verl_prediction import later_steps_s
+from benchmarks.frameworks.verl_prediction import later_steps_s
 from libra._frameworks.hosted import stored_job
 from libra.core.errors import UserError
 from libra.record.reader import Run

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from benchmarks._policy_gains import ByGroup
+from benchmarks.accuracy._policy_gains import ByGroup
 from libra.core.errors import UserError
 from sim.results.labels import sentence
 from sim.sweeps import _moved_costs

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import driver as bench
-from benchmarks.driver import Load, Measured, run_bare, run_driver
+from benchmarks.execution import driver as bench
+from benchmarks.execution.driver import Load, Measured, run_bare, run_driver
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 

@@ -3,7 +3,7 @@
 import pandas as pd
 import pytest
 
-from benchmarks.papers import FOLDER, SPEEDS, accuracy, describe, mean_speeds
+from benchmarks.accuracy.papers import FOLDER, SPEEDS, accuracy, describe, mean_speeds
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from sim.sweeps.grid import expand

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from benchmarks.rollouts import MIN_COVERED, num_covered, simulated_pool
+from benchmarks.speed.rollouts import MIN_COVERED, num_covered, simulated_pool
 
 
 def test_coverage_is_met_by_a_normal_difference_and_missed_by_a_rare_one():

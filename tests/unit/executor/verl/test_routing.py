@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import sim
-from benchmarks import verl_calls
+from benchmarks.frameworks import verl_calls
 from executor.verl._link import Called, GroupArrived, Link
 from executor.verl._servers import Poll, poll
 from executor.verl._turns import Turn

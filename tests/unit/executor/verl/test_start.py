@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.verl_calls import VERL_SETTINGS
+from benchmarks.frameworks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
 from executor.verl._job import plan_job
 from executor.verl._record import job_file

@@ -7,10 +7,10 @@ from statistics import median
 import pytest
 import yaml
 
-from benchmarks import advice_sources
-from benchmarks.advice_fit import CONSTANTS, Predictor, Surrogate, response_of
-from benchmarks.advice_runs import kinds_of, ranges_of, scores_of, starred
-from benchmarks.advice_sources import DATA, runs_of
+from benchmarks.frameworks import advice_sources
+from benchmarks.frameworks.advice_fit import CONSTANTS, Predictor, Surrogate, response_of
+from benchmarks.frameworks.advice_runs import kinds_of, ranges_of, scores_of, starred
+from benchmarks.frameworks.advice_sources import DATA, runs_of
 from libra._frameworks.fitted import COSTS
 from sim.advice._evidence import PAIRS, RATIO, STEP
 from sim.advice._request import read_inputs

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.engine_script import Run, draw_script
+from benchmarks.speed.engine_script import Run, draw_script
 from libra.core.ids import FailureKind
 from sim.model.engine.base import CostTable, QueueOrder, Request
 

@@ -1,0 +1,201 @@
+"""Simulates six published gains of one policy over another, each with its range across the costs.
+
+Three are of the training loop of C-MLFQ's authors (`benchmarks.accuracy.cmlfq_authors`). Two are of llm-d's router
+(llm-d-incubation/llm-d-rl at 6acee55, quickstart/benchmarks/verl/workloads), for which a simple router stands in, and
+whose engines' share of memory is assumed. One is of ThunderAgent (NovaSky-AI/SkyRL at a9564572e,
+examples/train/thunder_agent), for which `kv_aware` stands in, and whose lengths are assumed.
+"""
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+import sim
+from benchmarks.accuracy import cmlfq_authors
+from libra.api import Placement
+from libra.config._completion.job import job_of
+from libra.config._findings.uncertain_costs import moves_of
+from libra.config.document import Document, load_document
+from libra.config.schema import ExperimentConfig
+from libra.workloads.preset import Distribution
+from sim.model.config import SimConfig
+from sim.results._cost_range import CostRange, effect_of
+
+_FACTORS: Final = "cost.rollout.step_time_factors"
+_LOOP_BASELINE: Final = "least_connections"
+
+
+class Gain(NamedTuple):
+    """A measured ratio of two policies' speeds, and its simulated range."""
+
+    name: str
+    measured: float
+    simulated: CostRange
+
+
+class _LongPrompts(NamedTuple):
+    """One of llm-d's workloads, and its measured rollout time in seconds without and with their router."""
+
+    prompt_quantiles: dict[float, float]
+    mean_prompt: int
+    mean_output: int
+    seconds: tuple[float, float]
+
+
+_LONG_PROMPTS: Final = {
+    "SCOTUS": _LongPrompts({0.1: 1500, 0.5: 6450, 0.9: 16359}, 7740, 603, (88.44, 61.08)),
+    "arXiv": _LongPrompts({0.1: 6000, 0.5: 12300, 0.9: 20500}, 12890, 624, (148.2, 102.2)),
+}
+_LLM_D: Final = {
+    "name": "llm_d",
+    "hardware_config": "H200",
+    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "model_arch_config": "Qwen3-4B",
+    "cost": {"profile": "verl"},
+    "colocate": True,
+    "train_gpus": 8,
+    "trainer": {"fsdp": True, "recompute": "full", "reference_model": True, "micro_batch_tokens": 28672},
+    "total_steps": 1,
+    "batch_size": 2048,
+    "n_samples": 8,
+    "max_concurrent_rollouts": 2048,
+    "max_head_offpolicyness": 0,
+    "sim": {"metrics_period_s": 0},
+    "heterogeneous_rollout": {
+        "instances": [{"tp": 1, "count": 8}],
+        "max_model_len": 26624,
+        "gpu_memory_utilization": 0.6,
+        "engine": {"max_num_seqs": 1024, "max_num_batched_tokens": 8192},
+    },
+}
+_THUNDER: Final = {
+    "name": "thunder",
+    "hardware_config": "H100",
+    "cluster": {"num_nodes": 5, "gpus_per_node": 8},
+    "model_arch_config": "Qwen3-32B",
+    "workload": {"kind": "preset", "preset": "terminal_agent", "max_context_tokens": 32768},
+    "cost": {"sync": {"mode": "direct"}},
+    "train_gpus": 32,
+    "trainer": {"fsdp": True, "recompute": "full", "logits_chunk_tokens": 1024},
+    "total_steps": 3,
+    "batch_size": 256,
+    "n_samples": 4,
+    "max_concurrent_rollouts": 256,
+    "max_batches_ahead": 2,
+    "max_head_offpolicyness": "none",
+    "sim": {"metrics_period_s": 0},
+    "heterogeneous_rollout": {
+        "instances": [{"tp": 2, "count": 4}],
+        "max_model_len": 32768,
+        "gpu_memory_utilization": 0.8,
+        "engine": {"max_num_seqs": 512, "max_num_batched_tokens": 8192, "enforce_eager": True},
+        "scheduling": {"scheduler_type": "load_balance", "max_queue_length": 256},
+    },
+}
+_THUNDER_HOURS: Final = (26.58, 8.84)
+
+
+@dataclass(frozen=True)
+class Config:
+    """`ByGroup` has no settings."""
+
+
+class ByGroup:
+    """Sends all samples of a prompt to one replica: the one that has had the fewest prompt tokens."""
+
+    def __init__(self, config: Config, rng: Any) -> None:
+        self.placement = Placement(self.choose)
+        self.replicas: dict[int, Any] = {}
+        self.tokens: dict[Any, int] = {}
+
+    def on_event(self, now: float, event: Any, view: Any) -> Any:
+        """Place the trajectories that are ready."""
+        return self.placement.on_event(event, view)
+
+    def choose(self, trajectory: Any, view: Any) -> tuple[Any, str]:
+        """Return the replica of the trajectory's group."""
+        if trajectory.group_id not in self.replicas:
+            replica = min(view.replicas, key=lambda each: self.tokens.get(each, 0))
+            self.replicas[trajectory.group_id] = replica
+            self.tokens[replica] = self.tokens.get(replica, 0) + trajectory.prompt_tokens
+        return self.replicas[trajectory.group_id], "its group's"
+
+
+def _ranges(
+    experiment: ExperimentConfig, seconds: Callable[[dict[str, Any]], Mapping[str, float]], baseline: str
+) -> dict[str, CostRange]:
+    """Return each arm's range. `seconds` returns the time of every arm under some settings."""
+    given = seconds({})
+    moved = [(cost, seconds(settings)) for cost, settings in moves_of(experiment, ())]
+    effects = {
+        arm: [each for cost, times in moved if (each := effect_of(cost, [1 / given[arm]], [1 / times[arm]]))]
+        for arm in given
+    }
+    return {
+        arm: CostRange.of(given[baseline] / given[arm], effects[baseline], effects[arm], of_policy=True)
+        for arm in given
+        if arm != baseline
+    }
+
+
+def _experiment(document: Document) -> ExperimentConfig:
+    return job_of(document, {"sim": SimConfig}).resolved.experiment
+
+
+def _training_loop() -> Iterator[Gain]:
+    def seconds(settings: dict[str, Any]) -> dict[str, float]:
+        found = cmlfq_authors.loop(cmlfq_authors.NUM_ORDERS, settings.get(_FACTORS))
+        return {arm: each.seconds for arm, each in found.items()}
+
+    document = load_document(cmlfq_authors.FOLDER / "loop.yaml")
+    document.tree.pop("sweep", None)
+    measured = cmlfq_authors.LOOP
+    for arm, found in _ranges(_experiment(document), seconds, _LOOP_BASELINE).items():
+        yield Gain(f"training loop, {arm}", measured[_LOOP_BASELINE].seconds / measured[arm].seconds, found)
+
+
+def _rollouts(workload: _LongPrompts) -> pd.DataFrame:
+    rng = np.random.default_rng(0)
+    prompts = Distribution.from_quantiles(workload.prompt_quantiles, minimum=249, maximum=24576)
+    outputs = Distribution.from_quantiles({0.5: 480, 0.9: 1077}, minimum=50, maximum=2048)
+    prompt, output = prompts.at(rng.normal(size=256)), outputs.at(rng.normal(size=2048))
+    prompt = np.minimum(prompt * workload.mean_prompt / prompt.mean(), 24576).astype(int)
+    output = np.minimum(output * workload.mean_output / output.mean(), 2048).astype(int)
+    ids = np.repeat(np.arange(256), 8)
+    return pd.DataFrame({"prompt_id": ids, "prompt_tokens": np.repeat(prompt, 8), "output_tokens": output})
+
+
+def _long_prompts(name: str, workload: _LongPrompts) -> Gain:
+    def seconds(settings: dict[str, Any]) -> dict[str, float]:
+        runs = {
+            arm: sim.run(job, router, set=settings) for arm, router in (("verl", "verl"), (name, ByGroup))
+        }
+        return {arm: run.summary.to_dict()["step_rollout_wait_s"] for arm, run in runs.items()}
+
+    with tempfile.TemporaryDirectory() as folder:
+        _rollouts(workload).to_csv(table := Path(folder, "rollouts.csv"), index=False)
+        job = _LLM_D | {"workload": {"kind": "turns", "path": str(table)}}
+        found = _ranges(_experiment(Document(job).copy()), seconds, "verl")[name]
+    return Gain(f"llm-d, {name}", workload.seconds[0] / workload.seconds[1], found)
+
+
+def _thunder() -> Gain:
+    def seconds(settings: dict[str, Any]) -> dict[str, float]:
+        runs = {kind: sim.run(_THUNDER, set={"policies.admission.kind": kind, **settings}) for kind in kinds}
+        return {kind: run.train_steps.finished_s.diff().mean() for kind, run in runs.items()}
+
+    kinds = ("concurrency_and_staleness", "kv_aware")
+    found = _ranges(_experiment(Document(_THUNDER).copy()), seconds, kinds[0])["kv_aware"]
+    return Gain("ThunderAgent", _THUNDER_HOURS[0] / _THUNDER_HOURS[1], found)
+
+
+def policy_gains() -> Iterator[Gain]:
+    """Yield the six gains."""
+    yield from _training_loop()
+    yield from (_long_prompts(*each) for each in _LONG_PROMPTS.items())
+    yield _thunder()

@@ -1,0 +1,1 @@
+"""The speed and overhead of the executor, on real or mock engines."""

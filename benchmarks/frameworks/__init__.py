@@ -1,0 +1,1 @@
+"""The quality of `libra advise`, and the cost of running inside verl."""

@@ -1,0 +1,1 @@
+"""How close the search comes to the best setup, and whether the benchmark suite's rankings hold."""
