@@ -36,11 +36,11 @@ MIN_RATIO = 5.0
 """The goal for skip over reference. That ratio depends on the processor, so it decides nothing."""
 MAX_CALLS_PER_TURN = 240.0
 """Python and C functions called per turn, recording on: 5 % above the count of 228.6 (CPython 3.11)."""
-# The release runs this program too, so it imports from the old path.
 MAX_GROWTH = 13.0
+# The release runs this program too, so it imports from the old path.
 _TIMED = """
-from benchmarks.speed.stack import STACK_CASES, run_once
-print(min(run_once(STACK_CASES["{name}"], "skip", "{record}").cpu_s for _ in range(3)))
+import benchmarks.stack as stack
+print(min(stack.run_once(stack.STACK_CASES["{name}"], "skip", "{record}").cpu_s for _ in range(3)))
 """
 SPLIT_METHODS = ("one_step", "pipelinerl", "april", "laminar", "cmlfq")
 """These need GPUs of their own or a staleness bound to act, and get both. The others are colocated and on-policy."""
