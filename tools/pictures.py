@@ -16,7 +16,7 @@ from tools._search_picture import draw
 _EXAMPLES: Final = (
     ("README.md", ["Write a policy"], "steps.png", "steps.png"),
     ("docs/start.md", ["2.", "3.", "4."], "gpu_time.png", "gpu_time.png"),
-    ("docs/mechanisms.md", [None], "mechanisms.png", "mechanisms.png"),
+    ("docs/reference/mechanisms.md", [None], "mechanisms.png", "mechanisms.png"),
     ("docs/evidence.md", ["Repeat a check"], "turns.png", "turns.png"),
 )
 """A page, its sections to follow, the picture that they write, and its name in the manual."""

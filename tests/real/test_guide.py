@@ -24,7 +24,7 @@ def test_the_tutorials_router_runs_on_real_engines_and_calibrates(tmp_path):
 
 @pytest.mark.soak  # test_calibrate_real_run.py makes the same call on a tiny model
 def test_the_training_chapters_reward_rises(tmp_path):
-    printed = follow(section("docs/training.md"), tmp_path)
+    printed = follow(section("docs/how-to/training.md"), tmp_path)
     (line,) = (each for each in printed.splitlines() if each.startswith("[") and each.endswith("final"))
     rewards = ast.literal_eval(line.rpartition(" ")[0])
     assert rewards[-1] > rewards[0] + 0.3

@@ -102,7 +102,7 @@ def test_the_scenarios_are_like_real_jobs():
     shares = frame.query("method == 'sync'").set_index("scenario").train_share
     as_published = set(shares.index[shares.between(0.23, 0.66)])
     assert as_published == {"airline", "code", "long_kv", "math", "search", "shift"}, (
-        "restate docs/benchmark.md"
+        "restate docs/how-to/benchmark.md"
     )
     setups = [setup for each in scenarios.values() for setup in each.setups.values()]
     likeness = [load_preset(each["workload"]["preset"]).group_correlation for each in setups]
@@ -178,7 +178,7 @@ def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     sample = own if IS_SOAK and method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
         "the simulator's results have changed; run `python -m benchmarks.quality.suite write`, and restate "
-        "docs/benchmark.md"
+        "docs/how-to/benchmark.md"
     )
 
 

@@ -192,7 +192,7 @@ def test_the_published_study_has_the_jobs_that_the_generator_draws_and_meets_its
     assert table["description"].tolist() == [job.description for job in drawn_jobs(develop=False)]
     assert not {job.name for job in drawn_jobs(develop=True)} & set(table["job"])
     missed = [result for result, is_met in goals(table) if not is_met]
-    assert missed == [], "restate docs/mechanisms.md"
+    assert missed == [], "restate docs/reference/mechanisms.md"
 
 
 @pytest.mark.parametrize(("seed", "warns"), [(1014, True), (1000, False)])
