@@ -1,1 +1,1 @@
-"""`selftest`: tries a host or a cluster with a tiny model, and leaves a report to send back."""
+"""The `selftest` command, which tests a host or cluster with a tiny model and writes a report."""

@@ -1,4 +1,4 @@
-"""The order of the checks, their deadlines, and what becomes of the others when one fails."""
+"""The self-test runner, which runs the checks in order, with timeouts and fallbacks after failures."""
 
 import asyncio
 import os
@@ -20,7 +20,11 @@ from libra.core.errors import UserError, file_system_error
 
 
 class Check(NamedTuple):
-    """needs: if one of these checks has failed, this one uses a single host, where it may still pass."""
+    """One self-test check and its prerequisites.
+
+    Attributes:
+        needs: If any of these checks has failed, this one runs on a single host, where it may still pass.
+    """
 
     run: Callable[[Site, Path], Awaitable[Verdict]]
     needs: tuple[str, ...] = ()
@@ -52,9 +56,9 @@ CHECKS: Final = {
     "own_layout": Check(runs.own_layout, _CLUSTER),
 }
 _STEPS_S: Final = 120.0
-"""What a check gets beyond two starts of its programs."""
+"""The time allowed for a check, in addition to twice the startup timeout."""
 _ARCHIVE_S: Final = 45.0
-"""Kept back from a job's time limit, to end the programs and write the archive."""
+"""The time reserved before the job's time limit for stopping processes and writing the archive."""
 _GENERAL_FOLDERS: Final = ("XDG_CACHE_HOME", "XDG_STATE_HOME")
 _BELOW_THE_CACHE: Final = ("HF_HOME", "VLLM_CACHE_ROOT")
 _OTHER_CACHES: Final = (
@@ -63,25 +67,26 @@ _OTHER_CACHES: Final = (
     "CUDA_CACHE_PATH",
     "FLASHINFER_WORKSPACE_BASE",
 )
-"""Each of these variables moves a folder that would otherwise be in the user's home."""
+"""Environment variables that relocate folders which default to the user's home directory."""
 
 
 def write_model(site: Site) -> None:
-    """Write the tiny model into the site's folder. Raises UserError."""
+    """Write the tiny model into the self-test's folder. Raises UserError on failure."""
     write_tiny_model(site.folder / MODEL)
 
 
 def set_variables(folder: Path, *, has_container: bool = False) -> None:
-    """Keep this process's children out of the home folder, off the internet, and on the self-test's own job.
+    """Set environment variables that keep child processes offline and out of the home directory.
 
-    The caches that the site has placed stay there.
+    Variables that would override the self-test's config are unset. Cache locations that the user has set are
+    kept.
     """
-    for name in VARIABLES:  # What they say of the hosts is in the stored experiment.
+    for name in VARIABLES:  # Their host settings are already in the stored experiment.
         os.environ.pop(name, None)
     names = [*_OTHER_CACHES]
     if "XDG_CACHE_HOME" not in os.environ:
         names += _BELOW_THE_CACHE
-    if not has_container:  # The cache of its images would move too.
+    if not has_container:  # These variables would also relocate the container image cache.
         names += _GENERAL_FOLDERS
     for name in names:
         os.environ.setdefault(name, str(folder / CACHES / name.lower()))
@@ -90,7 +95,7 @@ def set_variables(folder: Path, *, has_container: bool = False) -> None:
 
 
 def run_checks(site: Site, names: Collection[str], time_left_s: Callable[[], float]) -> Iterator[Row]:
-    """Run these checks in their order, and yield a row after each."""
+    """Run the named checks in their standard order, yielding a result row after each."""
     failed: list[str] = []
     limit_s = 2 * site.plan().config.engines.startup_timeout_s + _STEPS_S
     for name in (each for each in CHECKS if each in names):
@@ -99,7 +104,7 @@ def run_checks(site: Site, names: Collection[str], time_left_s: Callable[[], flo
         word, found = _outcome(name, site, min(limit_s, time_left_s() - _ARCHIVE_S), on_one_host=bool(causes))
         if causes:
             found += f" (tried on one host, since {causes[0]} failed)"
-        # Links that were timed do work, however slowly.
+        # Links that could be timed work, however slowly, so later checks can still use all hosts.
         if word == "failed" and not (site.folder / LOGS / name / LINKS).exists():
             failed.append(name)
         yield Row(name, word, " ".join(found.split()), time.monotonic() - began_s)
@@ -125,7 +130,7 @@ def _outcome(name: str, site: Site, limit_s: float, *, on_one_host: bool) -> tup
         return "failed", f"it did not end within {limit_s:.0f} s{waits}; see the logs in {folder}"
     except OSError as error:
         return "failed", str(file_system_error(error))
-    except Exception as error:  # A fault of Libra's must not cost the owner the other checks.
+    except Exception as error:  # A bug in Libra must not prevent the remaining checks.
         with suppress(OSError):
             (folder / "traceback.log").write_text(traceback.format_exc(), encoding="utf-8")
         return "failed", f"Libra raised {error!r}; send the archive"

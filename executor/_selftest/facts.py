@@ -1,6 +1,6 @@
-"""Prints an interpreter's packages and its host's limits as one line of JSON.
+"""A script that prints the installed packages and the host's resource limits as one JSON line.
 
-It runs as a script in any Python, so it imports nothing of Libra.
+It imports nothing from Libra, so that it runs under any Python interpreter.
 """
 
 import json
@@ -19,7 +19,7 @@ if __name__ == "__main__":
         "gpu_driver": driver.read_text() if driver.exists() else None,
         "infiniband": sorted(each.name for each in Path("/sys/class/infiniband").glob("*")),
         "limits": {name: resource.getrlimit(getattr(resource, name)) for name in limits},
-        # The first of a name is the one that gets imported.
+        # Reversed, because the first distribution with a given name is the one that gets imported.
         "packages": {
             str(each.metadata["Name"]).lower().replace("_", "-"): each.version
             for each in reversed(list(distributions()))

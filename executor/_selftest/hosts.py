@@ -1,6 +1,6 @@
-"""The checks that start no engine: hosts, interpreters, the file system, GPUs and the network.
+"""Self-test checks that need no engine: hosts, interpreters, file system, GPUs and network.
 
-Each takes the site and a folder for its logs, and returns a verdict or raises UserError.
+Each check takes the cluster under test and a log folder, and returns a verdict or raises UserError.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ from libra.system import atomic
 from libra.system.locks import take_lock
 
 _DISK_GIB: Final = 1.0
-"""For the tiny runs and the compilers' caches."""
+"""The disk space needed for the self-test's runs and compiler caches."""
 _OLDEST_PYTHON: Final = (3, 11)
 _ONE_NODE: Final = "there is one node; to test several, give a job with more, and --submit"
 
@@ -53,7 +53,7 @@ async def _opened(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
 
 
 async def _answer_of(node: Node, argv: Sequence[str], log: Path) -> str:
-    """Run a program on a node, and return its last line."""
+    """Run a program on a node and return the last line of its output."""
     process = await node.start(Program(f"a probe on {node.name}", argv, log, {"PYTHONPATH": import_path()}))
     try:
         if await process.wait():
@@ -70,7 +70,7 @@ async def _probe(plan: RunPlan, node: Node, logs: Path, *words: object) -> str:
 
 
 async def hosts(site: Site, logs: Path) -> Verdict:
-    """Start a program on every node, and listen on its address."""
+    """Check that every node can start a process and listen on its address."""
     async with _opened(site) as (_, launcher):
         for node in launcher.nodes:
             if not (await node.look(()))["listens"]:
@@ -83,7 +83,7 @@ async def hosts(site: Site, logs: Path) -> Verdict:
 
 
 async def python(site: Site, logs: Path) -> Verdict:
-    """Ask the trainer's and the engines' interpreter on every node for their versions."""
+    """Check the trainer's and engines' Python and package versions on every node."""
     async with _opened(site) as (plan, launcher):
         config, nodes = plan.config, launcher.nodes
         trainer = await _versions(nodes, "executor.trainer_python", config.trainer_python, logs)
@@ -92,7 +92,7 @@ async def python(site: Site, logs: Path) -> Verdict:
 
 
 async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Path) -> str:
-    """Return the versions that matter to the programs of this key, if all nodes agree."""
+    """Describe an interpreter's Python and key package versions, which must match on all nodes."""
     argv = [interpreter, "-c", Path(facts.__file__).read_text(encoding="utf-8")]
     fix = "name a Python that `make install-gpu` or `make install-real` has set up, at a path that all nodes have"
     try:
@@ -119,7 +119,7 @@ def _described(node: Node, key: str, found: dict[str, Any]) -> str:
 
 
 async def disk(site: Site, logs: Path) -> Verdict:
-    """Compare the folder's free space with what the self-test needs."""
+    """Check that the output folder has enough free space for the self-test."""
     free_gib, mount = free_disk_gib(site.folder), mount_of(site.folder)
     found = f"{free_gib:,.2f} GiB are free on {mount.point} ({mount.kind})"
     if free_gib < _DISK_GIB:
@@ -130,7 +130,7 @@ async def disk(site: Site, logs: Path) -> Verdict:
 
 
 async def shared_folder(site: Site, logs: Path) -> Verdict:
-    """Read the new model on every node, and inside its container."""
+    """Check that every node can read the test model, including from inside its container."""
     paths = [str(site.folder / MODEL / "config.json")]
     async with _opened(site) as (plan, launcher):
         found = await await_all(node.look(paths) for node in launcher.nodes)
@@ -145,7 +145,7 @@ async def shared_folder(site: Site, logs: Path) -> Verdict:
 
 
 async def locks(site: Site, logs: Path) -> Verdict:
-    """Hold a lock here, and try to take it on every node."""
+    """Check that a file lock held by this process cannot be acquired from any node."""
     held = take_lock(path := logs / "lock")
     assert held is not None, "the folder is new"
     try:
@@ -164,13 +164,13 @@ async def locks(site: Site, logs: Path) -> Verdict:
 
 
 async def renames(site: Site, logs: Path) -> Verdict:
-    """Rename a folder on every node and read it here, and replace a file here and read it there."""
+    """Check that atomic renames on the shared file system propagate to and from every node."""
     text, file = uuid.uuid4().hex, logs / "replaced"
     fix = ("give an ", OUT, " on a POSIX file system that all nodes can write to, such as NFS or Lustre")
     async with _opened(site) as (plan, launcher):
         nodes = launcher.nodes
         try:
-            # The nodes first read the old file, so that their caches hold it.
+            # The nodes read the old file first, so that they cache it.
             atomic.write_file(file, "old", sync=True)
             await await_all(_probe(plan, node, logs, "read", file, "old") for node in nodes)
             await await_all(_probe(plan, node, logs, "write", logs / node.name, text) for node in nodes)
@@ -188,7 +188,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
 
 
 async def gpus(site: Site, logs: Path) -> Verdict:
-    """Count each node's free GPUs, and run a kernel on one."""
+    """Check each node's free GPUs, and run a test kernel on one GPU."""
     async with _opened(site) as (plan, launcher):
         found = await await_all(node.look(()) for node in launcher.nodes)
         counted, *_ = check_gpus(plan, dict(zip(launcher.nodes, found, strict=True)))
@@ -199,14 +199,14 @@ async def gpus(site: Site, logs: Path) -> Verdict:
 
 
 async def network(site: Site, logs: Path) -> Verdict:
-    """Connect from every node to every other."""
+    """Check that every node can connect to every other node."""
     async with _opened(site) as (_, launcher):
         found = await check_links(launcher)
     return found[0] if found else Verdict("", "skipped", _ONE_NODE)
 
 
 async def collective(site: Site, logs: Path) -> Verdict:
-    """Sum over all GPUs or nodes, time their links, and read NCCL's transports from its logs."""
+    """Run an all-reduce across all GPUs or nodes, and check the link speeds and NCCL transports."""
     async with _opened(site) as (plan, launcher):
         summed = await check_collective(plan, launcher, logs=logs, times_links=True)
         nodes = [node.name for node in launcher.nodes]

@@ -1,4 +1,4 @@
-"""The layout of the user's own job, as settings for the tiny one."""
+"""Extracts the GPU placement and parallelism of the user's job, for the self-test to reproduce."""
 
 from dataclasses import asdict
 from typing import Any, NamedTuple
@@ -10,7 +10,13 @@ from libra.core.errors import UserError
 
 
 class Layout(NamedTuple):
-    """settings: none if the layout is unknown, for the reason `missing`. has_experts: the job's model has some."""
+    """The GPU placement and parallelism of the user's job, as config overrides.
+
+    Attributes:
+        settings: The overrides, or empty if the layout is unknown.
+        has_experts: Whether the job trains an MoE model.
+        missing: The reason why the layout is unknown.
+    """
 
     settings: dict[str, Any]
     has_experts: bool = False
@@ -19,7 +25,7 @@ class Layout(NamedTuple):
 
 
 def layout_of(job: Document) -> Layout:
-    """Return the placement, parallel sizes and sync that a run of this job would have, given or chosen."""
+    """Return the job's placement, parallel sizes and weight sync mode, whether configured or planned."""
     if "workload" not in job.tree:
         return Layout({}, missing="it needs a job file with a workload")
     try:

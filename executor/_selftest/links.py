@@ -1,4 +1,4 @@
-"""Judges the speeds of a cluster's links, and the transports that NCCL has chosen for them."""
+"""Evaluates a cluster's measured link bandwidths and the transports that NCCL chose."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from libra.cost.collectives import CollectiveConfig
 from libra.cost.hardware import GIB, Gpu, find_gpu
 
 _SLOW, _BROKEN = 0.5, 0.1
-"""Below these shares of the speed that Libra's costs expect, a link gets a warning, and fails."""
+"""The fractions of the cost model's expected bandwidth below which a link gets a warning or fails, respectively."""
 _MOST_NAMED: Final = 3
 _TRANSPORT: Final = re.compile(r"NCCL INFO Channel .* via (P2P/\w+|SHM|NET/[\w ]+)(.*)")
 _USUAL: Final = CollectiveConfig()
@@ -20,7 +20,12 @@ _USUAL: Final = CollectiveConfig()
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """source, target: nodes, which are the same for the GPUs inside one. gpu: the number of both ends' GPUs."""
+    """The measured bandwidth between two nodes, or among the GPUs of one node.
+
+    Attributes:
+        source: The sending node, which equals `target` for an intra-node link.
+        gpu: The GPU index at both ends.
+    """
 
     source: str
     target: str
@@ -29,7 +34,7 @@ class Link:
 
     @property
     def is_inside(self) -> bool:
-        """Whether it joins the GPUs of one node."""
+        """Whether this is an intra-node link."""
         return self.source == self.target
 
     def __str__(self) -> str:
@@ -39,14 +44,18 @@ class Link:
 
 
 class Judgement(NamedTuple):
-    """found: the reasons first, and then the speeds and transports."""
+    """The result of the link bandwidth check.
+
+    Attributes:
+        found: Any problems, followed by the bandwidths and transports.
+    """
 
     word: Literal["ok", "warning", "failed"]
     found: str
 
 
 def links_in(log: str, nodes: Sequence[str], *, on_gpus: bool) -> list[Link]:
-    """Return the links that a rank has printed. Raises UserError if it has not."""
+    """Parse the link measurements from the ranks' log, raising UserError if there are none."""
     printed = re.findall(r"(?m)^links: (\[.+\])$", log)
     if not printed:
         raise UserError("the ranks timed no link", fix="check that executor.trainer_python has this Libra")
@@ -63,13 +72,19 @@ def links_in(log: str, nodes: Sequence[str], *, on_gpus: bool) -> list[Link]:
 
 
 def known_gpu(hardware: str | dict[str, Any]) -> Gpu | None:
-    """Return the GPU that a job names, unless its links are only a guess: on a CPU, or priced as another GPU."""
+    """Return the configured GPU's spec, or None if its link bandwidths are only a guess.
+
+    They are a guess for a CPU, and for a GPU that is modeled as another type.
+    """
     gpu = find_gpu(hardware)
     return None if hardware == "CPU" or ", priced as " in gpu.name else gpu
 
 
 def judge(links: Sequence[Link], gpu: Gpu | None, nccl_log: str | None) -> Judgement:
-    """Compare the links with the GPU's, or else with each other. nccl_log: None on CPUs."""
+    """Rate the measured bandwidths against the GPU's spec, or against each other if `gpu` is None.
+
+    `nccl_log` is None on CPUs.
+    """
     shares = sorted(((link.bytes_per_s / _expected(link, links, gpu), link) for link in links), key=_first)
     slow = [link for share, link in shares if share < (_SLOW if gpu else _BROKEN)]
     remarks = list(_transport_faults(nccl_log, links, gpu)) if nccl_log is not None else []
@@ -83,7 +98,7 @@ def _first(pair: tuple[float, Link]) -> float:
 
 
 def _expected(link: Link, links: Sequence[Link], gpu: Gpu | None) -> float:
-    """Return what collectives usually reach on this hardware, or else the speed of the best link of its kind."""
+    """Return this hardware's typical collective bandwidth, or, if unknown, the best comparable link's."""
     if gpu is None:
         return max(each.bytes_per_s for each in links if each.is_inside == link.is_inside)
     if not link.is_inside:
@@ -131,7 +146,7 @@ def _transport_faults(log: str, links: Sequence[Link], gpu: Gpu | None) -> Itera
 
 
 def _has_gpudirect(log: str) -> bool | None:
-    """Return whether any network channel has it, or None without such channels."""
+    """Return whether any NCCL network channel uses GPUDirect RDMA, or None if there is no channel."""
     marks = ["GDRDMA" in rest for name, rest in _TRANSPORT.findall(log) if name.startswith("NET/")]
     return any(marks) if marks else None
 
@@ -152,14 +167,17 @@ def _speed(bytes_per_s: float) -> str:
 
 
 def measured_costs(links: Sequence[Link], gpu: Gpu) -> dict[str, Any]:
-    """Return the `cost` block of these links. A collective is as slow as its slowest link."""
+    """Return a `cost` config section calibrated to the measured link bandwidths.
+
+    The minimum is used, because a collective is limited by its slowest link.
+    """
     collectives: dict[str, float] = {}
     cost: dict[str, Any] = {"train": {"collectives": collectives}}
     if inside := [link.bytes_per_s for link in links if link.is_inside]:
         collectives[_inside_key(gpu)] = _rounded(min(1.0, min(inside) / gpu.node_bytes_per_s))
     if between := [link.bytes_per_s for link in links if not link.is_inside]:
         collectives["network_efficiency"] = _rounded(min(1.0, min(between) / gpu.network_bytes_per_s))
-        # This key is a nominal speed, of which a sync reaches the usual share.
+        # This key is a nominal bandwidth, of which a weight sync achieves the default fraction.
         cost["sync"] = {"network_gib_per_s": _rounded(min(between) / _USUAL.network_efficiency / GIB)}
     return {"cost": cost}
 

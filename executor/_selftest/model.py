@@ -1,4 +1,4 @@
-"""Writes the self-test's models, in a child process, so that this one needs no torch."""
+"""Writes the self-test's tiny models in a subprocess, so that this process does not need torch."""
 
 import subprocess
 import sys
@@ -12,9 +12,10 @@ _MODEL_S: Final = 300.0
 
 
 def write_tiny_model(folder: Path, num_experts: int = 0, **sizes: int) -> None:
-    """Write a tiny model into this folder. sizes: arguments of `make_tiny_model`. Raises UserError.
+    """Write a tiny random model to `folder`, passing `sizes` to `make_tiny_model`.
 
-    Every token takes all experts, because in bfloat16 engine and trainer would sometimes choose other ones.
+    Every token is routed to all experts, because in bfloat16 the engine and trainer would sometimes select
+    different ones. Raises UserError on failure.
     """
     argv = module_command(sys.executable, "executor.testing.tiny_model")
     argv += [str(folder), "--initializer-range", "0.1"]

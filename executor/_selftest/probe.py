@@ -1,4 +1,7 @@
-"""Tries the shared file system from one node: `python -m executor._selftest.probe VERB PATH [TEXT]`."""
+"""A script that tests writes, reads and locks on the shared file system from one node.
+
+Run it as `python -m executor._selftest.probe {write,read,lock} PATH [TEXT]`.
+"""
 
 import sys
 import time
@@ -10,12 +13,12 @@ from libra.system.locks import take_lock
 
 CONTENT: Final = "content"
 VISIBLE_S: Final = 90.0
-"""NFS may serve cached attributes for 60 s (nfs(5), acregmax)."""
+"""How long to wait for a write to become visible. NFS may cache attributes for 60 s (nfs(5), acregmax)."""
 HELD: Final = "the lock is held"
 
 
 def seconds_until(path: Path, text: str) -> float | None:
-    """Return how long the file took to hold this text, or None if it never did."""
+    """Wait until the file contains `text`, and return the seconds waited, or None on timeout."""
     began_s = time.monotonic()
     while time.monotonic() - began_s < VISIBLE_S:
         if path.exists() and path.read_text(encoding="utf-8") == text:
@@ -25,7 +28,7 @@ def seconds_until(path: Path, text: str) -> float | None:
 
 
 def _write(folder: Path, text: str) -> str:
-    """Write a folder as a checkpoint is written."""
+    """Write a folder with an atomic rename, in the same way as a checkpoint."""
     atomic.write_file(atomic.begin_folder(folder) / CONTENT, text, sync=True)
     atomic.commit_folder(folder, overwrite=True)
     return "written"

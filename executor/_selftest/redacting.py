@@ -1,8 +1,8 @@
-"""Keeps out of the archive whatever the site has given, unless it is known to be harmless.
+"""Redacts user-supplied values from the self-test archive, unless they are known to be harmless.
 
-A secret cannot be told by its look. So each word of the site's free-form settings, and each variable's value, counts
-as one unless a rule here clears it. It is removed wherever it appears.
-The prologue and its output are left out whole.
+Secrets cannot be recognized by their appearance. So every word of the free-form cluster settings, and every
+environment variable's value, is removed wherever it appears, unless a rule here allows it. The Slurm prologue
+and its output are omitted entirely.
 """
 
 import json
@@ -20,7 +20,7 @@ from libra.config.document import Document
 from libra.config.unchecked import value_at
 
 JOB_BEGINS: Final = "the checks begin"
-"""The self-test's first line in a job's log. What comes before it is the prologue's."""
+"""The self-test's first line in the Slurm job's log. Everything before it is prologue output."""
 
 _VARIABLES: Final = re.compile(
     r"(SLURM|SLURMD|SBATCH|NCCL|GLOO|UCX|FI|CUDA|NVIDIA|OMP|MKL|TORCH|PYTORCH|LC|XDG|LMOD|CONDA)_\w+"
@@ -34,7 +34,7 @@ _OPTIONS: Final = re.compile(
     r"|constraint|reservation|network|clusters|exclusive|hint|switches|distributed-executor-backend"
     r"|moe-backend)"
 )
-"""The values of these options of sbatch and vLLM stay."""
+"""The sbatch and vLLM options whose values are not redacted."""
 _FLAG: Final = re.compile(r"--[a-z][a-z_-]*|-[a-zA-Z]")
 _NAME: Final = re.compile(r"[A-Za-z_]\w*")
 _PROGRAMS: Final = (
@@ -53,19 +53,19 @@ _URL: Final = re.compile(r"(\b[a-z][a-z\d+.-]*://)(?:[^/\s\"']*@)?([\w.\[\]:-]*)
 _SECRET_PART: Final = re.compile(r"KEY|TOKEN|JWT", re.I)
 _LEFT_OUT: Final = "(the prologue is left out)"
 _SCRIPT: Final = re.compile(r"(?ms)^(set -eo pipefail\n).*\n(?=exec )")
-"""The prologue of a batch script, which lies before its last line."""
+"""Matches a batch script's prologue, which precedes the final `exec` line."""
 _SHORTEST: Final = 8
-"""A shorter value of a variable, or a shorter plain word, is too common to be removed from every log."""
+"""The minimum length for redacting a variable's value or a lowercase word. Shorter strings are too common in logs."""
 
 
 class Redactor:
-    """Removes the secrets of one site from the files of its self-test."""
+    """Removes potential secrets in the cluster settings and environment from self-test files."""
 
     def __init__(self, site: Document) -> None:
         self._whole: dict[str, str] = {}
         self._words: set[str] = set()
         for line in value_at(site, "slurm.prologue") or ():
-            if not _COMMANDS.fullmatch(line.strip()):  # Another program's log may repeat its words.
+            if not _COMMANDS.fullmatch(line.strip()):  # Other logs may repeat the words of this line.
                 list(self._arguments(_split(line)))
         for option in value_at(site, "slurm.options") or ():
             self._whole[option] = " ".join(self._arguments(_split(option)))
@@ -81,7 +81,10 @@ class Redactor:
         self._pattern = re.compile("|".join(map(_bounded, longest_first)))
 
     def file(self, name: str, text: str) -> str:
-        """Return a file without secrets. Structured ones are read, since their formats may escape or fold a word."""
+        """Return a file's text with secrets redacted.
+
+        JSON and YAML are parsed first, because they may escape a secret or wrap it across lines.
+        """
         with suppress(ValueError, yaml.YAMLError):
             if name.endswith(".json"):
                 return json.dumps(self._tree(json.loads(text)), indent=1)
@@ -111,7 +114,7 @@ class Redactor:
         return without_secret_text(self._pattern.sub(REMOVED, text), self._known)
 
     def _arguments(self, words: Sequence[str]) -> Iterator[str]:
-        """Yield each word as it may be shown, and note the secrets."""
+        """Yield each command-line word, redacted if necessary, and record the secrets found."""
         for before, word in zip(["", *words], words, strict=False):
             name, equals, value = word.partition("=")
             is_named = bool(equals and (_FLAG.fullmatch(name) or _NAME.fullmatch(name)) and value.strip("="))
@@ -130,7 +133,7 @@ class Redactor:
                 yield f"{name}={REMOVED}" if is_named else REMOVED
 
     def _add_secret(self, value: str, shortest: int) -> None:
-        """Note a value, and its parts, which a program may print alone."""
+        """Record a value as secret, along with its parts, which a program may print separately."""
         if _is_path(value):
             return
         parts = [] if "://" in value else re.split(r"""[\s:=,;@&"'{}()\[\]]+""", value)
@@ -150,23 +153,23 @@ def _is_harmless_variable(name: str) -> bool:
 
 
 def _is_path(value: str) -> bool:
-    """Whether it is a file of this host, or a list of files or of mounts."""
+    """Return whether the value is an existing absolute path, or a list of such paths or mounts."""
     return all(os.path.isabs(each) and os.path.exists(each) for each in re.split("[:,]", value))
 
 
 def _split(line: str) -> list[str]:
     try:
         return shlex.split(line)
-    except ValueError:  # The quote ends in a later line.
+    except ValueError:  # The quote is closed on a later line.
         return line.split()
 
 
 def _bounded(word: str) -> str:
-    """A short word is removed only where it stands alone."""
+    """Return a regex for a secret, which matches only whole words if the secret is short."""
     return re.escape(word) if len(word) >= _SHORTEST else rf"(?<![\w.]){re.escape(word)}(?![\w.])"
 
 
 def _without_prologue_output(log: str) -> str:
-    """A prologue can print anything, such as a file with a key."""
+    """Remove the Slurm prologue's output from a job log, because it may contain secrets."""
     before, mark, after = log.rpartition(JOB_BEGINS) if JOB_BEGINS in log else (log, "", "")
     return f"({len(before.splitlines())} lines of the prologue's output are left out)\n{mark}{after}"

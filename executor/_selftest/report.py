@@ -1,4 +1,4 @@
-"""The self-test's table, and the archive that its owner sends back."""
+"""The self-test's results table and the diagnostic archive that users send to the maintainers."""
 
 import io
 import json
@@ -35,7 +35,7 @@ WHAT_REMAINS: Final = (
 
 
 class Row(NamedTuple):
-    """word: ok, warning, skipped or failed."""
+    """The result of one check. `word` is its status: ok, warning, skipped or failed."""
 
     check: str
     word: str
@@ -47,28 +47,28 @@ class Row(NamedTuple):
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Return a line for each row, and their sum."""
+    """Format the results with one line per check, followed by the totals."""
     counts = ", ".join(f"{count} {word}" for word, count in Counter(row.word for row in rows).items())
     return "\n".join([*map(str, rows), "", f"{counts}, in {sum(row.seconds for row in rows):.0f} s"])
 
 
 def store_rows(folder: Path, rows: Sequence[Row]) -> None:
-    """Keep the rows so far. A full disk must not end the checks."""
+    """Save the results so far, ignoring write errors so that a full disk does not stop the checks."""
     with suppress(OSError):
         atomic.write_file(folder / _ROWS, json.dumps([row._asdict() for row in rows], indent=1))
 
 
 def stored_rows(folder: Path) -> list[Row]:
-    """Return what `store_rows` has kept."""
+    """Load the results saved by `store_rows`, or return an empty list."""
     with suppress(OSError):
         return [Row(**each) for each in json.loads((folder / _ROWS).read_bytes())]
     return []
 
 
 def write_archive(folder: Path, rows: Sequence[Row], site: Site | None = None) -> None:
-    """Pack the table, the versions, the settings and every log, without secrets. Raises OSError.
+    """Write a redacted archive of the results, versions, settings and logs.
 
-    site: by default the one that the folder stores.
+    `site` defaults to the one stored in `folder`. Raises OSError on failure.
     """
     site = site or Site.stored_in(folder)
     shutil.rmtree(folder / CACHES, ignore_errors=True)

@@ -1,6 +1,6 @@
-"""The checks that train the tiny model. Each is an ordinary `executor run` that uses one mechanism.
+"""Self-test checks that each exercise one feature by training a tiny model with `executor run`.
 
-Each takes the site and a folder for its run, and returns a verdict or raises UserError.
+Each check takes the cluster under test and a run folder, and returns a verdict or raises UserError.
 """
 
 import asyncio
@@ -27,7 +27,9 @@ from libra.record.results._attempts import last_attempt
 from libra.system._usercode.shadowing import module_command
 
 MAX_LOGPROB_DIFF: Final = 0.05
-"""Between engine and trainer, in the mean of a step. The runs are on-policy, so only rounding should part them."""
+"""The limit on a step's mean log-prob difference between engine and trainer. The runs are on-policy, so only
+rounding should cause one.
+"""
 _PLANNER: Final = {"initial_allocation_strategy": "configured", "warmup_steps": 1, "min_history_size": 4}
 FORCED_SWAP: Final[dict[str, Any]] = _PLANNER | {
     "enabled": True,
@@ -38,7 +40,7 @@ FORCED_SWAP: Final[dict[str, Any]] = _PLANNER | {
     "force_train_gpus": 2,
     "force_rollout_tp_list": [1],
 }
-"""The planner's keys that turn one rank and two engines into two ranks and one engine."""
+"""Planner settings that force a cluster swap from one trainer rank and two engines to two ranks and one engine."""
 FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
     "elastic_hybrid_planning_enabled": True,
     "elastic_hybrid_rule": "published",
@@ -46,25 +48,30 @@ FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
     "elastic_hybrid_borrow_train_rollout_ratio": 1e-6,
     "elastic_hybrid_release_train_rollout_ratio": 1e-6,
     "elastic_hybrid_join_timeout_s": 900,
-    "elastic_hybrid_signal_ttl_steps": 100_000,  # A rank takes many of these steps to start.
+    "elastic_hybrid_signal_ttl_steps": 100_000,  # Many tiny steps pass while a rank starts.
 }
-"""The planner's keys that lend an engine's GPU to the trainer, whatever that gains."""
+"""Planner settings that lend an engine's GPU to the trainer, regardless of the benefit."""
 _OWN_CACHE: Final = {KV_CACHE: None}
-"""vLLM then sizes the cache itself, as in a real job, and from 0.36 on such a cache sleeps by code of its own."""
+"""An override that lets vLLM size the KV cache, as in a training job. From vLLM 0.36, such a cache has a
+separate sleep code path.
+"""
 _STEPS: Final = 3
 _ENDLESS: Final = 100_000
 _RUN: Final = "run"
 _POLL_S: Final = 0.5
 _WARNING: Final = " warning: "
-"""Follows the time of an incident that was no fault."""
+"""The marker after an incident's timestamp that distinguishes a warning from a fault."""
 
 
 class TooSmall(Exception):
-    """The site has too few GPUs for a check."""
+    """Raised if the cluster has too few GPUs for a check."""
 
 
 def _smallest_cluster(site: Site, num_gpus: int, tp: int = 1) -> dict[str, int]:
-    """Return the part of the site that spreads these GPUs over the most nodes. tp: it must divide a node."""
+    """Return a `cluster` config that spreads `num_gpus` over as many nodes as possible.
+
+    The number of GPUs per node is a multiple of `tp`.
+    """
     layout = site.plan().layout
     num_gpus = -(-num_gpus // tp) * tp
     for per_node in range(tp, layout.gpus_per_node + 1, tp):
@@ -76,7 +83,7 @@ def _smallest_cluster(site: Site, num_gpus: int, tp: int = 1) -> dict[str, int]:
 
 
 def _split(site: Site, sizes: list[int], sync: str = "disk") -> dict[str, Any]:
-    """Return the settings of one rank beside engines of these TP sizes."""
+    """Return settings for a disaggregated run with one trainer rank and engines of the given TP sizes."""
     return {
         "cluster": _smallest_cluster(site, 1 + sum(sizes), max(sizes)),
         "train_gpus": 1,
@@ -87,7 +94,7 @@ def _split(site: Site, sizes: list[int], sync: str = "disk") -> dict[str, Any]:
 
 
 def _across_nodes(site: Site) -> dict[str, Any]:
-    """Return the settings of one engine, and of a rank on every other GPU of a cluster that has at least three."""
+    """Return settings for at least three GPUs, with one engine and trainer ranks on all the rest."""
     cluster = _smallest_cluster(site, 3)
     num_ranks = cluster["num_nodes"] * cluster["gpus_per_node"] - 1
     return _split(site, [1]) | {"cluster": cluster, "train_gpus": num_ranks}
@@ -106,28 +113,28 @@ def _colocated(site: Site) -> dict[str, Any]:
 
 
 async def engine(site: Site, folder: Path) -> Verdict:
-    """Generate on an engine with TP 2."""
+    """Check generation on an engine with TP size 2."""
     return await _train(site, folder, _split(site, [2]), "an engine with TP 2")
 
 
 async def trainer(site: Site, folder: Path) -> Verdict:
-    """Train with data parallelism, across nodes if there are several."""
+    """Check data-parallel training, across nodes if there are several."""
     settings = _across_nodes(site)
     return await _train(site, folder, settings, f"{settings['train_gpus']} ranks")
 
 
 async def disk_sync(site: Site, folder: Path) -> Verdict:
-    """Pass the weights through the shared folder."""
+    """Check weight sync through the shared file system."""
     return await _train(site, folder, _split(site, [1], "disk"), "a rank and an engine")
 
 
 async def direct_sync(site: Site, folder: Path) -> Verdict:
-    """Broadcast the weights."""
+    """Check weight sync by direct broadcast from the trainer to the engine."""
     return await _train(site, folder, _split(site, [1], "direct"), "a rank and an engine")
 
 
 async def resume(site: Site, folder: Path) -> Verdict:
-    """Go on from a checkpoint. The run of the check `trainer` serves, which saves one start."""
+    """Check resuming from a checkpoint, reusing the `trainer` check's run if possible to save a startup."""
     try:
         settings = _across_nodes(site)
     except TooSmall:
@@ -145,25 +152,25 @@ async def resume(site: Site, folder: Path) -> Verdict:
 
 
 async def colocation(site: Site, folder: Path) -> Verdict:
-    """Let engines with the default KV cache sleep while the trainer uses their GPUs."""
+    """Check that colocated engines with the default KV cache size can sleep during training."""
     settings = _colocated(site) | _OWN_CACHE | {"colocated_engines": "sleep"}
     return await _train(site, folder, settings, "engines slept during training")
 
 
 async def context(site: Site, folder: Path) -> Verdict:
-    """Split each sequence over two ranks."""
+    """Check context parallelism across two trainer ranks."""
     settings = _colocated(site) | {"cluster": _smallest_cluster(site, 2), "trainer.train_cp_size": 2}
     return await _train(site, folder, settings, "2 ranks with CP 2")
 
 
 async def streaming(site: Site, folder: Path) -> Verdict:
-    """Compute gradients before the batch is complete."""
+    """Check streaming training, which computes gradients before the batch is complete."""
     settings = _split(site, [1], "direct") | {"stream_training": True}
     return await _train(site, folder, settings, "a rank trained while an engine generated")
 
 
 async def swap(site: Site, folder: Path) -> Verdict:
-    """Restart the trainer with an engine's GPU."""
+    """Check a cluster swap, which restarts the trainer with an extra GPU taken from an engine."""
 
     def has_trained_since() -> bool:
         applied = [each.step for each in PlanFile.read(folder / _RUN).entries if each.kind == "applied"]
@@ -174,19 +181,19 @@ async def swap(site: Site, folder: Path) -> Verdict:
 
 
 async def loan(site: Site, folder: Path) -> Verdict:
-    """Let an engine's GPU join the running trainer."""
+    """Check that an engine's GPU can be lent to the running trainer."""
 
     def has_trained_since() -> bool:
         return sum(step["figures"].get("num_joiners", 0) > 0 for step in _steps_of(folder)) >= _STEPS
 
     settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_LOAN, "total_steps": _ENDLESS}
     planner = site.plan().resolved.experiment.global_resource_planner
-    settings[JOIN_TIMEOUT] = planner.elastic_hybrid_join_timeout_s  # The job's own, or its default.
+    settings[JOIN_TIMEOUT] = planner.elastic_hybrid_join_timeout_s  # Use the user's timeout, or its default.
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
 
 
 async def whole_nodes(site: Site, folder: Path) -> Verdict:
-    """Train a mixture of experts on all GPUs of up to two nodes, with every kind of parallelism that they allow."""
+    """Check MoE training on all GPUs of up to two nodes, with every kind of parallelism that fits."""
     layout = site.plan().layout
     num_nodes, per_node = min(2, len(layout.train_gpus)), layout.gpus_per_node // 2 * 2
     if not per_node:
@@ -212,12 +219,13 @@ async def whole_nodes(site: Site, folder: Path) -> Verdict:
 
 
 async def own_layout(site: Site, folder: Path) -> Verdict:
-    """Train as the user's job would place it, with a tiny model that all its parallel sizes divide."""
+    """Check the user's own GPU placement and parallelism, using a tiny model sized to shard evenly."""
     layout, own = site.layout, site.layout.settings
     if not own:
         return Verdict("", "skipped", layout.missing)
     num_gpus = own["cluster"]["num_nodes"] * own["cluster"]["gpus_per_node"]
-    if num_gpus > site.plan().resolved.experiment.cluster.num_gpus:  # A fault has left only one host.
+    # An earlier failure has restricted the test to one host.
+    if num_gpus > site.plan().resolved.experiment.cluster.num_gpus:
         raise TooSmall(f"it needs the job's {num_gpus} GPUs")
     instances = own["heterogeneous_rollout.instances"]
     tp, pp, ep = (own.get(f"trainer.train_{name}_size", 1) for name in ("tp", "pp", "ep"))
@@ -231,7 +239,7 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
     }
     model = folder / "model"
     await asyncio.to_thread(write_tiny_model, model, num_experts=experts, **sizes)
-    batch_size = max(24, 8 * layout.num_dp_ranks)  # Each data-parallel rank gets two groups or more.
+    batch_size = max(24, 8 * layout.num_dp_ranks)  # At least two groups per data-parallel rank.
     settings = own | _OWN_CACHE | {"model_arch_config": str(model), "executor.model_path": str(model)}
     settings |= {"batch_size": batch_size, "max_concurrent_rollouts": batch_size, "total_steps": _STEPS}
     return await _train(site, folder, settings, "the job's own layout")
@@ -240,7 +248,7 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
 async def _train(
     site: Site, folder: Path, settings: dict[str, Any], what: str, is_over: Callable[[], bool] | None = None
 ) -> Verdict:
-    """Run to the last step, or until `is_over`, and check that the engines followed the trainer."""
+    """Train to the last step or until `is_over`, then check that engine and trainer log-probs agree."""
     file, root, log = folder / "experiment.yaml", folder / _RUN, folder / "driver.log"
     file.write_text(yaml.safe_dump(site.with_settings(settings).document.tree), encoding="utf-8")
     argv = [*module_command(sys.executable, "executor"), "run", str(file), "--out", str(root)]
@@ -277,7 +285,8 @@ def _cause(root: Path, log: Path, status: int | None) -> str:
     said = [line for line in last_lines(log) if line.strip()]
     errors = [line.removeprefix("error: ") for line in said if line.startswith("error: ")]
     if cause := RunState.read(root).first_error or "".join(errors[-1:]):
-        return re.sub(r"last lines of (\S+):$", r"see \1", cause)  # Those lines do not fit into a row.
+        # Point to the log instead, because its last lines do not fit in a table row.
+        return re.sub(r"last lines of (\S+):$", r"see \1", cause)
     return f"the run ended with status {status}: {said[-1] if said else 'it said nothing'}"
 
 
@@ -285,7 +294,7 @@ def _compare_logprobs(steps: list[dict[str, Any]]) -> str:
     if not any(step["figures"]["updated"] for step in steps[:-1]):
         raise UserError("no step changed the weights, so no sync was tried", fix="send the archive")
     gaps = [step["figures"]["logprob_diff_mean"] for step in steps if step["figures"]["updated"]]
-    apart = float(np.max(gaps))  # Unlike `max`, this keeps a nan.
+    apart = float(np.max(gaps))  # Unlike `max`, this propagates NaN.
     if not apart <= MAX_LOGPROB_DIFF:
         raise UserError(
             f"the log-probs of engine and trainer differ by {apart:.3g}",

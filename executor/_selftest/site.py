@@ -1,4 +1,4 @@
-"""The hosts under test, and the tiny experiment that runs on them."""
+"""The self-test's config: a tiny experiment combined with the user's cluster settings."""
 
 import json
 import re
@@ -56,7 +56,7 @@ _SITE_FLAGS: Final = (
     "--numa-bind-nodes",
     "--numa-bind-cpus",
 )
-"""The arguments of vLLM that a site needs whatever the model is."""
+"""The vLLM flags that depend on the cluster rather than on the model."""
 _PROCESSES_ON_A_CPU: Final = 4
 _TINY_JOB: Final[dict[str, Any]] = {
     "name": "selftest",
@@ -64,9 +64,9 @@ _TINY_JOB: Final[dict[str, Any]] = {
     "batch_size": 24,
     "n_samples": 4,
     "max_concurrent_rollouts": 24,
-    # On-policy, only rounding separates the log-probs of engine and trainer.
+    # Run on-policy, so that the engine's and trainer's log-probs differ only by rounding.
     "max_head_offpolicyness": 0,
-    # Long code words give even a random model some reward in every batch.
+    # Long answers give even a random model some reward in every batch.
     "workload": {
         "kind": "environment",
         "environment": {"kind": "cipher", "num_keys": 2, "answer_length": 16},
@@ -77,7 +77,7 @@ _TINY_JOB: Final[dict[str, Any]] = {
     KV_CACHE: 2**25,
     "executor.trainer": {"max_seq_length_tokens": 64, "optimizer": {"lr": 1e-3}},
     "executor.weight_sync": {"verify_after_sync": True, "deadline_s": 120},
-    # A fault should be named soon, and no restart may hide it. A limit that the job gives replaces these.
+    # Report faults quickly, without restarts that could hide them. The user's own timeouts override these.
     "executor.max_trainer_restarts": 0,
     "executor.trainer_timeout_s": 300,
     "executor.collective_timeout_s": 120,
@@ -92,9 +92,13 @@ _SMALLEST: Final[dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class Site:
-    """document: the tiny experiment with the site's settings, but without a placement. folder: the self-test's.
+    """The cluster under test, with the tiny experiment that the self-test runs on it.
 
-    left_out: the job's arguments of vLLM that may belong to its model. layout: the job's own.
+    Attributes:
+        document: The experiment's config, with cluster settings but no GPU placement.
+        folder: The self-test's output folder.
+        left_out: The user's vLLM flags that were dropped as possibly model-specific.
+        layout: The placement and parallelism of the user's job.
     """
 
     document: Document
@@ -104,34 +108,40 @@ class Site:
 
     @classmethod
     def stored_in(cls, folder: Path) -> "Site":
-        """Read what `store` wrote."""
+        """Load a `Site` that `store` saved in `folder`."""
         layout = Layout(**json.loads((folder / _LAYOUT).read_bytes()))
         return cls(load_document(folder / EXPERIMENT), folder, layout=layout)
 
     def store(self) -> None:
-        """Write the experiment into the folder."""
+        """Save the experiment config and layout in the self-test's folder."""
         (self.folder / EXPERIMENT).write_text(yaml.safe_dump(self.document.tree), encoding="utf-8")
         (self.folder / _LAYOUT).write_text(json.dumps(self.layout._asdict()), encoding="utf-8")
 
     def with_settings(self, settings: dict[str, Any]) -> "Site":
-        """Return a copy with these values."""
+        """Return a copy with the given config overrides applied."""
         document = self.document.copy()
         apply_overrides(document, settings, "the self-test")
         return replace(self, document=document)
 
     def plan(self, settings: dict[str, Any] | None = None) -> RunPlan:
-        """Return a plan, by default of one rank and one engine. It needs no vLLM and no model. Raises UserError."""
+        """Return a run plan, by default for one trainer rank and one engine.
+
+        This needs neither vLLM nor a model. Raises UserError if the config is invalid.
+        """
         document = self.with_settings(_SMALLEST | (settings or {})).document
         return make_plan(job_of(document, REAL_RUN).resolved, on_paper=True)
 
     def largest_plan(self) -> RunPlan:
-        """Return a plan that needs at least the host memory of any check, for a job that shares its nodes."""
+        """Return a plan that needs at least as much host memory as any check, to size jobs on shared nodes."""
         num_gpus = self.plan().layout.gpus_per_node
         instances = [{"tp": 1, "count": num_gpus}]
         return self.plan({"train_gpus": num_gpus, "heterogeneous_rollout.instances": instances})
 
     def on_this_host(self) -> "Site":
-        """Return what is left to test if the cluster as a whole has a fault. Raises UserError if that is nothing."""
+        """Return a copy restricted to this host, as a fallback after a cluster-level check fails.
+
+        Raises UserError if this host has no working GPU.
+        """
         plan = self.plan()
         num_gpus = plan.layout.gpus_per_node
         if plan.layout.on_gpus:
@@ -139,7 +149,7 @@ class Site:
         if not num_gpus:
             raise UserError("this host has no working GPU; mend the first failure")
         settings: dict[str, Any] = {"cluster": {"num_nodes": 1, "gpus_per_node": num_gpus}}
-        if not uses_container(plan.slurm):  # Only Slurm's steps enter the container.
+        if not uses_container(plan.slurm):  # Only Slurm steps run inside the container.
             settings[_LAUNCHER] = "local"
         return self.with_settings(settings)
 
@@ -147,9 +157,10 @@ class Site:
 def read_site(
     experiment: Path | None, sets: Sequence[str], launcher: str | None, folder: Path, with_layout: bool = True
 ) -> Site:
-    """Take the keys that describe the hosts from a job file, the variables and `--set`. Raises UserError.
+    """Build the self-test's config from the cluster settings in a job file, the environment and `--set`.
 
-    with_layout: also find the job's layout, which may take a planner's search.
+    With `with_layout`, also resolve the job's GPU layout, which may need a planner search. Raises UserError
+    for invalid settings.
     """
     for assignment in sets:
         _check_key(assignment.partition("=")[0].strip())
@@ -174,15 +185,15 @@ def read_site(
     site.plan()
     if not with_layout:
         return site
-    for key in ("hardware_config", "cluster"):  # The job's layout is that for the hosts under test.
+    for key in ("hardware_config", "cluster"):  # Resolve the job's layout for the hosts under test.
         given.replace(key, value_at(document, key), origin_at(document, key))
     return replace(site, layout=layout_of(given))
 
 
 def _keep_site_arguments(document: Document) -> tuple[str, ...]:
-    """Remove the other flags with their values, and return their names."""
+    """Remove all vLLM flags except `_SITE_FLAGS`, with their values, and return the removed names."""
     given = value_at(document, _EXTRA_ARGS)
-    if not isinstance(given, list):  # Validation explains anything else.
+    if not isinstance(given, list):  # Config validation reports other types.
         return ()
     kept: list[str] = []
     left_out: list[str] = []

@@ -1,10 +1,12 @@
-"""Runs a fleet's pipelines side by side in one process, and ends with the pool's record.
+"""The runner for a fleet: several RL pipelines that share a GPU pool and run in one process.
 
-what happens                          what follows
-a pipeline fails, with `strict`       the others are cancelled and waited for; its error stays the first
-a pipeline fails, without             it restarts if it lost an engine or its trainer; the others go on
-a pipeline ends                       its GPUs go to the others
-a signal, or `executor stop`          every pipeline gets it, as a run of its own would
+- If a pipeline fails and `strict` is set, the others are cancelled and awaited. Its error is kept as the
+  first.
+- Without `strict`, a failed pipeline restarts if it lost an engine or its trainer, and the others continue.
+- When a pipeline ends, its GPUs go to the others.
+- A signal or `executor stop` reaches every pipeline, as it would a standalone run.
+
+The GPU pool's run record is written at the end.
 """
 
 import asyncio
@@ -39,7 +41,9 @@ from libra.record.fleet_runs.outcome import FleetRun
 MOVES_FILE: Final = "moves.json"
 STORE_EVERY_S: Final = 60.0
 _STORE_GROWTH: Final = 0.05
-"""The pool's record is rewritten after that time, or after this share of the time so far if that is longer."""
+"""The GPU pool's record is rewritten every `STORE_EVERY_S`, or after this fraction of the elapsed time if
+that is longer.
+"""
 _BEAT_S: Final = 1.0
 _WORST_FIRST: Final = (Exit.FAILED, Exit.REFUSED, Exit.STOPPED, Exit.CUT_OFF, Exit.DONE)
 _ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
@@ -51,7 +55,12 @@ _ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
 
 @dataclass(frozen=True)
 class FleetEnding:
-    """first_error: names its pipeline. record: the pool's."""
+    """The result of running a fleet of pipelines on a shared GPU pool.
+
+    Attributes:
+        first_error: The first error message, which names the failed pipeline.
+        record: The directory of the pool's run record.
+    """
 
     status: Exit
     first_error: str
@@ -61,7 +70,7 @@ class FleetEnding:
 
     @property
     def wants_allocation(self) -> bool:
-        """Whether a pipeline would go on in a new one, and nobody has stopped the fleet."""
+        """Whether some pipeline could resume in a new Slurm allocation, and the fleet was not stopped."""
         return self.status is not Exit.STOPPED and any(
             each.wants_allocation for each in self.pipelines.values()
         )
@@ -69,9 +78,11 @@ class FleetEnding:
 
 @dataclass(frozen=True)
 class Surroundings:
-    """What the outermost layer gives.
+    """The callbacks and job details that the entry point passes to a `FleetRunner`.
 
-    num_gpus: those that the fleet is charged for since `began_at`, in epoch seconds. parts: by pipeline, for tests.
+    Attributes:
+        num_gpus: The GPUs that the fleet is charged for, from `began_at` (Unix time).
+        parts: Component overrides for tests, by pipeline.
     """
 
     say: Callable[[str], None]
@@ -85,7 +96,12 @@ class Surroundings:
 
 
 class FleetRunner:
-    """See the module. folder: the fleet's. folders: those of the pipelines that are to run."""
+    """Runs several RL pipelines concurrently on a shared GPU pool.
+
+    Args:
+        folder: The fleet's own run folder.
+        folders: The run folders of the pipelines to run.
+    """
 
     def __init__(
         self,
@@ -117,7 +133,7 @@ class FleetRunner:
         self._record, self._stored_s = folder.next_attempt(), 0.0
 
     async def run(self) -> FleetEnding:
-        """Until all pipelines have ended. Raises what is a defect of the program, after the shutdown."""
+        """Run until all pipelines have ended, re-raising any internal error after shutdown."""
         around, state = self._around, self.state
         state.begin(self._folder.root, "starting", around.job_id, self._plan.total_steps, around.log)
         loop = asyncio.get_running_loop()
@@ -146,13 +162,13 @@ class FleetRunner:
             return Ending(Exit.FAILED, f"{type(error).__name__}: {error}")
 
     def interrupt(self) -> None:
-        """Stop all pipelines at once; a second call waits for nothing."""
+        """Stop all pipelines immediately. A second call skips the graceful shutdown."""
         self._is_interrupted = True
         for runner in self.pipelines.values():
             runner.interrupt()
 
     def save_and_stop(self, reason: EndReason) -> None:
-        """Stop each pipeline after its train step under way, with a checkpoint."""
+        """Make each pipeline finish its current train step, save a checkpoint and stop."""
         self.state.phase = "saving"
         for runner in self.pipelines.values():
             runner.save_and_stop(reason)
@@ -161,7 +177,7 @@ class FleetRunner:
         self.pipelines[command.pipeline_id].client.obey(command)
 
     def _give_up(self, error: Exception) -> None:
-        """The pool itself cannot go on."""
+        """Stop all pipelines because of a fatal error in the GPU pool."""
         self._error = self._error or error
         self._around.say(f"stopping all pipelines: {error}")
         if not self._is_interrupted:
@@ -188,7 +204,7 @@ class FleetRunner:
             was_stalled = is_stalled
 
     def _first_error(self) -> str:
-        """Of the pipeline that failed first, among those that have not restarted since."""
+        """Return the error of the first pipeline to fail, ignoring those that have since restarted."""
         first = min((each.client for each in self.pipelines.values()), key=lambda client: client.failed_s)
         if first.failed_s < math.inf:
             return f"pipeline {first.name}: {first.reason}"
@@ -203,7 +219,7 @@ class FleetRunner:
         now = state.heartbeat_at = time.time()
         state.gpu_hours += self._around.num_gpus * (now - self._charged_until) / 3600
         self._charged_until = now
-        with contextlib.suppress(OSError):  # no reason to end the fleet
+        with contextlib.suppress(OSError):  # A failed status write must not stop the fleet.
             state.write(self._folder.root)
             write_pool(self._folder.root, list(self._plan.pipelines), self.pool.holders())
 
@@ -218,11 +234,11 @@ class FleetRunner:
         return FleetEnding(status, error, endings, self._store(reason, error), self._record)
 
     def _store_if_due(self) -> None:
-        """So that a fleet that still runs, or was killed, has a report and a record."""
+        """Save the pool's record periodically, so that a running or killed fleet has a report and a record."""
         now_s = self.pool.clock.now_s()
         if now_s >= self._stored_s + max(STORE_EVERY_S, _STORE_GROWTH * self._stored_s):
             self._stored_s = now_s
-            with contextlib.suppress(OSError, UserError):  # no reason to end the fleet
+            with contextlib.suppress(OSError, UserError):  # A failed write must not stop the fleet.
                 self._store(
                     EndReason.INTERRUPTED, f"recorded after {now_s:,.0f} s, while the fleet still ran"
                 )

@@ -1,4 +1,4 @@
-"""What `status` adds for a fleet: how each pipeline is doing, and who holds which GPUs."""
+"""The `status` command's output for a fleet: each pipeline's progress and who holds which GPUs."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,7 +13,11 @@ from executor.runtime.store.run_state import RunState
 
 @dataclass(frozen=True)
 class PipelineStatus:
-    """checkpoint: the step of its newest."""
+    """The progress of one pipeline in a fleet.
+
+    Attributes:
+        checkpoint: The step of the newest checkpoint.
+    """
 
     phase: str
     step: int
@@ -25,18 +29,23 @@ class PipelineStatus:
 
 @dataclass(frozen=True)
 class FleetStatus:
-    """gpus: a row for each holder, for the free GPUs and for each trainer that waits; none unless the fleet runs."""
+    """The progress of a fleet's pipelines and their current GPU assignment.
+
+    Attributes:
+        gpus: One row per GPU holder and per waiting trainer, plus one for the free GPUs. Empty unless the
+            fleet is running.
+    """
 
     pipelines: dict[str, PipelineStatus]
     gpus: list[dict[str, str]]
 
     @property
     def num_saved(self) -> int:
-        """The steps in all pipelines' newest checkpoints."""
+        """The total number of checkpointed train steps across all pipelines."""
         return sum(each.checkpoint for each in self.pipelines.values())
 
     def rows(self) -> Iterator[tuple[str, str]]:
-        """Label and text of each line."""
+        """Yield the label and text of each status line."""
         for name, each in self.pipelines.items():
             steps = f"step {each.step} of {each.total_steps}, checkpoint {each.checkpoint}"
             yield (
@@ -48,7 +57,11 @@ class FleetStatus:
 
 
 def fleet_status(root: Path, phase: str) -> FleetStatus | None:
-    """None where `root` holds no fleet. phase: the fleet's, which also holds for its unfinished pipelines."""
+    """Read the status of the fleet in `root`, or return None if `root` contains no fleet.
+
+    Args:
+        phase: The fleet's phase, which also applies to its unfinished pipelines.
+    """
     names, gpus = read_pool(root)
     has_driver = phase in ("starting", "running", "saving")
     pipelines: dict[str, PipelineStatus] = {}

@@ -1,10 +1,12 @@
-"""One attempt of a pipeline: an ordinary real run that holds GPUs only when the pool grants them.
+"""The real backend for a pipeline that uses GPUs only while a shared pool grants them.
 
-    start   trainer's GPUs -> trainer up -> release; engines' GPUs -> engines up -> all asleep -> release
-    sleep   close routing -> abort turns -> free the memory          wake   load the newest weights -> open routing
+- Startup: acquire GPUs, start the trainer and release them. Then acquire GPUs, start the engines, put them to
+  sleep and release the GPUs.
+- Engine sleep: stop routing, abort turns, free GPU memory.
+- Engine wake-up: load the newest weights, resume routing.
 
-Its own controller still decides when to train, and where turns go among the engines that are awake.
-`libra.fleet._pooled` decides what the pool is told, as it does in the simulator.
+The pipeline's own controller still decides when to train and how to route turns among awake engines. As in
+the simulator, `libra.fleet._pooled` decides what is reported to the pool.
 """
 
 import asyncio
@@ -31,7 +33,11 @@ _EVALUATION_TRIES: Final = 3
 
 
 class PooledWorld(RealWorld):
-    """The other arguments are those of `RealWorld`. Its trainer was started on GPUs that `client` holds."""
+    """A real backend for one attempt at a pipeline's run, on GPUs granted by a shared pool.
+
+    The trainer must already have been started on GPUs that `client` holds. Remaining arguments go to
+    `RealWorld`.
+    """
 
     engines_type = PooledEngines
 
@@ -52,16 +58,17 @@ class PooledWorld(RealWorld):
             experiment.total_steps,
             client.pool.config.yield_after_s,
         )
-        self._closing: dict[ReplicaId, asyncio.Event] = {}  # set when the controller has closed its routing
+        # Each event is set once the controller has stopped routing to the replica.
+        self._closing: dict[ReplicaId, asyncio.Event] = {}
         self._is_routing = False
         self._awake: set[ReplicaId] = set()
         self._woke = asyncio.Event()
         client.steps = {step: times for step, times in client.steps.items() if step < self.version}
 
-    # -- start and end ------------------------------------------------------------------------------------
+    # Startup and shutdown
 
     async def start(self, start_version: int) -> None:
-        """Bring trainer and engines up, one after the other, and leave them idle. Raises UserError."""
+        """Bring up the trainer and then the engines, and leave them idle. Raises UserError on failure."""
         client = self._client
         await self._trainer.wait_ready(self._plan.config.engines.startup_timeout_s)
         await client.release(Role.ACTOR_TRAIN)
@@ -76,7 +83,7 @@ class PooledWorld(RealWorld):
         self.start_s = self.clock.now_s()
 
     async def run(self, host: Host, version: WeightVersion) -> Outcome:
-        """See `RealWorld`. The pool hears of the end before any process is stopped."""
+        """Run the training loop, then leave the GPU pool before any process is stopped."""
         self._is_routing = True
         if self._client.is_admitted:
             self._client.standing = Standing.RUNNING
@@ -87,11 +94,11 @@ class PooledWorld(RealWorld):
         return outcome
 
     def abort(self, error: BaseException) -> None:
-        """See `Attempt`."""
+        """Fail the run with `error`."""
         self.driver.fail(error)
 
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
-        """It needs an engine, which another pipeline's trainer may take away again."""
+        """Run the final evaluation, retrying if another pipeline's trainer preempts the engine."""
         self._protocol.demand.open(self._batch_size)
         for _ in range(_EVALUATION_TRIES):
             while not self._awake:
@@ -101,14 +108,14 @@ class PooledWorld(RealWorld):
                 return True
         return False
 
-    # -- the pool's commands ------------------------------------------------------------------------------
+    # Pool commands
 
     async def put_to_sleep(self, replica_id: ReplicaId, move: Move) -> None:
-        """See `Attempt`."""
+        """Stop routing to a replica, drain it and free its GPU memory, recording the durations in `move`."""
         config = self._client.pool.config
         self._awake.discard(replica_id)
         self._engines.close_routing(replica_id)
-        if self._is_routing:  # turns may be routed to it until the controller has handled that
+        if self._is_routing:  # Turns may be routed here until the controller handles the stop.
             await self._closing.setdefault(replica_id, asyncio.Event()).wait()
         closed_s = self._now()
         await self._engines.empty(replica_id, config.drain_s, (config.move_timeout_s - config.drain_s) / 2)
@@ -117,7 +124,7 @@ class PooledWorld(RealWorld):
         move.drain_s, move.engine_s = empty_s - closed_s, self._now() - empty_s
 
     async def wake(self, replica_id: ReplicaId, move: Move) -> None:
-        """See `Attempt`."""
+        """Wake a sleeping replica so that it serves again, recording the duration in `move`."""
         begin_s = self._now()
         await self._engines.serve_again(replica_id)
         move.engine_s = self._now() - begin_s
@@ -125,11 +132,11 @@ class PooledWorld(RealWorld):
         self._woke.set()
 
     def _on_engine_event(self, event: ev.Event) -> None:
-        if self._evaluator and self._is_routing and isinstance(event, ev.ReplicaReady):  # it woke
+        if self._evaluator and self._is_routing and isinstance(event, ev.ReplicaReady):  # A wake-up.
             self._evaluator.on_loaded(event.replica_id, event.weight_version)
         super()._on_engine_event(event)
 
-    # -- train steps --------------------------------------------------------------------------------------
+    # Train steps
 
     def _pool_port(self) -> PoolPort:
         client = self._client
@@ -162,7 +169,7 @@ class PooledWorld(RealWorld):
 
     async def _before_step(self) -> None:
         if self._evaluator:
-            await self._evaluator.wait()  # or this step would take its engines
+            await self._evaluator.wait()  # Otherwise this step would preempt the evaluation's engines.
         granted = asyncio.Event()
         self._protocol.acquire(granted.set)
         await granted.wait()

@@ -1,1 +1,1 @@
-"""What a run needs from its machines: launchers for processes, a clock, a secret, and a watch on the driver."""
+"""System support for real runs: process launchers, clocks, authentication and hang detection."""

@@ -1,4 +1,4 @@
-"""Awaits several calls at once, and leaves none of them running."""
+"""An `asyncio.gather` variant that leaves no call running after an error."""
 
 import asyncio
 from collections.abc import Awaitable, Iterable
@@ -8,7 +8,7 @@ _Answer = TypeVar("_Answer")
 
 
 async def await_all(calls: Iterable[Awaitable[_Answer]]) -> list[_Answer]:
-    """Return the answer of each call. The first error is raised only when all calls have ended."""
+    """Await all calls concurrently and return their results, raising the first error only after all end."""
     answers: list[_Answer] = []
     for each in await asyncio.gather(*calls, return_exceptions=True):
         if isinstance(each, BaseException):

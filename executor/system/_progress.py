@@ -1,8 +1,9 @@
-"""Says what a run is waiting for, so that no wait is silent for long.
+"""Progress messages that show what a run is waiting for during long silences.
 
-Code marks a long wait with `stage`. Inside `reporting`, a thread prints the open stages whenever nothing has been
-printed for `QUIET_S`. It is a thread because imports, downloads and file systems block the event loop. The reporter
-is a context variable, so each pipeline of a fleet has its own, and outside of `reporting` a stage does nothing.
+Code marks a long wait with `stage`. Inside `reporting`, a thread prints the open stages whenever nothing has
+been printed for `QUIET_S`. A thread is needed because imports, downloads and file systems block the event
+loop. The reporter is a context variable, so each pipeline of a fleet has its own. Outside `reporting`, stages
+do nothing.
 """
 
 import re
@@ -21,14 +22,18 @@ _UNPRINTABLE: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x1f\x7f]")
 
 
 class Stage:
-    """A wait that is open until `close`. log: the name of the component's file in the run's `logs/`."""
+    """A potentially long wait that appears in progress messages until `close` is called.
+
+    Args:
+        log: The name of the component's log file in the run's `logs/`.
+    """
 
     def __init__(self, subject: str, doing: str, log: str = "") -> None:
         self.subject, self.doing = subject, doing
         self._reporter = reporter = _current.get()
         self._began_s = time.monotonic()
         self._log = reporter.logs / log if reporter and reporter.logs and log else None
-        self._log_begins = 0  # a log is appended to over all restarts
+        self._log_begins = 0  # Logs are appended to across restarts, so skip the earlier content.
         if self._log is not None:
             with suppress(OSError):
                 self._log_begins = self._log.stat().st_size
@@ -36,12 +41,12 @@ class Stage:
             reporter.stages = (*reporter.stages, self)
 
     def announce(self) -> None:
-        """Print that it has begun."""
+        """Print that the stage has started."""
         if self._reporter is not None:
             self._reporter.say(f"{self.subject}: {self.doing}" + (f"; log {self._log}" if self._log else ""))
 
     def close(self, *, is_ready: bool = False) -> None:
-        """End the wait; a second call does nothing. is_ready: print how long the component took to start."""
+        """End the stage, printing its startup time if `is_ready`. Repeated calls do nothing."""
         reporter, self._reporter = self._reporter, None
         if reporter is None:
             return
@@ -68,33 +73,36 @@ class Stage:
 
 
 class Reporter:
-    """activity: a line to print after the open stages. phase: named where there is neither.
+    """Prints what a run is waiting for whenever the output has been silent for `QUIET_S`.
 
-    start_times_s: by component.
+    Attributes:
+        activity: An extra line to print after the open stages.
+        phase: Printed if there is no stage or activity.
+        start_times_s: Each component's startup duration.
     """
 
     def __init__(self, say: Callable[[str], None], logs: Path | None) -> None:
         self.activity, self.phase, self.logs = "", "starting", logs
-        self.stages: tuple[Stage, ...] = ()  # replaced whole, since the thread reads it
+        self.stages: tuple[Stage, ...] = ()  # Replaced, never mutated, because the thread reads it.
         self.start_times_s: dict[str, float] = {}
         self.printed_s = time.monotonic()
         self.num_inner = 0
         self._say = say
 
     def say(self, text: str) -> None:
-        """Print a line."""
+        """Print a line and reset the silence timer."""
         self.printed_s = time.monotonic()
         self._say(text)
 
     def watch(self, is_over: threading.Event) -> None:
-        """Break each silence until `is_over`."""
+        """Print the open stages after each period of silence, until `is_over` is set."""
         while not is_over.wait(max(0.0, self.printed_s + QUIET_S - time.monotonic())):
             if self.num_inner:
                 self.printed_s = time.monotonic()
             elif time.monotonic() - self.printed_s >= QUIET_S:
                 lines = [line for line in (*map(str, self.stages), self.activity) if line]
                 for line in lines or [f"driver: still {self.phase}"]:
-                    with suppress(OSError, ValueError):  # the output is closed or full
+                    with suppress(OSError, ValueError):  # The output is closed or full.
                         self.say(line)
 
 
@@ -103,7 +111,10 @@ _current: Final[ContextVar[Reporter | None]] = ContextVar("reporter", default=No
 
 @contextmanager
 def reporting(say: Callable[[str], None], logs: Path | None = None) -> Generator[Reporter]:
-    """Report the waits of this block and of the tasks that it creates. An enclosing reporter is quiet meanwhile."""
+    """Print progress messages for long waits in this block and in the tasks that it creates.
+
+    Any enclosing reporter is silenced meanwhile.
+    """
     outer, reporter, is_over = _current.get(), Reporter(say, logs), threading.Event()
     token = _current.set(reporter)
     threading.Thread(target=reporter.watch, args=(is_over,), name="progress", daemon=True).start()
@@ -121,7 +132,7 @@ def reporting(say: Callable[[str], None], logs: Path | None = None) -> Generator
 
 @contextmanager
 def stage(subject: str, doing: str, log: str = "") -> Generator[Stage]:
-    """Name a wait, which is printed only if it lasts."""
+    """Label the block as a wait, which is printed only if it takes long."""
     opened = Stage(subject, doing, log)
     try:
         yield opened
@@ -131,7 +142,7 @@ def stage(subject: str, doing: str, log: str = "") -> Generator[Stage]:
 
 @contextmanager
 def starting(subject: str, doing: str, log: str = "") -> Generator[Stage]:
-    """Name the start of a component, and print its beginning and its end."""
+    """Label the block as a component's startup, and print when it begins and ends."""
     with stage(subject, doing, log) as opened:
         opened.announce()
         yield opened
@@ -139,6 +150,6 @@ def starting(subject: str, doing: str, log: str = "") -> Generator[Stage]:
 
 
 def printed() -> None:
-    """Note that the user has just been shown a line."""
+    """Reset the progress reporter's silence timer, because other code has just printed a line."""
     if (reporter := _current.get()) is not None:
         reporter.printed_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Finds the secrets in this process's environment, and removes them from text that its owner may pass on."""
+"""Finds secrets in the process environment and redacts them from text that users may share."""
 
 import os
 import re
@@ -17,23 +17,23 @@ _SHORTEST_SECRET: Final = 8
 _SECRET_TEXT: Final = re.compile(
     r"(?<=://)[^/\s]+(?=@)|\b(sk-[\w-]{16,}|(hf|gh[pos])_[A-Za-z\d]{20,}|AKIA[A-Z\d]{16})"
 )
-"""A URL's user and password, and the keys of well-known services."""
+"""Matches credentials in URLs and the API keys of well-known services."""
 
 
 def known_secrets() -> list[str]:
-    """Return the values of the variables that are named like secrets, longest first."""
+    """Return the values of environment variables whose names suggest secrets, longest first."""
     values = {
         value
         for name, value in os.environ.items()
         if SECRET_NAME.search(name) or KEY_NAME.search(name) or _EXPORTED_NAME.fullmatch(name)
     }
-    # PWD and SSH_AUTH_SOCK are named like secrets too.
+    # Skip paths, because PWD and SSH_AUTH_SOCK also match the name patterns.
     secrets = [each for each in values if len(each) >= _SHORTEST_SECRET and not os.path.exists(each)]
     return sorted(secrets, key=len, reverse=True)
 
 
 def without_secret_text(text: str, known: Iterable[str]) -> str:
-    """Return the text with `REMOVED` in place of these values, and of all that looks like a key."""
+    """Replace the `known` secrets, and anything that looks like a credential, with `REMOVED`."""
     for each in known:
         text = text.replace(each, REMOVED)
     return _SECRET_TEXT.sub(REMOVED, text)

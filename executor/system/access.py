@@ -1,4 +1,7 @@
-"""The secret by which a run's engines and trainer know its driver. It reaches them in their environment only."""
+"""The per-run shared secret with which the engines and trainer authenticate the driver.
+
+They receive the secret only through their environment.
+"""
 
 import hmac
 import os
@@ -11,22 +14,25 @@ REFUSAL: Final = "the request lacks this run's secret"
 
 
 def new_secret() -> str:
-    """256 random bits."""
+    """Return a URL-safe secret with 256 random bits."""
     return secrets.token_urlsafe(32)
 
 
 def headers(secret: str) -> dict[str, str]:
-    """What a client sends; nothing without a secret."""
+    """Return the HTTP authorization headers for a secret, or none if it is empty."""
     return {"Authorization": f"Bearer {secret}"} if secret else {}
 
 
 def admits(secret: str, path: str, authorization: bytes) -> bool:
-    """Whether a request with this `Authorization` header may reach `path`."""
+    """Return whether a request with this `Authorization` header may access `path`."""
     return path == "/health" or hmac.compare_digest(authorization, f"Bearer {secret}".encode())
 
 
 class RequireSecret:
-    """ASGI middleware for vLLM's `--middleware`. vLLM's own API key leaves the routes that change weights open."""
+    """ASGI middleware, for vLLM's `--middleware`, that rejects requests without the run's secret.
+
+    vLLM's own API key does not protect the routes that change weights.
+    """
 
     def __init__(self, app: Callable[[Any, Any, Any], Awaitable[None]]) -> None:
         self._app, self._secret = app, os.environ.get(SECRET_VARIABLE, "")
@@ -34,7 +40,7 @@ class RequireSecret:
             raise RuntimeError(f"{SECRET_VARIABLE} is not set; set it to the key that clients will send")
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        """Pass on what is admitted."""
+        """Forward an authorized request to the app, and reject any other."""
         authorization = dict(scope.get("headers", ())).get(b"authorization", b"")
         if scope["type"] == "lifespan" or admits(self._secret, scope["path"], authorization):
             await self._app(scope, receive, send)

@@ -1,4 +1,4 @@
-"""The run's wall clock, the controller's timers, and heartbeat timeouts that discount the driver's own stalls."""
+"""Clocks and timers for real runs, and heartbeat timeouts that tolerate stalls of the driver itself."""
 
 import asyncio
 import time
@@ -12,42 +12,46 @@ from libra.core.ports import Emit
 
 
 class WallClock:
-    """Seconds since the run began, never going back. monotonic: the clock to read; by default the machine's."""
+    """A monotonic clock that measures seconds since the run started.
+
+    Args:
+        monotonic: The time source, by default `time.monotonic`.
+    """
 
     def __init__(self, monotonic: Callable[[], float] | None = None) -> None:
         self._monotonic = monotonic or time.monotonic
         self._zero = self._monotonic()
 
     def restart(self) -> None:
-        """The run begins now; what came before was its start-up."""
+        """Reset the clock to zero, so that startup time is not counted."""
         self._zero = self._monotonic()
 
     def now_s(self) -> float:
-        """Seconds since the run began."""
+        """Return the seconds since the run started."""
         return self._monotonic() - self._zero
 
 
 class SystemClock:
-    """This machine's clocks, for what is older than the run or outside of it."""
+    """The machine's clocks, for times before or outside the run."""
 
     def monotonic_s(self) -> float:
-        """Never goes back, and stands with no date."""
+        """Return monotonic time in seconds, from an arbitrary origin."""
         return time.monotonic()
 
     def unix_s(self) -> float:
-        """The date, which may jump."""
+        """Return the Unix time in seconds, which may jump."""
         return time.time()
 
 
 class WallClockPort:
-    """The `ClockPort` of a real run."""
+    """The `ClockPort` for real runs, which schedules the controller's timers on the event loop."""
 
     def __init__(self, clock: WallClock, emit: Emit) -> None:
         self._clock = clock
         self._emit = emit
 
     def set_timer(self, action_id: ActionId, action: SetTimer) -> None:
-        """See `ClockPort`. A time that passed while the action was on its way fires at once."""
+        """Schedule a `TimerFired` event. An overdue timer fires immediately, or fails if over 60 s late."""
         delay_s = action.at_s - self._clock.now_s()
         if delay_s < -60.0:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "that time has passed"))
@@ -61,10 +65,9 @@ _T = TypeVar("_T")
 
 
 async def unless_silent(answer: Coroutine[Any, Any, _T], silence_s: float) -> _T:
-    """The answer, or TimeoutError after `silence_s` seconds.
+    """Await `answer` and return its result, or raise TimeoutError after `silence_s` seconds.
 
-    The time is waited for in slices, so that a loop which a file system blocked, or a job that was suspended, uses up
-    one of them and not all.
+    The timeout is counted in slices, so a blocked event loop or a suspended job consumes only one slice.
     """
     task = asyncio.ensure_future(answer)
     try:

@@ -1,4 +1,4 @@
-"""Quicker starts of programs that import much."""
+"""Helpers that speed up the startup of programs with heavy imports."""
 
 import gc
 import sys
@@ -8,9 +8,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def lasting_imports() -> Iterator[None]:
-    """Keep the garbage collector away from modules that stay for the life of the process.
+    """Disable garbage collection during imports, then freeze the objects so that it skips them.
 
-    It would walk their objects again and again, and find nothing: a quarter of what importing torch and pandas takes.
+    Modules stay loaded until exit, so repeatedly scanning them frees nothing. It accounts for a quarter of
+    the import time of torch and pandas.
     """
     gc.disable()
     try:
@@ -22,14 +23,14 @@ def lasting_imports() -> Iterator[None]:
 
 @contextmanager
 def without_torch() -> Iterator[None]:
-    """Hide torch from libraries that import it whenever it is installed. No effect if it is loaded already."""
+    """Make `import torch` fail in the block, so that libraries skip it. Has no effect if already loaded."""
     with without_module("torch"):
         yield
 
 
 @contextmanager
 def without_module(name: str) -> Iterator[None]:
-    """Hide a module from libraries that import it whenever it is installed. No effect if it is loaded already."""
+    """Make importing `name` fail in the block, so that libraries skip it. Has no effect if already loaded."""
     if name in sys.modules:
         yield
         return

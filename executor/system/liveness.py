@@ -1,11 +1,12 @@
-"""Ends a driver that hangs, so that it does not keep its GPUs until the job's time limit.
+"""A watchdog process that kills a hung driver, so that it does not hold GPUs until the job times out.
 
-The driver reports to a small process of its own, `python liveness.py PID STATUS_FILE LOG`, with a line of JSON:
-`[stage, limit_s]`. If the next line does not come within that limit, the process has the driver print its stacks,
-notes the error in the run's status, and kills it. Engines and trainer ranks then end with it, as after any kill.
-A thread could not do this, since a hung driver may hold the interpreter's lock.
+The driver sends heartbeats, as JSON lines `[stage, limit_s]`, to `python liveness.py PID STATUS_FILE LOG`. If
+the next one does not arrive within `limit_s`, the watchdog makes the driver dump its stacks, records the
+error in the run's status and kills the driver. Engines and trainer ranks then exit too. A thread would not
+work, because a hung driver may hold the GIL.
 
-Standard library only and run by path. Time is counted in slices, so a suspended job uses up only one.
+This file is run by path and uses only the standard library. The timeout is counted in slices, so a suspended
+job consumes only one.
 """
 
 import contextlib
@@ -23,11 +24,13 @@ from typing import Final
 
 _SLICES: Final = 10
 _START_FACTOR: Final = 6
-"""A start reads models and data from a cold file system, with the event loop blocked."""
+"""The timeout multiplier for startup, which blocks the event loop while reading models and data from a cold
+file system.
+"""
 _DUMP: Final = signal.SIGUSR2
 _DUMP_S: Final = 1.0
 _REPORT_S: Final = 10.0
-"""The file system on which the driver hangs may hold up the report too."""
+"""The time limit for reporting a hang, since the file system that blocks the driver may block the report too."""
 
 _watcher: "subprocess.Popen[bytes] | None" = None
 _limit_s = 0.0
@@ -35,7 +38,10 @@ _last_line = b""
 
 
 def watch_this_process(status_file: Path, log: str, limit_s: float) -> None:
-    """Start the watcher, which lives as long as this process. It waits without limit for the first `expect`."""
+    """Start a watchdog that kills this process if it hangs, and that exits when this process does.
+
+    No timeout applies until the first `expect` call.
+    """
     global _watcher, _limit_s
     _limit_s = limit_s
     faulthandler.register(_DUMP, file=2, all_threads=True)
@@ -46,22 +52,22 @@ def watch_this_process(status_file: Path, log: str, limit_s: float) -> None:
 
 
 def expect(stage: str, *, starting: bool = False) -> None:
-    """Promise another sign of life within the limit. Has no effect in a process that is not watched."""
+    """Send the watchdog a heartbeat with the current stage and timeout. Does nothing without a watchdog."""
     global _last_line
     _last_line = json.dumps([stage, _limit_s * (_START_FACTOR if starting else 1)]).encode() + b"\n"
     still_working()
 
 
 def still_working() -> None:
-    """Renew the last promise. For long work that blocks the event loop."""
+    """Resend the last heartbeat to the watchdog. Call this during long work that blocks the event loop."""
     if _watcher is not None and _watcher.stdin is not None:
         with contextlib.suppress(OSError):
             os.write(_watcher.stdin.fileno(), _last_line)
 
 
 def main(driver: int, status_file: Path, log: str) -> None:
-    """Watch until the driver is gone."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):  # meant for the driver
+    """Monitor the driver's heartbeats until it exits, and kill it if they stop."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):  # These are meant for the driver.
         signal.signal(number, signal.SIG_IGN)
     stage, limit_s, num_silent, unread = "", None, 0, b""
     while num_silent < _SLICES:
@@ -73,7 +79,7 @@ def main(driver: int, status_file: Path, log: str) -> None:
                 (stage, limit_s), num_silent = json.loads(lines[-1]), 0
         else:
             num_silent += 1
-        if os.getppid() != driver:  # a fork of the driver may still hold the pipe
+        if os.getppid() != driver:  # A fork of the dead driver may still hold the pipe open.
             return
     why = (
         f"driver: no sign of life for {limit_s:g} s during {stage}, so it is killed; its stacks are in "

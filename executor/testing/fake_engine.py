@@ -1,7 +1,7 @@
-"""The model behind the fake server: token generation, timing, prefix cache and KV transfer.
+"""The mock engine behind the fake vLLM server: generation, timing, prefix cache and KV transfer.
 
-Tokens are a fixed function of context and weights, so a resumed turn continues identically and new weights show at
-once. Rates apply to each stream separately.
+Tokens are a deterministic function of context and weights, so a resumed turn continues identically and new
+weights take effect immediately. Token rates apply to each request separately.
 """
 
 import asyncio
@@ -16,12 +16,17 @@ from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION, Note
 
 @dataclass(frozen=True, slots=True)
 class FakeConfig:
-    """How the stand-in behaves.
+    """Settings for the mock vLLM engine.
 
-    tokens_per_s: of each stream; prefill_tokens_per_s: of its prompt. generate, versions: whether it offers
-    `/inference/v1/generate` and weight versions, as newer vLLM does. kv_folder: through which it hands prefixes over
-    as `executor.engines.vllm_plugins.kv_connector` does; their KV takes one byte a token. ends_turns: a turn that
-    reaches its limit counts as ended by the model, so that turns are whole and of a known length.
+    Attributes:
+        tokens_per_s: The decode rate per request.
+        prefill_tokens_per_s: The prefill rate per request.
+        generate: Whether to serve `/inference/v1/generate`, as newer vLLM does.
+        versions: Whether to report weight versions, as newer vLLM does.
+        kv_folder: The folder for KV transfers, mimicking `executor.engines.vllm_plugins.kv_connector` with
+            one byte per token.
+        ends_turns: Report "stop" instead of "length" at the token limit, so that turns are complete and of
+            known length.
     """
 
     max_model_len: int = 4096
@@ -40,12 +45,17 @@ class FakeConfig:
 
 @dataclass(slots=True)
 class Faults:
-    """What goes wrong, to be switched while it runs.
+    """Faults to inject into the fake server, which can be changed while it runs.
 
-    unhealthy: `/health` says 503. hang: no request is answered any more. break_after_tokens: streams end without
-    their end mark after so many. error_after_tokens: they end with an error message. refuse: status of every
-    generate request. stuck: paths that never answer. slow: paths that answer so many seconds late. failing: paths
-    that answer 500.
+    Attributes:
+        unhealthy: Whether `/health` returns 503.
+        hang: Whether all requests hang.
+        break_after_tokens: Cut streams off after this many tokens, without an end marker.
+        error_after_tokens: End streams with an error message after this many tokens.
+        refuse: An HTTP error status for every generate request.
+        stuck: Paths that never respond.
+        slow: Response delays in seconds, by path.
+        failing: Paths that return 500.
     """
 
     unhealthy: bool = False
@@ -60,7 +70,7 @@ class Faults:
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """A request under way. `wake` is set when it has a reason to look around."""
+    """An in-flight generation request. Setting `wake` makes it recheck whether it can proceed."""
 
     request_id: str
     context: list[int]
@@ -70,24 +80,24 @@ class Stream:
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     aborted: bool = False
     cached_tokens: int = 0
-    spans: list[list[object]] = field(default_factory=list)  # [version, start]
+    spans: list[list[object]] = field(default_factory=list)  # [weight version, first output index]
     queue_s: float = 0.0
-    stop_strings: Sequence[list[int]] = ()  # as token ids
+    stop_strings: Sequence[list[int]] = ()  # As token ids.
 
     @property
     def num_output(self) -> int:
-        """Tokens generated."""
+        """The number of tokens generated so far."""
         return len(self.context) - self.num_prompt
 
     def at_stop_string(self) -> bool:
-        """Whether the output ends with a stop string."""
+        """Return whether the output ends with a stop string."""
         return any(
             len(end) <= self.num_output and self.context[-len(end) :] == end for end in self.stop_strings
         )
 
     def version_spans(self) -> list[dict[str, object]]:
-        """As vLLM tells them."""
-        if not self.spans:  # it was aborted before it began
+        """Return the range of output tokens that each weight version generated, in vLLM's format."""
+        if not self.spans:  # The request was aborted before it started.
             return []
         ends = [span[1] for span in self.spans[1:]] + [self.num_output]
         return [
@@ -97,17 +107,21 @@ class Stream:
 
 
 def next_token(context: Sequence[int], weights: int, vocab_size: int) -> int:
-    """What the weights say after a context."""
+    """Return the mock model's next token, a deterministic function of context and weights."""
     return (31 * context[-1] + 7 * len(context) + 13 * weights + 5) % vocab_size
 
 
 def logprob_of(token: int) -> float:
-    """A log-prob that depends on the token alone."""
+    """Return a fake log-prob that depends only on the token id."""
     return -(token % 8 + 1) / 4.0
 
 
 class FakeEngine:
-    """hold_after_tokens: streams stand still after so many output tokens until it is set to None again."""
+    """A mock vLLM engine that streams deterministic tokens at a configured rate.
+
+    Attributes:
+        hold_after_tokens: Streams stall after this many output tokens, until it is reset to None.
+    """
 
     def __init__(self, config: FakeConfig) -> None:
         self.config = config
@@ -125,22 +139,22 @@ class FakeEngine:
         self._blocks: set[int] = set()
 
     def wake_all(self) -> None:
-        """Something has changed that a stream may wait for."""
+        """Wake every stream so that it rechecks whether it can proceed."""
         for sequence in self.running.values():
             sequence.wake.set()
 
     def hold(self, after_tokens: int | None) -> None:
-        """See the class."""
+        """Stall each stream after `after_tokens` output tokens, or release all streams if None."""
         self.hold_after_tokens = after_tokens
         self.wake_all()
 
     def set_paused(self, paused: bool) -> None:
-        """Freeze or go on."""
+        """Pause or resume generation."""
         self.paused = paused
         self.wake_all()
 
     def abort(self, request_ids: Sequence[str]) -> None:
-        """End these early; unknown ones are ignored, as vLLM does."""
+        """Abort the given requests, ignoring unknown ids as vLLM does."""
         for request_id in request_ids:
             sequence = self.running.get(request_id)
             if sequence is not None:
@@ -148,12 +162,12 @@ class FakeEngine:
                 sequence.wake.set()
 
     def reset_prefix_cache(self) -> None:
-        """Forget all."""
+        """Clear the prefix cache, and count running requests as preempted."""
         self._blocks.clear()
         self.num_preemptions += len(self.running)
 
     async def run(self, sequence: Stream) -> AsyncGenerator[tuple[list[int], str | None], None]:
-        """Yields the new tokens of each message and, with the last, why it ended."""
+        """Generate a response, yielding (new tokens, finish reason). The reason is None until the end."""
         loop = asyncio.get_running_loop()
         self.running[sequence.request_id] = sequence
         queued_s = loop.time()
@@ -198,7 +212,7 @@ class FakeEngine:
             unsent = []
 
     async def _until(self, sequence: Stream, due_s: float, loop: asyncio.AbstractEventLoop) -> float:
-        """Wait until the stream may go on; when its next message was due, pauses added."""
+        """Wait until the stream's next chunk is due, and return that time, shifted by any pauses."""
         while not sequence.aborted:
             hold = self.hold_after_tokens
             if self.paused or (hold is not None and sequence.num_output >= hold):
@@ -239,7 +253,7 @@ class FakeEngine:
         return hashes
 
     def _lookup(self, context: Sequence[int]) -> int:
-        """Tokens of the context that are cached; the last one is always computed."""
+        """Return the number of cached prefix tokens. The last token is always recomputed."""
         hits = 0
         for value in self._hashes(context[:-1]):
             if value not in self._blocks:
@@ -250,11 +264,11 @@ class FakeEngine:
         return hits
 
     def take_up(self, context: Sequence[int]) -> None:
-        """Its whole blocks are cached from now on."""
+        """Add the full blocks of `context` to the prefix cache."""
         self._blocks.update(self._hashes(context))
 
     def cached(self, context: Sequence[int]) -> int:
-        """Tokens from the start of it that are cached, the last one aside."""
+        """Return the cached prefix length, excluding the last token, without updating the hit counters."""
         queries, hits = self.prefix_queries, self.prefix_hits
         found = self._lookup(context)
         self.prefix_queries, self.prefix_hits = queries, hits
@@ -265,7 +279,10 @@ class FakeEngine:
 
 
 def hand_over(engine: FakeEngine, transfer: Mapping[str, Any], prompt: Sequence[int]) -> None:
-    """Park or fetch, as `kv_transfer_params` say; when the request comes, not when its turn comes."""
+    """Export or import a prompt's KV cache, as the request's `kv_transfer_params` specify.
+
+    This happens when the request arrives, not when it is scheduled.
+    """
     folder, cached = Path(engine.config.kv_folder), engine.cached(prompt)
     if PARK in transfer and cached:
         mark, weights = kv_files.digest(prompt[:cached]), transfer[VERSION]

@@ -23,21 +23,26 @@ from aiohttp import web
 from executor.testing.fake_engine import FakeConfig, FakeEngine, Faults, Stream, hand_over, logprob_of
 
 _SHUTDOWN_S: Final = 1e-3
-"""Requests under way get no longer. (aiohttp takes 0 for no limit, and waits for the slowest for ever.)"""
+"""The grace period for in-flight requests at shutdown. It is nonzero because aiohttp treats 0 as no limit."""
 _ACCEPT_TURNS: Final = 2
-"""Of the event loop, until aiohttp knows of an accepted connection: one makes its transport, one announces it."""
+"""The event loop iterations until aiohttp sees an accepted connection: one creates the transport, and one
+announces it.
+"""
 
 
 @asynccontextmanager
 async def listening(app: web.Application, host: str, port: int) -> AsyncIterator[str]:
-    """Serve `app`; its address. port 0: any free one. Raises OSError where the port is taken."""
+    """Serve `app` for the duration of the context, and yield its base URL.
+
+    Port 0 picks a free port. Raises OSError if the port is taken.
+    """
     with socket.create_server((host, port)) as listener:
         runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_S, access_log=None, handler_cancellation=True)
         await runner.setup()
         try:
             await web.SockSite(runner, listener, backlog=1024).start()
             yield f"http://{host}:{listener.getsockname()[1]}"
-            # asyncio leaks a connection whose server closes between the accept and the making of its transport.
+            # asyncio leaks a connection if the server closes between accepting it and creating its transport.
             asyncio.get_running_loop().remove_reader(listener)
             for _ in range(_ACCEPT_TURNS):
                 await asyncio.sleep(0)
@@ -49,14 +54,18 @@ _NAME = "fake"
 
 
 class FakeServer:
-    """Serves one `FakeEngine`. port 0: any free one. `calls`: paths of weight calls, in order."""
+    """A mock vLLM HTTP server backed by a `FakeEngine`. Port 0 picks a free port.
+
+    Attributes:
+        calls: The paths of the weight sync, pause and sleep requests received, in order.
+    """
 
     def __init__(self, config: FakeConfig, port: int = 0, host: str = "127.0.0.1") -> None:
         self.engine = FakeEngine(config)
         self.faults = Faults()
         self.calls: list[str] = []
         self.received: list[dict[str, Any]] = []
-        self.discarded: set[str] = set()  # what sleep has freed, and no wake-up has allocated again
+        self.discarded: set[str] = set()  # Memory that sleep has freed and no wake-up has reallocated.
         self.base_url = ""
         self._config = config
         self._tokenizer: Any = None
@@ -64,12 +73,12 @@ class FakeServer:
         self._stack = contextlib.AsyncExitStack()
 
     async def start(self) -> str:
-        """Listen; the address."""
+        """Start listening and return the base URL."""
         self.base_url = await self._stack.enter_async_context(listening(self._app(), self._host, self._port))
         return self.base_url
 
     async def stop(self) -> None:
-        """Break all connections and listen no more."""
+        """Drop all connections and stop listening."""
         await self._stack.aclose()
 
     async def __aenter__(self) -> "FakeServer":
@@ -108,7 +117,7 @@ class FakeServer:
             post("/update_weight_version", self._set_version)
         return app
 
-    # -- what it is ---------------------------------------------------------------------------------------
+    # Fault injection and server information
 
     @web.middleware
     async def _fault(self, request: web.Request, handler: Any) -> web.StreamResponse:
@@ -146,7 +155,7 @@ class FakeServer:
         ]
         return web.Response(text="\n".join(lines) + "\n")
 
-    # -- turns --------------------------------------------------------------------------------------------
+    # Generation
 
     async def _generate(self, request: web.Request) -> web.StreamResponse:
         body = await request.json()
@@ -180,7 +189,7 @@ class FakeServer:
             hand_over(self.engine, transfer, prompt)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
-        with contextlib.suppress(ConnectionError):  # the client has gone
+        with contextlib.suppress(ConnectionError):  # The client has disconnected.
             await self._stream(sequence, response, native, request.transport)
         return response
 
@@ -223,7 +232,7 @@ class FakeServer:
         self.engine.abort((await request.json())["request_ids"])
         return web.Response()
 
-    # -- weights ------------------------------------------------------------------------------------------
+    # Weight sync
 
     async def _pause(self, request: web.Request) -> web.Response:
         self.calls.append(request.path)
@@ -330,7 +339,7 @@ async def _serve(server: FakeServer) -> None:
 
 
 def main() -> None:
-    """The command."""
+    """Run the fake server from the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--port", type=int, default=0)
     parser.add_argument("--tokens-per-s", type=float, default=float("inf"), help="of each stream")

@@ -1,9 +1,11 @@
-"""A tiny random Qwen3 with a byte-level tokenizer, made in an instant: `python -m executor.testing.tiny_model OUT`.
+"""A fast generator for a tiny random Qwen3 checkpoint with a byte-level tokenizer.
 
-Guarantees: the folder loads in transformers, vLLM and the trainer like any Hugging Face checkpoint; the same
-arguments give the same bytes; every text is tokens and back without loss. Head sizes suit vLLM's CPU kernels (32),
-and the weights are wide enough (`initializer_range`) that models of two seeds say different things. Needs numpy,
-safetensors and tokenizers, not torch.
+Run it as `python -m executor.testing.tiny_model OUT`. It needs numpy, safetensors and tokenizers, but not
+torch.
+
+The folder loads in transformers, vLLM and the trainer like any Hugging Face checkpoint. The same arguments
+give identical bytes, and tokenization is lossless. The head size (32) suits vLLM's CPU kernels, and
+`initializer_range` is large enough that different seeds generate different text.
 """
 
 import argparse
@@ -84,12 +86,19 @@ def make_tiny_model(
     initializer_range: float = 0.2,
     words: Sequence[str] = (),
 ) -> Path:
-    """Write the checkpoint into `folder` and return it; one that was made here before is overwritten.
+    """Write a tiny random Qwen3 checkpoint to `folder` and return its path.
 
-    tied: the output layer is the embedding, as in small Qwen3. num_experts: above 0 a Qwen3-MoE.
-    initializer_range: standard deviation of the weights. Raises UserError for a vocabulary that the tokenizer does
-    not fit in, for weights that are no numbers, and for a folder with anything else in it.
-    words: further tokens, such as a whole tool call. The model then says mostly these, at random, or ends its turn.
+    A checkpoint previously written by this function is overwritten.
+
+    Args:
+        tied: Tie the output layer to the embedding, as small Qwen3 models do.
+        num_experts: If above 0, write a Qwen3-MoE.
+        initializer_range: The standard deviation of the weights.
+        words: Extra tokens, such as a whole tool call. The model then mostly samples these or ends its turn.
+
+    Raises:
+        UserError: If the vocabulary is too small for the tokenizer, `initializer_range` or `words` is
+            invalid, or the folder has other contents.
     """
     if any(len(word) < 2 or word in (*_SPECIAL, *_WORDS) for word in words) or len(set(words)) < len(words):
         raise UserError(
@@ -141,7 +150,10 @@ def _check_folder(out: Path) -> None:
 
 
 def _is_ours(out: Path) -> bool:
-    """By the weights, not by a file beside them: a trained model has the small files of the one it began as."""
+    """Return whether this module wrote the checkpoint, judging by the weight file's metadata.
+
+    Other files cannot show this, because a trained model copies them from its initial model.
+    """
     try:
         with (out / "model.safetensors").open("rb") as file:
             header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
@@ -197,7 +209,11 @@ def _write_weights(out: Path, config: dict[str, object], seed: int, scale: float
 
 
 def _favour(tensors: dict[str, np.ndarray], token_ids: list[int], scale: float) -> None:
-    """Qwen3 has no output bias, so the first hidden dimension is made a constant that only the output layer reads."""
+    """Bias the model's output towards `token_ids`.
+
+    Qwen3 has no output bias, so the first hidden dimension is made a constant that only the output layer
+    reads.
+    """
     if "lm_head.weight" not in tensors:
         raise UserError("tiny model: words need an output layer of its own; leave out --tied")
     for name, tensor in tensors.items():

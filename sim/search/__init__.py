@@ -1,4 +1,7 @@
-"""`python -m sim search`: finds the fastest setup of an experiment by simulation (docs/reference/sweeps.md)."""
+"""The `python -m sim search` command, which simulates configurations to find the fastest one.
+
+See docs/reference/sweeps.md.
+"""
 
 import inspect
 import sys
@@ -8,13 +11,13 @@ from typing import Any
 
 
 class _CallablePackage(ModuleType):
-    # `sim.search` was released as this package, and users call it as they call `sim.run`.
+    # `sim.search` was released as a package, but users also call it as a function, like `sim.run`.
 
     @property
     def __call__(self) -> Any:
         return import_module("sim.api").search
 
-    __wrapped__ = __call__  # for `inspect.signature`
+    __wrapped__ = __call__  # For `inspect.signature`.
 
     def __reduce__(self) -> tuple[Any, ...]:
         return import_module, (self.__name__,)

@@ -1,4 +1,4 @@
-"""The short answer of a search, which fits one screen. A running search prints it in three parts."""
+"""The one-screen summary of a configuration search, printed in three parts as results arrive."""
 
 from pathlib import Path
 from typing import Final
@@ -11,7 +11,7 @@ INTERRUPTED: Final = "the search was interrupted after it had found its winner; 
 
 
 def warning_lines(found: Row) -> list[str]:
-    """Return the warnings of a confirmation, as `search.json` has it."""
+    """Return the warning lines for a search's confirmed result, as stored in `search.json`."""
     lines = [*found.get("warnings", ()), found.get("caveat", "")]
     if "data_difference" in found:
         lines.append(f"the winner trains on other data than the experiment: {found['data_difference']}")
@@ -22,20 +22,20 @@ def warning_lines(found: Row) -> list[str]:
 
 
 def winner_lines(winner: str, found: Row) -> list[str]:
-    """Return the winner, its gain, and what both rest on."""
+    """Return lines with the winning configuration, its gain and throughput, and the workload used."""
     basis = f"workload: {found['workload']}"
     simulated = f"{found['throughput']}; simulated times may be {found['step_error_percent']:g} % off"
     return [f"winner: {winner}", *wrapped([found["gain"], simulated, basis])]
 
 
 def reason_lines(found: Row) -> list[str]:
-    """Return the causes of the gain, and its verdict with its range."""
+    """Return lines with the causes of the winner's throughput gain, its verdict and its uncertainty range."""
     verdict = f"verdict: {found['verdict']}; {found['range']}" if "range" in found else ""
     return wrapped([causes_line(found["changes"]), verdict])
 
 
 def closing_lines(found: Row, directory: Path) -> list[str]:
-    """Return the table of the choices, and the command that launches the winner."""
+    """Return the table of the winner and its alternatives, and the command that launches the winner."""
     table = columns_of_text(short_choices_table(found["choices"]), left=2, max_cell=40)
     steps, seeds = found["choice_steps"], found["choice_seeds"]
     is_same = (steps, seeds) == (found["num_steps"], found["seeds"])
@@ -44,6 +44,6 @@ def closing_lines(found: Row, directory: Path) -> list[str]:
 
 
 def answer_lines(winner: str, found: Row, directory: Path) -> list[str]:
-    """Return all three parts."""
+    """Return the full search summary: the winner, the causes of its gain and the alternatives."""
     lines = [*winner_lines(winner, found), *reason_lines(found), *closing_lines(found, directory)]
     return [*lines, INTERRUPTED] if found.get("is_interrupted") else lines

@@ -1,7 +1,8 @@
-"""Advances independent parts of a search in lockstep, so that their simulations share batches.
+"""Runs independent parts of a search in lockstep, so that their simulations are batched together.
 
-Each part is ordinary blocking code in a thread of its own. Only one thread runs at a time, in a fixed order, so the
-parts need no locks and the result is deterministic. Every batch runs in the thread that called `together` first.
+Each part is ordinary blocking code in its own thread. Only one thread runs at a time, in a fixed order, so no
+locks are needed and the result is deterministic. Every batch runs in the thread of the outermost `together`
+call.
 """
 
 import threading
@@ -20,11 +21,11 @@ class _Request(NamedTuple):
 
 
 class _Cancelled(BaseException):
-    """Unwinds a part after another part or a batch has failed."""
+    """Raised in a paused call to unwind it after another call or a batch has failed."""
 
 
 class _Part:
-    """One call, which pauses whenever it needs a batch."""
+    """A call that runs in its own thread like a coroutine, pausing whenever it submits batched work."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self.requests: Sequence[_Request] = ()
@@ -36,20 +37,20 @@ class _Part:
         self._thread.start()
 
     def advance(self) -> None:
-        """Run the part until it pauses or returns, and raise what it raises."""
+        """Resume the call until it pauses or returns, and re-raise its exception, if any."""
         self._resumed.release()
         self._paused.acquire()
         if self._error is not None:
             raise self._error
 
     def pause(self, requests: Sequence[_Request]) -> None:
-        """Block the part's own thread until these requests have run."""
+        """Block this call's thread until `requests` have been run in a batch."""
         self.requests = requests
         self._paused.release()
         self._wait()
 
     def close(self) -> None:
-        """End the part's thread, and cancel its call if that has not returned."""
+        """Cancel the call if it is unfinished, and join its thread."""
         self._is_cancelled = True
         self._resumed.release()
         self._thread.join()
@@ -74,7 +75,7 @@ _CURRENT: Final[ContextVar[_Part | None]] = ContextVar("part", default=None)
 
 
 def in_next_batch(run: Callable[[Sequence[_First]], None], items: Sequence[_First]) -> None:
-    """Call `run` on these items, together with those that other parts pass to the same `run`."""
+    """Call `run` on `items`, batched with the items that other calls under `together` pass to it."""
     _submit([_Request(run, items)])
 
 
@@ -95,9 +96,9 @@ def together(
 @overload
 def together(*calls: Callable[[], _First]) -> tuple[_First, ...]: ...
 def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
-    """Return the results of calls that do not depend on each other. A call may use `together` itself.
+    """Run independent calls in lockstep, batching their simulations, and return their results.
 
-    The first error of a call or a batch cancels all other calls, and is raised here.
+    Calls may nest `together`. The first error in a call or batch cancels the other calls and is re-raised.
     """
     parts: list[_Part] = []
     try:

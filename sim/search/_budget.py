@@ -1,4 +1,4 @@
-"""Chooses how many train steps a search simulates, and estimates how long that takes."""
+"""Chooses how many train steps a search simulates, and estimates the search's duration."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,15 +14,21 @@ from sim.search.space import Space
 from sim.search.trials import Trials
 
 _STEADY_STEPS: Final = 12
-"""In fewer steps, the wait for the first batch hides much of what work ahead gains."""
+"""The steps needed for a steady state. In shorter runs, waiting for the first batch hides much of the gain
+from asynchronous rollout.
+"""
 _AFFORDABLE_TURNS: Final = 30_000
-"""A run gets more than `_STEADY_STEPS` only within this many turns."""
+"""The budget of turns per simulation within which it may run more than `_STEADY_STEPS` steps."""
 _MOST_TURNS: Final = 300_000
-"""An on-policy run, whose steps hardly depend on each other, gets fewer than `_STEADY_STEPS` beyond this."""
+"""The budget of turns beyond which an on-policy run, whose steps are nearly independent, gets fewer than
+`_STEADY_STEPS` steps.
+"""
 _FEWEST_STEPS: Final = 4
 _LONG_RUN_TURNS: Final = 4_000
 _LONG_RUN_SEEDS: Final = 0.6
-"""Choices whose runs have `_LONG_RUN_TURNS` or more get only this fraction of the fresh seeds."""
+"""The fraction of held-out seeds used for alternative configurations whose runs have at least
+`_LONG_RUN_TURNS` turns.
+"""
 _FEWEST_SEEDS: Final = 3
 
 # CPU times of the uncompiled simulator on an AMD EPYC.
@@ -30,12 +36,17 @@ _TURN_S: Final = 110e-6
 _TRAJECTORY_S: Final = 200e-6
 _RUN_S: Final = 0.06
 _CHOICES_PER_RANKING: Final = 1.5
-"""The choices, the causes and the range simulate about so many times the steps of the job's own rounds."""
+"""The approximate steps simulated for the alternatives, gain attribution and uncertainty range, relative to
+the main ranking rounds.
+"""
 _NUM_CONFIRMED_CHOICES: Final = 5
 
 
 def default_steps(space: Space) -> int:
-    """Return the train steps of the longest runs. A step of an agent has thousands of turns, so it gets fewer."""
+    """Return the default number of train steps in a search's longest simulations.
+
+    Agentic workloads have thousands of turns per step, so they get fewer steps.
+    """
     experiment = space.given.experiment
     turns, ahead = experiment.batch_size * _mean_turns(space), ceil(experiment.batches_ahead)
     steady = _STEADY_STEPS if ahead else min(_STEADY_STEPS, max(_FEWEST_STEPS, int(_MOST_TURNS / turns)))
@@ -45,10 +56,11 @@ def default_steps(space: Space) -> int:
 
 
 def choice_runs(space: Space, fresh: FreshSeeds, *, keeps_steps: bool) -> FreshSeeds:
-    """Return the seeds and steps that confirm the choices, given those of the winner.
+    """Return the seeds and step count for confirming the alternatives to a search's winner.
 
     Args:
-        keeps_steps: Whether the user has set the steps.
+        fresh: The seeds and step count used to confirm the winner.
+        keeps_steps: Whether the user has set the step count.
     """
     experiment = space.given.experiment
     steady = max(fresh.num_steps, min(_STEADY_STEPS, experiment.total_steps))
@@ -61,11 +73,11 @@ def choice_runs(space: Space, fresh: FreshSeeds, *, keeps_steps: bool) -> FreshS
 def expected_duration(
     space: Space, rounds: Sequence[Round], fresh: FreshSeeds, ranking: Trials, choices: FreshSeeds | None
 ) -> str:
-    """Return a line on how long a new search takes, from the turns that it will simulate.
+    """Return a message estimating a new search's CPU time from the number of turns to simulate.
 
     Args:
-        ranking: What runs the rounds.
-        choices: The seeds and steps of the choices, or None if they are left out.
+        ranking: The trial runner for the ranking rounds.
+        choices: The seeds and steps for the winner's alternatives, or None if these are skipped.
     """
     batch, whole = space.given.experiment.batch_size, _mean_turns(space)
 

@@ -1,7 +1,8 @@
-"""Finds what each change earns, on the way from the experiment as given to a search's winner.
+"""Attributes a search winner's throughput gain to its individual config changes.
 
-The changes are made one after another, so their gains multiply to the winner's. Those that only lift one of Libra's
-own defaults come first, so that no mechanism gets their credit.
+The changes are applied cumulatively to the original experiment, so their gains multiply to the winner's.
+Changes that only replace one of Libra's defaults come first, so that no mechanism is credited with their
+gain.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,12 +38,12 @@ _PLACEMENT: Final = ("train_gpus", "colocate", "trainer.train_", "trainer.micro_
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change on the way to the winner.
+    """One config change between the original experiment and the search's winner, with its gain.
 
     Attributes:
-        tokens_per_s: The throughput after the change, or None if it was simulated with merged turns.
+        tokens_per_s: The throughput after the change, or None if the simulation merged turns for speed.
         gain_percent: The gain over the job with all earlier changes.
-        lifts_default: Whether the value before the change was Libra's own default.
+        lifts_default: Whether the replaced value was a Libra default.
     """
 
     change: str
@@ -65,11 +66,13 @@ def changes_of(
     fresh: FreshSeeds,
     trials: Trials | None = None,
 ) -> list[Change]:
-    """Return the changes that have an effect. One that cannot run without the next is joined with it.
+    """Simulate the winner's config changes cumulatively, and return those that affect throughput.
+
+    A change that cannot run without the next is combined with it.
 
     Args:
-        trials: What runs the simulations, by default the source of `given`. If it merges turns, the changes run on
-            only two seeds, and are then scaled to the confirmed gain.
+        trials: The trial runner, by default `given.source`. If it merges turns, the changes run on only two
+            seeds and are then scaled to the confirmed gain.
     """
     if given.error:
         return []
@@ -105,7 +108,7 @@ def _changes(steps: Sequence[_Step], before: Confirmed, results: Sequence[Confir
 
 
 def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
-    """Return the changes with gains that multiply to `ratio`. Each takes up the difference by its size."""
+    """Rescale the gains to multiply to `ratio`, adjusting each in proportion to its log magnitude."""
     factors = [1 + each.gain_percent / 100 for each in changes]
     missing, total = ratio / prod(factors), sum(abs(log(each)) for each in factors)
     weights = [abs(log(each)) / total if total else 1 / len(factors) for each in factors]
@@ -116,7 +119,7 @@ def _scaled(changes: Sequence[Change], ratio: float) -> list[Change]:
 
 
 def _measured(space: Space, step: _Step, trials: Trials, seeds: FreshSeeds) -> Confirmed | None:
-    """Return the job after a step, or None if it cannot run so."""
+    """Simulate the job with all changes up to `step`, or return None if that config cannot run."""
     if _job_hash(space, step.settings) is None:
         return None
     after = seeds.run(trials, f"as given, up to {step.words}", dict(step.settings))
@@ -124,11 +127,11 @@ def _measured(space: Space, step: _Step, trials: Trials, seeds: FreshSeeds) -> C
 
 
 def _effective_steps(space: Space, winner: Setup, settings: Mapping[str, Any]) -> list[_Step]:
-    """Return the steps that change the job, each with the settings of all up to it."""
+    """Return the changes that alter the resolved config, each with the cumulative settings so far."""
     steps: list[_Step] = []
     job = _job_hash(space, settings)
     for step in sorted(_steps(space, winner), key=lambda each: not each.lifts_default):
-        # A key that is set again goes last, since a section replaces the keys below it.
+        # Move a key that is set again to the end, because setting a section replaces the keys under it.
         earlier = {key: value for key, value in settings.items() if key not in step.settings}
         settings = {**earlier, **step.settings}
         before, job = job, _job_hash(space, settings)
@@ -147,7 +150,7 @@ def _job_hash(space: Space, settings: Mapping[str, Any]) -> str | None:
 
 
 def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
-    """Yield each of the winner's settings in one step."""
+    """Split the winner's settings into labeled changes, with each setting in exactly one."""
     document, given, left = space.document, space.given.experiment, space.settings(winner)
     chosen = space.resolved(winner)
 

@@ -1,4 +1,4 @@
-"""The figures of a search's choices, as `search.json` keeps them."""
+"""The metrics of a search's winner and its alternatives, as stored in `search.json`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -26,11 +26,13 @@ from sim.search.space import Space
 def overview_of(
     given: Confirmed, choices: Sequence[Choice], across: GainRange | None, notes: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the rows of the job as given and of the choices, their notes, and what they were simulated on.
+    """Return metric rows for the original job, the winner and its alternatives.
+
+    The result also has their notes and a description of the simulations.
 
     Args:
-        choices: The winner, and then the others.
-        across: The range of the winner's gain. The other choices have none.
+        choices: The winner, followed by the alternatives.
+        across: The uncertainty range of the gain, which only the winner has.
     """
     winner, *others = choices
     rows = [] if given.error else [_given_row(winner.space, given)]
@@ -84,7 +86,7 @@ def _figures(space: Space, confirmed: Confirmed) -> dict[str, Any]:
 
 
 def _live_sandboxes(experiment: ExperimentConfig) -> int:
-    """Return the most environments that rollouts have open at once, including those that were started ahead."""
+    """Return the maximum number of sandboxes open at once, including prewarmed ones."""
     in_flight = min(experiment.max_concurrent_rollouts, staleness_window(experiment))
     limits = ahead_limits(experiment)
     live = min(limits.max_live, in_flight + limits.max_waiting) if limits else in_flight
@@ -104,7 +106,7 @@ def _gain(given: Confirmed, own: Confirmed, across: GainRange | None) -> dict[st
     if isfinite(found["low_percent"]):
         gain |= {"low_percent": found["low_percent"], "high_percent": found["high_percent"]}
     if across:
-        # The choices may have run for more steps than the winner's verdict, which shifts its gain.
+        # This table's runs may be longer than those behind the winner's verdict, which shifts the gain.
         shift = (100 + change) / exp(across.costs.log_gain) / 100
         gain["cost_low_percent"] = shift * (100 + across.low_percent) - 100
         gain["cost_high_percent"] = shift * (100 + across.high_percent) - 100

@@ -1,1 +1,1 @@
-"""How processes of a run come up and go down."""
+"""Launchers that start and stop a run's processes, locally or under Slurm."""

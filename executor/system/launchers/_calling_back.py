@@ -1,4 +1,4 @@
-"""Lets a program on another node of the job connect to the driver, so that it need not listen on a port."""
+"""Reverse connections from a remote process to the driver, so that the process needs no listening port."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,7 @@ _WATCH_S: Final = 1.0
 
 
 def address_seen_from(node: Node) -> str:
-    """Return this machine's address on the route to a node. Nothing is sent. Raises OSError."""
+    """Return the local IP address that routes to `node`, without sending packets. May raise OSError."""
     family, *_, target = socket.getaddrinfo(node.address, 1, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)
@@ -28,13 +28,21 @@ def address_seen_from(node: Node) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """target: `ADDRESS PORT SECRET`, for the program's environment. It sends the secret first."""
+    """A pending connection from a remote process to the driver.
+
+    Attributes:
+        target: `ADDRESS PORT SECRET`, to pass in the process's environment. The process must send the secret
+            first.
+    """
 
     target: str
     connected: "asyncio.Future[Connection]"
 
     async def before(self, end: Coroutine[Any, Any, object]) -> Connection | None:
-        """Return the connection, or None if the program ends first or takes too long. Raises what `end` raises."""
+        """Wait for the connection, returning None on timeout or if `end` (the process's exit) comes first.
+
+        Exceptions from `end` propagate.
+        """
         ended = asyncio.create_task(end)
         try:
             await asyncio.wait(
@@ -49,7 +57,7 @@ class Call:
 
 @contextlib.asynccontextmanager
 async def call_from(address: str) -> AsyncIterator[Call]:
-    """Listen at `address` for one connection, which must begin with a secret that is made for it."""
+    """Listen on `address` for a single connection, which must first send a newly generated secret."""
     secret = secrets.token_hex(24)
     connected: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
 
@@ -73,7 +81,7 @@ async def call_from(address: str) -> AsyncIterator[Call]:
 
 
 async def abort_when_lost(launcher: Launcher, node: Node, writer: asyncio.StreamWriter) -> None:
-    """End the connection once its node is lost. A node that falls silent closes none."""
+    """Abort the connection once its node is lost, because an unresponsive node never closes it."""
     while node in launcher.nodes:
         await asyncio.sleep(_WATCH_S)
     writer.transport.abort()

@@ -12,9 +12,9 @@ _PAUSE_S: Final = 0.5
 
 
 class PatientConnector(aiohttp.TCPConnector):
-    """Try to connect for `patience_s` seconds while the other host is silent or has no route.
+    """An aiohttp connector that retries for `patience_s` seconds while the host is unreachable.
 
-    Nothing has been sent at that point, so no request can run twice. A refused connection fails at once.
+    Nothing has been sent at that point, so no request can run twice. A refused connection fails immediately.
     """
 
     def __init__(self, patience_s: float, **options: Any) -> None:
@@ -22,7 +22,7 @@ class PatientConnector(aiohttp.TCPConnector):
         self._patience_s = patience_s
 
     async def connect(self, *args: Any, **kwargs: Any) -> Connection:
-        """Return a connection, or raise the error of the last try."""
+        """Connect with retries, raising the last error if all attempts fail."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._patience_s
         while True:

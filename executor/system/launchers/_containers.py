@@ -1,7 +1,7 @@
-"""Puts the program of a Slurm step into the site's container: by a command prefix such as Apptainer's, or by pyxis.
+"""Runs a Slurm step's program in a container, through pyxis or a command prefix such as Apptainer.
 
-In both, a variable that the image sets wins over the host's, unless it is named to the runtime. An image's own
-PYTHONPATH or NCCL_SOCKET_IFNAME would otherwise replace the run's.
+Either way, the image's environment variables override the host's unless these are passed to the runtime
+explicitly. Otherwise an image's PYTHONPATH or NCCL_SOCKET_IFNAME would replace the run's.
 """
 
 import json
@@ -20,12 +20,12 @@ from libra.system.slurm.config import SlurmConfig
 
 _ENV_PREFIXES: Final = {"apptainer": "APPTAINERENV_", "singularity": "SINGULARITYENV_"}
 _EVALUATED: Final = re.compile(r"""[$`"\\]""")
-"""Apptainer would hand a prefixed value with one of these to a shell."""
+"""Characters that Apptainer would pass to a shell for evaluation in an `APPTAINERENV_` value."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepCommand:
-    """options: for srun. argv: its task. env: added to what the step inherits."""
+    """The extra srun options, command line and additional environment variables of a Slurm step."""
 
     options: list[str]
     argv: list[str]
@@ -33,17 +33,22 @@ class StepCommand:
 
 
 def uses_container(site: SlurmConfig) -> bool:
-    """Return whether engines and ranks run in a container."""
+    """Return whether the engines and trainer ranks run in a container."""
     return bool(site.container or for_containers(site.options))
 
 
 def step_command(site: SlurmConfig, program: Program, shared: Mapping[str, str], python: str) -> StepCommand:
-    """shared: variables that Libra sets for every step of the node. python: an interpreter inside the container."""
+    """Build the command that runs `program` as a Slurm step, inside a container if one is configured.
+
+    Args:
+        shared: The variables that Libra sets for every step on the node.
+        python: A Python interpreter inside the container.
+    """
     as_task = ["-P", "-m", task.__name__, json.dumps(program.gpus)]
     if not uses_container(site):
         return StepCommand([], [sys.executable, *as_task, *program.argv], program.env)
     env = {**shared, **program.env}
-    own = {OWN_TMPDIR: ""}  # A container may not see a temporary folder that was made outside it.
+    own = {OWN_TMPDIR: ""}  # A container may not see a temporary folder created outside it.
     if pyxis := for_containers(site.options):
         names = [*option_values(site.options, "--container-env"), *env, *task.DEVICE_VARIABLES]
         options = [*pyxis, f"--container-env={','.join(names)}"]

@@ -1,4 +1,4 @@
-"""This host's addresses and interfaces, as the kernel's routes give them."""
+"""Looks up this host's IP addresses and network interfaces from the kernel's routes."""
 
 import contextlib
 import fcntl
@@ -9,16 +9,16 @@ from collections.abc import Iterable
 from typing import Final
 
 _SIOCGIFADDR: Final = 0x8915
-"""Linux's request for the address of an interface (netdevice(7))."""
+"""The Linux ioctl that returns an interface's address (netdevice(7))."""
 
 
 def is_loopback(address: str) -> bool:
-    """Whether an IPv4 address is one that only this host can reach."""
+    """Return whether an IPv4 address is a loopback address."""
     return ipaddress.IPv4Address(address).is_loopback
 
 
 def address_towards(peers: Iterable[str]) -> str:
-    """Return the address from which this host reaches the first peer that it has a route to, or ""."""
+    """Return the local address that routes to the first routable peer, or "" if there is none."""
     for peer in peers:
         with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((peer, 9))  # This only looks up the route; nothing is sent.
@@ -27,13 +27,13 @@ def address_towards(peers: Iterable[str]) -> str:
 
 
 def interface_of(address: str) -> str:
-    """Return the interface whose first address this is, or ""."""
+    """Return the name of the network interface whose primary address is `address`, or ""."""
     wanted = ipaddress.IPv4Address(socket.gethostbyname(address))
     if wanted.is_loopback:
         return "lo"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # it has no address
+            with contextlib.suppress(OSError):  # The interface has no address.
                 answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
                 if answer[20:24] == wanted.packed:
                     return name

@@ -1,9 +1,8 @@
-"""What can only be found out on a node itself: free ports, GPUs, files, the interface that has its address.
+"""The per-node agent, which reserves ports, inspects GPUs, files and interfaces, and starts helpers.
 
-On this machine the driver calls an `Agent` itself. On a Slurm node one runs as a step,
-`python -m executor.system.launchers.agent ADDRESS PORTS BATCH_NODE`, which answers a line of JSON, `[method,
-argument...]`, with a line of JSON. It holds the locks of the node's ports, it starts the node's helpers, and its
-answers are the node's heartbeat.
+Locally, the driver calls an `Agent` directly. On a Slurm node, the agent runs as a step, `python -m
+executor.system.launchers.agent ADDRESS PORTS BATCH_NODE`, and answers each JSON line `[method, argument...]`
+with a JSON line. It holds the node's port locks, and its replies serve as the node's heartbeat.
 """
 
 import contextlib
@@ -24,7 +23,9 @@ from executor.system.launchers.cgroups import memory_limit_bytes
 from executor.system.launchers.port_pool import PortPool, can_bind, reserve_port
 from executor.system.launchers.watchdog import Watchdog
 from libra.config._completion.this_machine import find_gpus
-from libra.config._completion.this_machine import visible_gpus as visible_gpus  # released here
+
+# Re-exported for compatibility.
+from libra.config._completion.this_machine import visible_gpus as visible_gpus
 from libra.core.errors import UserError
 
 _CONNECT_S: Final = 10.0
@@ -33,7 +34,11 @@ _POLL_S: Final = 0.1
 
 
 class Agent:
-    """ports: as `executor.engines.ports`."""
+    """Performs node-local operations for the driver, such as reserving ports and inspecting GPUs.
+
+    Args:
+        ports: The port range, as in `executor.engines.ports`.
+    """
 
     def __init__(self, address: str, ports: str) -> None:
         self._address = address
@@ -42,25 +47,25 @@ class Agent:
         self._helpers: list[subprocess.Popen[bytes]] = []
 
     def ping(self) -> None:
-        """That it answers is all."""
+        """Do nothing. The reply shows that the node is alive."""
 
     def _pid(self) -> int:
         return os.getpid()
 
     def take_port(self) -> int:
-        """See `Node`."""
+        """Reserve a free port from the configured range."""
         return self._pool.take()
 
     def give_back(self, port: int) -> None:
-        """See `Node`."""
+        """Release a port reserved by `take_port`."""
         self._pool.give_back(port)
 
     def any_port(self) -> int:
-        """See `Node`."""
+        """Reserve a kernel-chosen free port for one minute."""
         return reserve_port(self._address)
 
     def start_helper(self, argv: Sequence[str], env: Mapping[str, str], log_path: str) -> int:
-        """See `Node.run_helper`. Returns the helper's number. Raises OSError."""
+        """Start a process for `Node.run_helper` and return its index for `helper_status`. May raise OSError."""
         os.makedirs(os.path.dirname(log_path), exist_ok=True)
         with open(log_path, "ab") as log:
             helper = subprocess.Popen(
@@ -75,24 +80,31 @@ class Agent:
         return len(self._helpers) - 1
 
     def helper_status(self, number: int) -> int | None:
-        """Return a helper's exit status, or None while it runs."""
+        """Return a helper process's exit status, or None if it is still running."""
         return self._helpers[number].poll()
 
     def network_env(self, with_nccl: bool = True, peers: Sequence[str] = ()) -> dict[str, str]:
-        """Return the variables that choose the interface of gloo and NCCL. Those that the user has set are kept.
+        """Return the environment variables that select the network interface for Gloo and NCCL.
 
-        It is the interface of the route to `peers`, or without any, that of the node's address.
+        This is the interface that routes to `peers` or, without peers, the one with the node's address.
+        Values that the user has set are kept.
         """
         interface = interface_of(address_towards(peers) or self._address)
         found = {"GLOO_SOCKET_IFNAME": interface, "TP_SOCKET_IFNAME": interface}
         if with_nccl:
-            found["NCCL_SOCKET_IFNAME"] = f"={interface}"  # without the sign it is a prefix
+            found["NCCL_SOCKET_IFNAME"] = f"={interface}"  # Without "=", NCCL matches by prefix.
         return {name: os.environ.get(name, value) for name, value in found.items()} if interface else {}
 
     def look(self, paths: Sequence[str]) -> dict[str, Any]:
-        """listens: whether servers can, on its address. missing: those of `paths` that cannot be read here.
-        memory_gib: of the job. gpus: name, total_gib and used_gib of each of the run's, None without nvidia-smi.
-        shared_mib: free in /dev/shm, None where there is none."""
+        """Inspect this node's network, files, memory and GPUs.
+
+        Returns:
+            listens: Whether a server can listen on the node's address.
+            missing: The `paths` that are unreadable here.
+            memory_gib: The job's host memory limit.
+            gpus: The name, total_gib and used_gib of each of the run's GPUs, or None without nvidia-smi.
+            shared_mib: The free space in /dev/shm, or None if absent.
+        """
         return {
             "listens": can_bind(self._address, 0),
             "missing": [path for path in paths if not os.access(path, os.R_OK)],
@@ -102,13 +114,13 @@ class Agent:
         }
 
     def listen(self) -> int:
-        """Listen on one of the run's ports until `close`, so that other nodes can try to connect; the port."""
+        """Listen on one of the run's ports until `close`, for connectivity tests, and return the port."""
         port = self._pool.take()
         self._listeners.append(socket.create_server((self._address, port), backlog=socket.SOMAXCONN))
         return port
 
     def first_unreachable(self, targets: Sequence[tuple[str, int]]) -> tuple[int, str] | None:
-        """Connect to each address and port. Return the index of the first that fails, with the reason."""
+        """Connect to each (address, port), and return the index and reason of the first failure, or None."""
         for index, (address, port) in enumerate(targets):
             try:
                 socket.create_connection((address, port), _CONNECT_S).close()
@@ -117,7 +129,7 @@ class Agent:
         return None
 
     def close(self) -> None:
-        """Give all ports back, and wait for the helpers."""
+        """Wait for the helper processes, killing them after a timeout, and release all ports."""
         deadline_s = time.monotonic() + _HELPERS_END_S
         for helper in self._helpers:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -130,9 +142,13 @@ class Agent:
 
 
 def main(address: str, ports: str, batch_node: str) -> None:
-    """Answer until told to close. batch_node: to be watched, also when the driver is gone; empty under salloc."""
+    """Serve JSON requests from stdin until a `close` request arrives.
+
+    Args:
+        batch_node: The node to monitor for failure, even after the driver dies. Empty under salloc.
+    """
     terminations: list[int] = []
-    # A job that is cancelled has lost no node, so the agent goes on answering.
+    # Keep responding after SIGTERM, so that a cancelled job is not mistaken for a lost node.
     signal.signal(signal.SIGTERM, lambda number, _: terminations.append(number))
     agent = Agent(address, ports)
     watchdog = Watchdog(os.environ["SLURM_JOB_ID"], batch_node, os.environ["SLURMD_NODENAME"])
@@ -151,7 +167,7 @@ def main(address: str, ports: str, batch_node: str) -> None:
             os.write(1, json.dumps(answer).encode() + b"\n")
     while watching.is_alive() and not terminations:
         time.sleep(_POLL_S)
-    agent.close()  # Slurm ends the helpers with this step.
+    agent.close()  # Let the helpers finish, because Slurm kills them when this step ends.
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The Slurm allocation that this process runs in: its nodes, what the job has of each, and where each is found."""
+"""Discovers the current Slurm allocation's nodes, with their addresses and GPU counts."""
 
 import os
 import re
@@ -14,7 +14,11 @@ from libra.system.slurm.jobs import Job, find_job
 
 @dataclass(frozen=True, slots=True)
 class AllocatedNode:
-    """address: IPv4. num_gpus: the job's share. binds_cpus: whether Slurm has a task plugin that can bind tasks."""
+    """A node of a Slurm allocation, with its IPv4 address and the job's GPU count there.
+
+    Attributes:
+        binds_cpus: Whether Slurm has a task plugin that can bind tasks to CPUs.
+    """
 
     name: str
     address: str
@@ -24,19 +28,24 @@ class AllocatedNode:
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """nodes: the batch node last. The driver and its tools run there and its loss ends the job, so it is the last
-    to be given programs, and then the trainer's, which has the plan's last nodes and is as vital."""
+    """A running Slurm job and its nodes.
+
+    Attributes:
+        nodes: The nodes, with the batch node last. It runs the driver and tools, and losing it ends the job.
+            So it is assigned work last, and then gets the equally critical trainer, which takes the plan's
+            last nodes.
+    """
 
     job: Job
     nodes: tuple[AllocatedNode, ...]
 
     @property
     def num_gpus(self) -> int:
-        """All that the job is charged for."""
+        """The total number of GPUs that the job is charged for."""
         return sum(node.num_gpus for node in self.nodes)
 
     def require(self, num_nodes: int, gpus_per_node: int) -> None:
-        """Raise UserError where it is smaller than this."""
+        """Raise UserError if the allocation has too few nodes or GPUs per node."""
         if len(self.nodes) < num_nodes:
             raise UserError(
                 f"{num_nodes}, and job {self.job.job_id} has {len(self.nodes)}; ask for --nodes={num_nodes}, "
@@ -53,7 +62,11 @@ class Allocation:
 
 
 def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
-    """None outside of one. addresses: see `SlurmConfig`. Raises UserError where it is no longer there."""
+    """Return the Slurm allocation that this process runs in, or None outside Slurm.
+
+    `addresses` overrides node addresses by name (see `SlurmConfig`). Raises UserError if the job is no longer
+    running.
+    """
     job_id = os.environ.get("SLURM_JOB_ID")
     if not job_id:
         return None
@@ -71,7 +84,7 @@ def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
             r"NodeName=(\S+).*? NodeAddr=(\S+)", ask(["scontrol", "--oneliner", "show", "node", share.nodes])
         )
     ]
-    # Debian maps a host's own name to 127.0.1.1. Its peers reach it at the address from which it reaches them.
+    # Debian maps a host's own name to 127.0.1.1. Replace that with the address that routes to its peers.
     own = address_towards(node.address for node in nodes if not is_loopback(node.address))
     local = [node for node in nodes if is_loopback(node.address)]
     if own and len(local) == 1 and local[0].name not in addresses:
@@ -87,7 +100,10 @@ def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
 
 
 def _binds_cpus(config: str) -> bool:
-    """Read the output of `scontrol show config`. Without one of these plugins, `srun --cpu-bind` only warns."""
+    """Return whether the output of `scontrol show config` lists a plugin that can bind CPUs.
+
+    Without one, `srun --cpu-bind` only prints a warning.
+    """
     return re.search(r"^TaskPlugin\s*=.*\b(affinity|cgroup)\b", config, re.MULTILINE) is not None
 
 

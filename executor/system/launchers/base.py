@@ -1,12 +1,12 @@
-"""The `Launcher` port: where the programs of a run come up. `local` is this machine, `slurm` an allocation.
+"""The `Launcher` interface for starting a run's processes, on this machine or in a Slurm allocation.
 
-Rules that both keep (`tests/support/launcher_contract.py`):
+Both `local` and `slurm` follow these rules (`tests/support/launcher_contract.py`):
 
-L1. A program's status is its own, 128 + N for signal N. One whose end nobody saw never has status 0.
-L2. When `wait` or `stop` returns, nothing that the program started is left; nor when the driver dies.
-L3. A program sees the GPUs that it was given, and no others. They are numbered from 0 among those that the run has
-    on that node, whatever their numbers are there: who has which is the run's own business.
-L4. A port that a node gives out is free there, and goes to nobody else, of any run, until it is back.
+- L1. The exit status is the program's own, or 128 + N for signal N. An unobserved exit never has status 0.
+- L2. No descendant process remains after `wait` or `stop` returns, or after the driver dies.
+- L3. A program sees only its assigned GPUs. The run assigns them itself, by index from 0 among its GPUs on
+  that node, regardless of device numbers.
+- L4. A reserved port is free on its node, and no run gets it again until it is released.
 """
 
 import os
@@ -20,13 +20,19 @@ from libra.core.ids import NodeId
 
 
 class NodeLost(UserError):
-    """A node of the allocation has failed."""
+    """Raised if a node of the allocation has failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """name: for messages, such as `replica 2`. log_path: its output is appended there. env: added to what it
-    inherits. gpus: see L3; none on a CPU."""
+    """The specification of a process to launch.
+
+    Attributes:
+        name: A label for messages, such as `replica 2`.
+        log_path: The file to which output is appended.
+        env: Additions to the inherited environment.
+        gpus: Indices among the run's GPUs on the node (rule L3). Empty on CPU.
+    """
 
     name: str
     argv: Sequence[str]
@@ -36,101 +42,108 @@ class Program:
 
 
 class Process(Protocol):
-    """A program that was started, with all that it starts."""
+    """A handle to a launched process and all its descendants."""
 
     name: str
     log_path: Path
 
     @property
     def returncode(self) -> int | None:
-        """None while it runs; see L1."""
+        """The exit status (128 + N for signal N), or None while running."""
         ...
 
     async def wait(self) -> int:
-        """Wait for its end; its status."""
+        """Wait for the process to exit and return its status."""
         ...
 
     async def stop(self, grace_s: float = 10.0) -> int:
-        """SIGTERM, and SIGKILL after `grace_s` seconds; its status. Harmless where it has ended."""
+        """Send SIGTERM, then SIGKILL after `grace_s`, and return the exit status. Safe to call after exit."""
         ...
 
     def kill(self) -> None:
-        """SIGKILL, without waiting."""
+        """Send SIGKILL without waiting."""
         ...
 
     def log_tail(self, num_lines: int = 20) -> str:
-        """The last lines of its output."""
+        """Return the last lines of the process's output."""
         ...
 
 
 class Node(Protocol):
-    """One machine. address: where its servers listen, and others find them. Coroutines raise UserError."""
+    """A machine on which the run can start processes. Its async methods raise UserError on failure.
+
+    Attributes:
+        address: The address on which its servers listen and are reached.
+    """
 
     name: str
     address: str
 
     async def start(self, program: Program) -> Process:
-        """Start it, without waiting for it to be ready for anything."""
+        """Start a program without waiting for it to become ready."""
         ...
 
     async def run_helper(self, program: Program) -> int:
-        """Have the node's agent start a program outside the site's container, and return its status.
+        """Run a program through the node's agent, outside any container, and return its exit status.
 
-        The program outlives a cancellation of this. It must end by itself when the driver does, and gets a few
-        seconds for that, in which it can clean up.
+        Cancelling this call does not stop the program. The program must exit by itself when the driver does,
+        and gets a few seconds to clean up.
         """
         ...
 
     async def take_port(self) -> int:
-        """One of `executor.engines.ports`; see L4."""
+        """Reserve a free port from `executor.engines.ports` until `give_back` is called."""
         ...
 
     async def give_back(self, port: int) -> None:
-        """Its server is gone. Never fails."""
+        """Release a reserved port after its server has exited. This never fails."""
         ...
 
     async def any_port(self) -> int:
-        """One that the kernel finds free, reserved for a server that listens within a minute."""
+        """Reserve a kernel-chosen free port for a server that will listen within a minute."""
         ...
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:
-        """See `executor.system.launchers.agent.Agent.look`."""
+        """Inspect the node's network, memory and GPUs, and whether `paths` are readable (see `Agent.look`)."""
         ...
 
 
 class Launcher(Protocol):
-    """The nodes of a run."""
+    """Provides the nodes on which a run starts its processes."""
 
     @property
     def nodes(self) -> Sequence[Node]:
-        """All that are alive, spares included."""
+        """All live nodes, including spares."""
         ...
 
     def node(self, node_id: NodeId) -> Node:
-        """The machine that stands for a node of the plan now. Raises NodeLost where none is left for it."""
+        """Return the machine assigned to a logical node id, raising NodeLost if none is left for it."""
         ...
 
     async def roll_call(self) -> None:
-        """Ask each node once more, so that `nodes` holds none that has just failed."""
+        """Ping every node, so that `nodes` excludes any that have just failed."""
         ...
 
 
 def import_path() -> str:
-    """PYTHONPATH under which another interpreter finds this very code, installed there or not."""
+    """Return a PYTHONPATH that lets another interpreter import this copy of Libra, installed or not."""
     root = str(Path(__file__).resolve().parents[3])
     return os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH"))))
 
 
 def thread_variables(count: int) -> dict[str, str]:
-    """Give a process on a CPU so many threads. They wait asleep, since spinning is very slow on busy cores."""
+    """Return environment variables that give a CPU process `count` OpenMP threads.
+
+    The threads wait passively by default, because spinning is very slow on busy cores.
+    """
     waits = {"OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE")} if count > 1 else {}
     return {"OMP_NUM_THREADS": str(count), **waits}
 
 
 def last_words(process: Process) -> str:
-    """One line for a process that has ended: its name, its status and the last thing that it said."""
+    """Describe an exited process in one line, with its name, exit status and last log line."""
     lines = [line.strip() for line in process.log_tail().splitlines() if line.strip()]
-    # After a rank's traceback, torch warns of the process group that was left open.
+    # Skip torch's warning about an open process group, which follows a rank's traceback.
     lines = [line for line in lines if "destroy_process_group() was not called" not in line] or lines
     said = lines[-1] if lines else "it said nothing"
     return f"{process.name} ended with status {process.returncode}: {said} (log: {process.log_path})"

@@ -1,4 +1,4 @@
-"""The host memory that this process may use: the machine's, or less under a job's or a container's cgroup."""
+"""Finds the host memory available to this process, respecting job or container cgroup limits."""
 
 import contextlib
 import os
@@ -7,10 +7,10 @@ from pathlib import Path
 
 
 def memory_limit_bytes(root: Path = Path("/")) -> int:
-    """Return the smallest limit of the process's cgroup and its ancestors, under cgroups v1 or v2."""
+    """Return the lowest of physical memory and the limits of this process's cgroup (v1 or v2) and ancestors."""
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     for path in _limit_files(root):
-        with contextlib.suppress(OSError, ValueError):  # absent, or `max`
+        with contextlib.suppress(OSError, ValueError):  # The file is absent or contains `max`.
             limits.append(int(path.read_bytes()))
     return min(limits)
 

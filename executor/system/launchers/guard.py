@@ -1,13 +1,17 @@
-"""Runs one program so that nothing of it outlives who started it: `python guard.py PARENT_PID GRACE_S -- ARGV...`.
-A further number after `GRACE_S` gives the program that many seconds to end by itself once its starter has died.
+"""A supervisor that runs one program and ensures that none of its processes outlive the parent.
 
-Guarantees, on Linux: when the program ends, whatever it left running is ended; when the starter dies, even by
-SIGKILL, the program gets SIGTERM and, `GRACE_S` seconds later, it and all its descendants get SIGKILL. Descendants
-that changed their session or lost their parent are found too: the guard adopts orphans. Exits with the program's
-status (128 + N for signal N, 127 where the program cannot be run).
+Run it as `python guard.py PARENT_PID GRACE_S [WAIT_S] -- ARGV...`. On Linux, it guarantees:
 
-Signals to the guard: SIGTERM passes on to the program alone, SIGUSR2 kills everything at once. Standard library
-only and run by path, so that it starts in a few hundredths of a second and needs no import path.
+- When the program exits, its leftover processes are terminated.
+- If the parent dies, even by SIGKILL, the program has `WAIT_S` seconds to exit by itself. It then gets
+  SIGTERM, and `GRACE_S` seconds later it and all its descendants get SIGKILL.
+- Descendants that changed session or were orphaned are included, because the supervisor is a subreaper.
+
+The exit status is the program's, 128 + N for signal N, or 127 if it cannot be run. SIGTERM is forwarded to
+the program only, and SIGUSR2 kills everything immediately.
+
+This file is run by path and uses only the standard library, so it starts in tens of milliseconds and needs no
+import path.
 """
 
 import contextlib
@@ -26,12 +30,14 @@ _PR_SET_CHILD_SUBREAPER = 36
 _SWEEP_GRACE_S = 2.0
 OWN_TMPDIR = "_LIBRA_OWN_TMPDIR"
 _LONGEST_TMPDIR = 55
-"""A socket's path has at most 107 bytes, of which our folder takes 15 and vLLM's file name 37."""
+"""The maximum length of the temporary directory's path. A socket path is limited to 107 bytes, of which our
+subfolder takes 15 and vLLM's file name 37.
+"""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def descendants(root: int) -> list[int]:
-    """Ids of the processes below `root` as /proc shows them now, zombies left out."""
+    """Return the PIDs of all descendants of `root`, excluding zombies, by scanning /proc."""
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if not entry.isdigit():
@@ -40,7 +46,7 @@ def descendants(root: int) -> list[int]:
             with open(f"/proc/{entry}/stat", "rb") as file:
                 state, parent = file.read().rsplit(b")", 1)[1].split()[:2]
         except OSError:
-            continue  # it ended while we looked
+            continue  # The process exited during the scan.
         if state != b"Z":
             children.setdefault(int(parent), []).append(int(entry))
     found, queue = [], [root]
@@ -58,12 +64,16 @@ def run(
     output: int | None = None,
     wait_s: float = 0.0,
 ) -> int:
-    """Run the program and wait; its exit status as a shell would tell it. output: in place of stdout and stderr."""
+    """Run and supervise a program, and return its shell-style exit status.
+
+    Args:
+        output: A file descriptor for the program's stdout and stderr.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
     _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     _LIBC.prctl(_PR_SET_PDEATHSIG, int(PARENT_DIED), 0, 0, 0)
     if os.getppid() != parent:
-        return 143  # the starter died before it could be watched
+        return 143  # The parent died before monitoring began.
     with _temporary_folder():
         try:
             child = subprocess.Popen(
@@ -78,10 +88,13 @@ def run(
 
 
 def _temporary_folder() -> contextlib.AbstractContextManager[object]:
-    """Give the program a TMPDIR that ends with it, if `OWN_TMPDIR` is set. Compiled kernels stay outside it."""
+    """Give the program a private TMPDIR, deleted on exit, if `OWN_TMPDIR` is set.
+
+    The cache of compiled kernels stays outside it.
+    """
     if not os.environ.pop(OWN_TMPDIR, ""):
         return contextlib.nullcontext()
-    import getpass  # Most guards need neither, and should start quickly.
+    import getpass  # Imported lazily for a fast start, since most supervisors need neither module.
     import tempfile
 
     with contextlib.suppress(OSError, KeyError):
@@ -94,19 +107,19 @@ def _temporary_folder() -> contextlib.AbstractContextManager[object]:
 
 
 def _as_child() -> None:
-    """In the program before it runs: no blocked signals, and death with the guard."""
+    """Prepare the child before exec: unblock all signals, and make it die with the supervisor."""
     _LIBC.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     signal.pthread_sigmask(signal.SIG_SETMASK, set())
 
 
 def _watch(child: int, parent: int, grace_s: float, wait_s: float) -> int:
-    """Wait for the program's end, passing signals on; its exit status."""
+    """Forward signals to the program until it exits, and return its exit status."""
     terminate_at = kill_at = float("inf")
     while True:
         left_s = min(terminate_at, kill_at) - time.monotonic()
         info = signal.sigtimedwait(WATCHED, min(max(0.0, left_s), 3600.0))
         number, now = info.si_signo if info else 0, time.monotonic()
-        # A thread of the starter may have ended, which signals us too: then the parent is still the same.
+        # The parent-death signal also fires when a thread of the parent exits, so check the parent's PID.
         if os.getppid() != parent and kill_at == float("inf"):
             terminate_at, kill_at = now + wait_s, now + wait_s + grace_s
         if number in (signal.SIGTERM, signal.SIGINT) or now >= terminate_at:
@@ -120,7 +133,7 @@ def _watch(child: int, parent: int, grace_s: float, wait_s: float) -> int:
 
 
 def _reap(child: int) -> int | None:
-    """Collect ended children, adopted ones among them; the program's status if it was one."""
+    """Reap all exited children, adopted ones too, and return the status of `child` if it was among them."""
     result = None
     while True:
         try:
@@ -135,7 +148,7 @@ def _reap(child: int) -> int | None:
 
 
 def _signal_all(number: int) -> bool:
-    """Signal every descendant; whether there was one."""
+    """Signal every descendant process, and return whether there were any."""
     found = descendants(os.getpid())
     for pid in found:
         with contextlib.suppress(ProcessLookupError):
@@ -144,7 +157,7 @@ def _signal_all(number: int) -> bool:
 
 
 def _sweep() -> None:
-    """End what the program left behind: SIGTERM, and SIGKILL for what does not go."""
+    """Terminate leftover descendants with SIGTERM, then SIGKILL after a grace period."""
     deadline = time.monotonic() + _SWEEP_GRACE_S
     if not _signal_all(signal.SIGTERM):
         return

@@ -1,28 +1,28 @@
-"""Ports for servers on this machine, each given out once and only where it is free.
+"""Exclusive reservation of free TCP ports for servers on this machine.
 
-Guarantees: a port that was given out can be bound, and is given to no other run on this machine, although an engine
-listens only long after it got its port. The lock is a socket in Linux's abstract namespace (unix(7)): unlike a
-file it is seen by other users and by jobs with a /tmp of their own, and it goes with its process.
+A reserved port can be bound, and no other run on this machine gets it, even though an engine listens only
+much later. The lock is a socket in Linux's abstract namespace (unix(7)). Unlike a lock file, it is visible to
+other users and to jobs with a private /tmp, and it is released when its process exits.
 """
 
 import os
 import socket
 
 from libra.core.errors import UserError
-from libra.system._ports import parse_ports as parse_ports  # released under this module
+from libra.system._ports import parse_ports as parse_ports  # Re-exported for compatibility.
 
 
 class PortPool:
-    """Gives out the ports of a text such as `18100-18199`, lowest first."""
+    """Reserves ports from a range such as `18100-18199`, lowest first."""
 
     def __init__(self, ports: str, host: str = "127.0.0.1") -> None:
         self._text = ports
         self._host = host
         self._ports = parse_ports(ports)
-        self._locks: dict[int, int] = {}  # file descriptors, by port
+        self._locks: dict[int, int] = {}  # File descriptors, by port.
 
     def take(self) -> int:
-        """A free port; a busy one is skipped. UserError if none is left, naming the one that was asked for."""
+        """Reserve and return the first free port, raising UserError if all are busy."""
         for port in self._ports:
             if port not in self._locks and self._lock(port):
                 return port
@@ -36,24 +36,24 @@ class PortPool:
         )
 
     def take_this(self, port: int) -> int:
-        """This very port. UserError if it is busy."""
+        """Reserve and return the given port, raising UserError if it is busy."""
         if port in self._locks or not self._lock(port):
             raise UserError(f"ports: {port} on {self._host} is busy; stop what uses it or name another")
         return port
 
     def give_back(self, port: int) -> None:
-        """The server on it is gone. Harmless where it was not taken."""
+        """Release a port after its server has exited. Does nothing if the port is not reserved."""
         lock = self._locks.pop(port, None)
         if lock is not None:
             os.close(lock)
 
     def close(self) -> None:
-        """Give all back."""
+        """Release all reserved ports."""
         for port in list(self._locks):
             self.give_back(port)
 
     def num_free(self) -> int:
-        """How many could be taken now."""
+        """Return the number of ports that this pool has not reserved and that can be bound."""
         return sum(port not in self._locks and can_bind(self._host, port) for port in self._ports)
 
     def _lock(self, port: int) -> bool:
@@ -68,17 +68,18 @@ class PortPool:
 
 
 def reserve_port(host: str) -> int:
-    """A free port of the kernel's choice, which it gives to no other socket for a minute.
+    """Return a kernel-chosen free port, which the kernel will not assign again for a minute.
 
-    A closed connection leaves the port in TIME_WAIT. Only a server that names it and sets SO_REUSEADDR can bind it.
+    Closing a connection leaves the port in TIME_WAIT, so only a server that requests it explicitly with
+    SO_REUSEADDR can bind it.
     """
     with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname()):
-        server.accept()[0].close()  # the end that closes first goes into TIME_WAIT
+        server.accept()[0].close()  # The side that closes first enters TIME_WAIT.
         return int(server.getsockname()[1])
 
 
 def check_host(host: str) -> None:
-    """Refuse, in one line, an address on which no server of this machine could listen, whatever the port."""
+    """Raise UserError if no server on this machine could listen on `host`, on any port."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         try:
             probe.bind((host, 0))
@@ -96,12 +97,13 @@ def check_host(host: str) -> None:
 
 
 def can_bind(host: str, port: int) -> bool:
-    """Whether a server could listen there now. A port in TIME_WAIT counts as free, as for the server itself."""
+    """Return whether a server could listen on the port. As for real servers, TIME_WAIT counts as free."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
-            probe.listen(1)  # SO_REUSEADDR lets a bind beside a listener pass on some systems
+            # On some systems, SO_REUSEADDR lets `bind` succeed even if another socket is listening.
+            probe.listen(1)
         except OSError:
             return False
     return True

@@ -1,8 +1,8 @@
-"""The `Launcher` of a Slurm allocation: every program is a step, and every node has an agent.
+"""The Slurm launcher, which runs every program as a job step and an agent process on every node.
 
-A node is lost when its agent ends or stays silent, which is known long before Slurm says so (SlurmdTimeout is 300 s
-by default). Its programs end then, and a node that had none takes its place in the plan: policies see replicas
-that die and come back where they were, as in the simulator.
+A node counts as lost when its agent exits or stops responding, long before Slurm notices (SlurmdTimeout
+defaults to 300 s). Its programs are then killed and a spare node takes its place in the plan. As in the
+simulator, policies see replicas die and return on the same logical node.
 """
 
 import asyncio
@@ -36,19 +36,28 @@ from libra.system.slurm.jobs import find_job
 
 _BEAT_S: Final = 2.0
 _FIRST_ANSWER_S: Final = 180.0
-"""A site's prolog and a cold file system come before it."""
+"""The timeout for an agent's first reply, which may be delayed by the cluster's prolog and a cold file system."""
 _END_S: Final = 5.0
 _CANCEL_AGAIN_S: Final = 15.0
 _AGENT_END_S: Final = 30.0
-"""For an agent's helpers to clean up after the driver was killed. srun would turn a SIGTERM into SIGKILL."""
+"""The time for an agent's helper processes to clean up after the driver is killed. SIGTERM is delayed because
+srun turns it into SIGKILL.
+"""
 _HELPER_POLL_S: Final = 0.5
 
 
 @dataclass(frozen=True)
 class StepSettings:
-    """prefix: of the names of this run's steps. ports: `executor.engines.ports`. logs: folder for what agents say.
-    silence_s: after which a node is lost. report: hears of that, in one line. python: an interpreter inside the
-    container."""
+    """Settings shared by all Slurm steps of a run.
+
+    Attributes:
+        prefix: The prefix of the steps' names.
+        ports: The value of `executor.engines.ports`.
+        logs: The folder for the node agents' logs.
+        silence_s: The heartbeat timeout after which a node counts as lost.
+        report: Called with a one-line message when a node is lost.
+        python: A Python interpreter inside the container.
+    """
 
     site: SlurmConfig
     prefix: str
@@ -60,7 +69,11 @@ class StepSettings:
 
 
 class SlurmNode:
-    """A `Node`, between `open` and `close`. why_lost: empty while it is not."""
+    """A Slurm node that is controlled through an agent process, usable between `open` and `close`.
+
+    Attributes:
+        why_lost: The reason why the node was lost, or empty if it is alive.
+    """
 
     def __init__(self, job_id: str, share: AllocatedNode, settings: StepSettings) -> None:
         self.name, self.address = share.name, share.address
@@ -75,7 +88,12 @@ class SlurmNode:
         self._num_unanswered = 0
 
     async def open(self, batch_node: str, peers: Sequence[str] = ()) -> None:
-        """Start its agent, which watches that node. peers: addresses of the job's other nodes. Raises NodeLost."""
+        """Start the node's agent and heartbeat, raising NodeLost if the agent does not respond.
+
+        Args:
+            batch_node: The node that the agent monitors for failure.
+            peers: The addresses of the job's other nodes.
+        """
         argv = [sys.executable, "-P", "-m", "executor.system.launchers.agent"]
         argv += [self.address, self._settings.ports, batch_node]
         log_path = self._settings.logs / f"agent_{self.name}.log"
@@ -88,45 +106,45 @@ class SlurmNode:
         self._beating = asyncio.create_task(self._beat())
 
     async def start(self, program: Program) -> SlurmStep:
-        """See `Node`."""
-        await self._ask("ping")  # srun takes ten seconds and more to find out that a node is dead
+        """Start a program as a Slurm step on this node."""
+        await self._ask("ping")  # srun takes ten seconds or more to detect a dead node.
         command = step_command(self._settings.site, program, self._env, self._settings.python)
         step = SlurmStep(self._job_id, await self._srun(program.name, command, program.log_path))
         self._steps = [*(each for each in self._steps if each.returncode is None), step]
         return step
 
     async def run_helper(self, program: Program) -> int:
-        """See `Node`."""
+        """Run a program through the agent, outside any container, and return its exit status."""
         number = await self._ask("start_helper", program.argv, program.env, str(program.log_path.absolute()))
         while (status := await self._ask("helper_status", number)) is None:
             await asyncio.sleep(_HELPER_POLL_S)
         return status
 
     async def take_port(self) -> int:
-        """See `Node`."""
+        """Reserve a free port from the configured range."""
         return await self._ask("take_port")
 
     async def give_back(self, port: int) -> None:
-        """See `Node`."""
+        """Release a reserved port, unless the node is lost."""
         with contextlib.suppress(NodeLost):
             await self._ask("give_back", port)
 
     async def any_port(self) -> int:
-        """See `Node`."""
+        """Reserve a kernel-chosen free port for one minute."""
         return await self._ask("any_port")
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:
-        """See `Node`."""
+        """Inspect the node's network, memory and GPUs, and whether `paths` are readable."""
         return await self._ask("look", paths, silence_s=_FIRST_ANSWER_S)
 
     async def is_alive(self) -> bool:
-        """Whether it answers now."""
+        """Ping the node and return whether it responds."""
         with contextlib.suppress(NodeLost):
             await self._ask("ping")
         return not self.why_lost
 
     async def close(self) -> None:
-        """End what still runs there."""
+        """Stop the node's remaining steps and its agent."""
         if self._beating is not None:
             self._beating.cancel()
         await asyncio.gather(*(step.stop(0.0) for step in self._steps))
@@ -148,7 +166,8 @@ class SlurmNode:
     async def _beat(self) -> None:
         while await self.is_alive():
             await asyncio.sleep(_BEAT_S)
-        # It may only have been silent, and then its programs run on until Slurm reaches it again.
+        # The node may only be unresponsive, in which case its programs keep running until Slurm reaches it
+        # again.
         while await cancel_steps(self._job_id, self._settings.prefix, self.name):
             await asyncio.sleep(_CANCEL_AGAIN_S)
 
@@ -171,14 +190,14 @@ class SlurmNode:
         self._num_unanswered += 1
         while (answer := await next_record(self._agent)) is not None:
             self._num_unanswered -= 1
-            if not self._num_unanswered:  # those before were for callers that were cancelled
+            if not self._num_unanswered:  # Earlier replies belong to cancelled calls.
                 return answer
         raise self._lose(self._agent.log_tail(1) or "its agent ended")
 
     def _lose(self, why: str) -> NodeLost:
         assert self._agent is not None
         self.why_lost, self._cause = f"node {self.name} is lost: {why}", why
-        if self._beating is not None:  # before, it is an error of the start
+        if self._beating is not None:  # Before the heartbeat starts, the loss surfaces as a startup error.
             self._settings.report(self.why_lost)
         self._agent.kill()
         for step in self._steps:
@@ -187,7 +206,12 @@ class SlurmNode:
 
 
 class SlurmLauncher:
-    """See `Launcher`. used: nodes of the plan that have programs from the start. batch_node: that of the driver."""
+    """Maps a run's logical nodes to Slurm nodes, replacing lost nodes with spares.
+
+    Args:
+        used: The logical nodes that run programs from the start.
+        batch_node: The node that runs the driver.
+    """
 
     def __init__(self, nodes: Sequence[SlurmNode], used: Iterable[NodeId], batch_node: str = "") -> None:
         self._all, self._batch_node = nodes, batch_node
@@ -195,11 +219,11 @@ class SlurmLauncher:
 
     @property
     def nodes(self) -> list[SlurmNode]:
-        """See `Launcher`."""
+        """All live nodes, including spares."""
         return [node for node in self._all if not node.why_lost]
 
     def node(self, node_id: NodeId) -> SlurmNode:
-        """See `Launcher`."""
+        """Return the machine for a logical node id, assigning a spare if needed or raising NodeLost."""
         known = self._standing_for.get(node_id)
         if known is None or known.why_lost:
             spares = [node for node in self.nodes if node not in self._standing_for.values()]
@@ -210,12 +234,15 @@ class SlurmLauncher:
         return known
 
     async def roll_call(self) -> None:
-        """See `Launcher`."""
+        """Ping every node, so that `nodes` excludes any that have just failed."""
         await asyncio.gather(*(node.is_alive() for node in self._all))
         await self._notice_isolation()
 
     async def _notice_isolation(self) -> None:
-        """Give up the driver's node if that is the one that is cut off, since Slurm will start the job elsewhere."""
+        """Shut down the driver's node if it is cut off from Slurm and all other nodes.
+
+        Slurm will restart the job elsewhere.
+        """
         if len(self._all) == 1 or [node.name for node in self.nodes] != [self._batch_node]:
             return
         (own,) = self.nodes
@@ -237,7 +264,7 @@ class SlurmLauncher:
             await asyncio.sleep(_CANCEL_AGAIN_S)
 
     async def check_links(self) -> str:
-        """Connect from every node to one of the run's ports on every other; what was found. Raises UserError."""
+        """Test that every node can reach a port on every other, and return a summary or raise UserError."""
         nodes = self.nodes
         targets = [(node.address, await node._ask("listen")) for node in nodes]
         asked = (node._ask("first_unreachable", targets, silence_s=_FIRST_ANSWER_S) for node in nodes)
@@ -264,7 +291,10 @@ class SlurmLauncher:
 async def slurm_launcher(
     allocation: Allocation, used: Iterable[NodeId], settings: StepSettings
 ) -> AsyncIterator[SlurmLauncher]:
-    """No step with the run's prefix is left afterwards, nor, at the start, one of a dead driver. Raises UserError."""
+    """Start an agent on every node and yield a `SlurmLauncher`, or raise UserError.
+
+    Steps with the run's name prefix are cancelled on exit, and also on entry in case a dead driver left some.
+    """
     job_id = allocation.job.job_id
     batch_node = allocation.job.batch_host if allocation.job.is_batch else ""
     if left := await cancel_steps(job_id, settings.prefix):

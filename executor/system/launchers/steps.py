@@ -1,7 +1,7 @@
-"""Steps of a Slurm job: srun's command line and environment, and a running step as a `Process`.
+"""Slurm job steps: srun's command line and environment, and a `Process` handle for a running step.
 
-Every step overlaps the others and gets all that the job has of its node; which GPUs a program uses is the run's own
-decision (rule L3), so no step ever waits for another. Facts about signals and statuses are those of Slurm 22.05.
+Steps overlap, and each gets all of the job's resources on its node, so no step waits for another. The run
+assigns GPUs itself (rule L3 in `base`). Signal and exit status behavior is that of Slurm 22.05.
 """
 
 import asyncio
@@ -45,25 +45,29 @@ KEPT: Final = (
     ),
     *("APPTAINER*", "SINGULARITY*", "ENROOT_*", "MELLANOX_*", "FLASHINFER_*"),
 )
-"""Variables that steps inherit, beside those of `slurm.keep_env`."""
+"""The environment variables that steps inherit, in addition to `slurm.keep_env`."""
 _FOR_SRUN: Final = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_NETWORK")
-"""SLURM_NETWORK is the job's `--network`. On Slingshot, steps on different nodes need it to reach each other."""
+"""Slurm variables that are always passed on. SLURM_NETWORK is the job's `--network`, which steps on Slingshot
+need to communicate across nodes.
+"""
 _NEVER: Final = (
     *("SLURM*", "SRUN_*", "PMI*", "*_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
     *("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "*WORLD_SIZE", "ROLE_*", "MASTER_*", "TORCHELASTIC_*"),
 )
-"""They describe the driver's own step: srun would take them for options, and torch for its rank."""
+"""Variables withheld from steps because they describe the driver's own step. srun would read them as options,
+and torch as its rank.
+"""
 _FOR_CONTAINERS: Final = ("NVIDIA_VISIBLE_DEVICES", "MELLANOX_VISIBLE_DEVICES")
-"""Exceptions from these, since enroot's hooks give a container its GPUs and InfiniBand devices by them."""
+"""Exceptions to `_NEVER`, which enroot's hooks use to give a container its GPUs and InfiniBand devices."""
 
 _IMMEDIATE_S: Final = 60
 _KILL_WAIT_S: Final = 10.0
 _UNSEEN: Final = 137
-"""Status of a program whose end nobody saw: as by SIGKILL."""
+"""The status reported if a program's exit was not observed, the same as for SIGKILL."""
 
 
 def step_environment(environ: Mapping[str, str], keep: Sequence[str]) -> dict[str, str]:
-    """What steps get of the driver's environment. keep: `slurm.keep_env`."""
+    """Return the driver's environment variables that Slurm steps inherit. `keep` is `slurm.keep_env`."""
     wanted = (*KEPT, *keep)
     return {
         name: value
@@ -73,7 +77,7 @@ def step_environment(environ: Mapping[str, str], keep: Sequence[str]) -> dict[st
 
 
 def is_withheld(name: str) -> bool:
-    """Whether steps never inherit a variable, even if `slurm.keep_env` names it."""
+    """Return whether Slurm steps never inherit a variable, even if `slurm.keep_env` lists it."""
     return _is_among(name, _NEVER) and name not in (*_FOR_SRUN, *_FOR_CONTAINERS)
 
 
@@ -82,7 +86,10 @@ def _is_among(name: str, patterns: Sequence[str]) -> bool:
 
 
 def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
-    """The words before a step's program. Values of variables are never among them: `ps` shows them to everybody."""
+    """Return the srun arguments that precede a step's program.
+
+    They never include values of environment variables, because `ps` shows arguments to all users.
+    """
     return [
         "srun",
         "--quiet",
@@ -92,8 +99,10 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
         "--nodes=1",
         "--ntasks=1",
         "--overlap",
-        "--whole",  # and no number of CPUs: Slurm lists threads that --hint=nomultithread forbids to ask for
-        # A site's autobind would put the one task, with all its threads, on one core.
+        # No CPU count is given, because Slurm's count includes threads that --hint=nomultithread forbids
+        # requesting.
+        "--whole",
+        # A cluster's autobind setting would pin the task and all its threads to one core.
         *(["--cpu-bind=none"] if node.binds_cpus else []),
         "--mem=0",
         f"--gres=gpu:{node.num_gpus}" if node.num_gpus else "--gres=none",
@@ -105,7 +114,10 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
 
 
 async def cancel_steps(job_id: str, prefix: str, node: str = "") -> list[str]:
-    """Kill the job's steps whose names begin so, on one node or on all; their ids, none where the job is over."""
+    """Kill the job's steps whose names start with `prefix`, on `node` or on all nodes.
+
+    Returns their ids, or an empty list if the job has ended.
+    """
     try:
         listed = await asyncio.to_thread(
             ask, ["squeue", "--steps", "--noheader", f"--jobs={job_id}", "--format=%i|%N|%j"]
@@ -120,13 +132,19 @@ async def cancel_steps(job_id: str, prefix: str, node: str = "") -> list[str]:
 
 
 async def _scancel(*words: str) -> None:
-    """Its status says nothing: it fails for a step that has just ended, and after some signals that it delivered."""
+    """Run scancel and ignore its exit status.
+
+    scancel fails for a step that has just ended, and sometimes after successfully delivering a signal.
+    """
     with contextlib.suppress(UserError):
         await asyncio.to_thread(ask, ["scancel", *words], timeout_s=_KILL_WAIT_S)
 
 
 async def next_record(srun: ManagedProcess) -> dict[str, Any] | None:
-    """The next JSON object that the step writes, None at its end. A site's task prolog may write other lines."""
+    """Read the next JSON object from a step's stdout, or None at EOF.
+
+    Other lines, which a cluster's task prolog may print, are skipped.
+    """
     while line := await srun.read_line():
         with contextlib.suppress(ValueError):
             if isinstance(record := json.loads(line), dict):
@@ -135,7 +153,7 @@ async def next_record(srun: ManagedProcess) -> dict[str, Any] | None:
 
 
 class SlurmStep:
-    """A `Process` on a node: `executor.system.launchers.task` there, srun here."""
+    """A handle to a Slurm step, whose local srun runs `executor.system.launchers.task` on a node."""
 
     def __init__(self, job_id: str, srun: ManagedProcess) -> None:
         self.name, self.log_path = srun.name, srun.log_path
@@ -152,15 +170,18 @@ class SlurmStep:
 
     @property
     def returncode(self) -> int | None:
-        """See `Process`."""
+        """The exit status, or None while running."""
         return self._ended.result() if self._ended.done() else None
 
     async def wait(self) -> int:
-        """See `Process`."""
+        """Wait for the step to exit and return its status."""
         return await asyncio.shield(self._ended)
 
     async def stop(self, grace_s: float = 10.0) -> int:
-        """See `Process`. SIGTERM goes by scancel, since srun turns it into SIGKILL."""
+        """Send SIGTERM, kill the step after `grace_s`, and return its exit status.
+
+        The signal is sent with scancel, because srun turns it into SIGKILL.
+        """
         try:
             if grace_s and "step" in self._records and not self._ended.done():
                 await _scancel("--signal=TERM", f"{self._job_id}.{self._records['step']}")
@@ -170,23 +191,26 @@ class SlurmStep:
         return await self.wait()
 
     def kill(self) -> None:
-        """See `Process`."""
+        """Kill the step without waiting."""
         self._srun.terminate()
 
     def abandon(self, why: str = "") -> None:
-        """Its node is gone, for which srun might wait for ever. why: ends `log_tail` from now on."""
+        """Kill the local srun, which might otherwise wait forever for a lost node.
+
+        `why` becomes the last line of `log_tail`.
+        """
         if "status" not in self._records:
             self._why_abandoned = why
         self._srun.kill()
 
     def kill_on_this_host(self) -> None:
-        """End a step on the driver's own node without Slurm, which srun needs for that."""
+        """Kill a step on the driver's own node directly, because srun cannot do so without reaching Slurm."""
         if "pid" in self._records and not self._ended.done():
             with contextlib.suppress(OSError):
                 os.kill(self._records["pid"], guard.KILL_NOW)
 
     def log_tail(self, num_lines: int = 20) -> str:
-        """See `Process`. What srun adds counts only where the program's own end was not seen."""
+        """Return the last log lines, omitting Slurm's own messages if the program's exit was observed."""
         lines = self._srun.log_tail(num_lines + 10).splitlines()
         if "status" in self._records:
             lines = [line for line in lines if not line.startswith(("srun:", "slurmstepd"))]

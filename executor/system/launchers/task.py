@@ -1,9 +1,10 @@
-"""A Slurm step's task: `python -m executor.system.launchers.task GPUS ARGV...` runs a program, and tells its end.
+"""A wrapper that runs a program inside a Slurm step and reliably reports its exit status.
 
-srun's status cannot be trusted: it is 0 when the step's node dies (seen with Slurm 22.05). So this writes records of
-its own to stdout, a line of JSON each: `{"step": ID}` once it takes signals, and `{"status": N}` when the program and
-all that it started are gone. They travel with srun's connection, so no file system has to be up to date. The
-program's own output goes to stderr, without the values of variables that are named like secrets.
+Run it as `python -m executor.system.launchers.task GPUS ARGV...`. srun's own status is 0 if the node dies
+(seen with Slurm 22.05), so the wrapper writes JSON lines to stdout: `{"step": ID}` once it can handle
+signals, and `{"status": N}` once the program and its descendants have exited. These travel over srun's
+connection, so they do not depend on a file system being up to date. The program's output goes to stderr, with
+the values of secret-named variables redacted.
 """
 
 import json
@@ -19,21 +20,31 @@ from libra.system.slurm.config import SECRET_NAME
 
 DEVICE_VARIABLES: Final = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
 ENV_PREFIX: Final = "_LIBRA_ENV_PREFIX"
-"""Names the prefix under which a container runtime takes variables that must override its image's."""
+"""The name of a variable that holds the container runtime's prefix, such as `APPTAINERENV_`, for overriding
+the image's variables.
+"""
 _ORPHAN_GRACE_S: Final = 5.0
 _SHORTEST_SECRET: Final = 8
-"""Anything shorter is a switch, such as HF_HUB_DISABLE_IMPLICIT_TOKEN=1, and would be found all over a log."""
+"""The minimum length of a value to redact. Shorter values are flags, such as HF_HUB_DISABLE_IMPLICIT_TOKEN=1,
+and would match all over a log.
+"""
 
 
 def visible_devices(gpus: Iterable[int], environ: Mapping[str, str]) -> str:
-    """CUDA_VISIBLE_DEVICES for these of the GPUs that `environ` leaves to us. Raises IndexError."""
+    """Return the CUDA_VISIBLE_DEVICES value for `gpus`, which index the devices visible in `environ`.
+
+    Raises IndexError if an index is out of range.
+    """
     ours = environ.get("CUDA_VISIBLE_DEVICES")
     names = None if ours is None else [name for name in ours.split(",") if name]
     return ",".join(str(gpu) if names is None else names[gpu] for gpu in gpus)
 
 
 def device_env(gpus: Iterable[int], environ: Mapping[str, str]) -> dict[str, str]:
-    """Variables that select these GPUs. Slurm and nvidia-smi number them by bus, which CUDA does only if told."""
+    """Return the environment variables that select `gpus`.
+
+    They default CUDA to PCI bus order, so that its numbering matches Slurm and nvidia-smi.
+    """
     order = environ.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
     return {"CUDA_VISIBLE_DEVICES": visible_devices(gpus, environ), "CUDA_DEVICE_ORDER": order}
 
@@ -53,10 +64,15 @@ def _relay(output: int, log: int) -> None:
 
 
 def main(gpus: str, *argv: str) -> int:
-    """Run the program; its status. gpus: a JSON list, see rule L3 of `executor.system.launchers.base`."""
+    """Run the program on the given GPUs and return its exit status.
+
+    Args:
+        gpus: A JSON list of GPU indices (rule L3 in `executor.system.launchers.base`).
+    """
     devices, prefix = device_env(json.loads(gpus), os.environ), os.environ.pop(ENV_PREFIX, "")
     os.environ.update(devices | {prefix + name: value for name, value in devices.items()})
-    signal.pthread_sigmask(signal.SIG_BLOCK, guard.WATCHED)  # before there is a thread that could take them
+    # Block the signals before starting a thread that could receive them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, guard.WATCHED)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     output, program_writes = os.pipe()
     relay = threading.Thread(target=_relay, args=(output, os.dup(2)), daemon=True)

@@ -1,8 +1,8 @@
-"""Requeues a job that has lost its batch node. Each node's agent runs one.
+"""A watchdog, run by each node's agent, that requeues a Slurm job if its batch node fails.
 
-`sbatch --no-kill` lets a job survive its rollout nodes, but then it survives its batch node too: Slurm 22.05
-takes that out of the job, which keeps all other nodes until its time limit with nobody to use them. Slurm is
-asked only while the driver is silent, and nothing is done before Slurm itself has given the node up.
+`sbatch --no-kill` lets a job survive the loss of rollout nodes, but also of its batch node. Slurm 22.05 then
+removes that node, and the others sit idle until the time limit. The watchdog queries Slurm only while the
+driver is silent, and acts only after Slurm has removed the node.
 """
 
 import contextlib
@@ -16,7 +16,14 @@ _PERIOD_S: Final = 5.0
 
 
 class Watchdog:
-    """node: the one that it runs on. heard: set it whenever the driver speaks."""
+    """Requeues the Slurm job if its batch node, which runs the driver, fails.
+
+    Args:
+        node: The node that this watchdog runs on.
+
+    Attributes:
+        heard: Set this to True on every message from the driver.
+    """
 
     def __init__(self, job_id: str, batch_node: str, node: str) -> None:
         self.heard = True
@@ -24,14 +31,18 @@ class Watchdog:
         self._num_seen_lost = 0
 
     def run(self) -> None:
-        """Never returns."""
+        """Check the batch node periodically, forever."""
         while True:
             time.sleep(_PERIOD_S)
-            with contextlib.suppress(UserError):  # Slurm's controller may be away for a while, too
+            with contextlib.suppress(UserError):  # The Slurm controller may also be temporarily unreachable.
                 self.look()
 
     def look(self) -> None:
-        """Once a period. Nodes take turns, so that the job is requeued once. Raises UserError."""
+        """Check once whether the batch node is lost, and requeue the job if so.
+
+        Nodes act after staggered delays, so that the job is requeued only once. Raises UserError if a Slurm
+        command fails.
+        """
         heard, self.heard = self.heard, False
         nodes = [] if heard else self._running_on()
         if self._node not in nodes or self._batch_node in nodes:
@@ -43,7 +54,7 @@ class Watchdog:
             except UserError as error:
                 if "disabled" not in str(error) or self._running_on() != nodes:
                     raise
-                ask(["scancel", self._job_id])  # submitted with --no-requeue
+                ask(["scancel", self._job_id])  # The job was submitted with --no-requeue.
 
     def _running_on(self) -> list[str]:
         listed = ask(["squeue", "--noheader", f"--jobs={self._job_id}", "--states=RUNNING", "--format=%N"])
