@@ -1,1 +1,1 @@
-"""Several pipelines on one real GPU pool: each is an ordinary run whose GPUs the fleet controller hands out."""
+"""Execution of a fleet: several ordinary training runs that share one real GPU pool under a controller."""

@@ -1,7 +1,7 @@
-"""One pipeline's side of the pool: its requests for GPUs, its answers to commands, and its leaving.
+"""A pipeline's client for the shared GPU pool.
 
-A GPU goes back only when the device shows it free. A pipeline that fails keeps its GPUs until its processes are gone,
-so nothing has to be released on the way out. Each attempt joins anew.
+A GPU is released only once the device shows that it is free. A failed pipeline keeps its GPUs until its
+processes have exited, so error paths need not release anything. Each attempt rejoins the pool.
 """
 
 import asyncio
@@ -31,9 +31,12 @@ FREE_AFTER_EXIT_S: Final = 10.0
 
 @dataclass(slots=True)
 class Move:
-    """One replica's sleep or wake-up, from the command to its answer, on the pool's clock.
+    """The timing of one replica's sleep or wake-up, from command to acknowledgement, on the pool's clock.
 
-    drain_s: until its turns had ended. engine_s: in the engine's own calls. device_s: until the GPU showed free.
+    Attributes:
+        drain_s: The time spent waiting for in-flight turns.
+        engine_s: The time spent in engine calls.
+        device_s: The time spent waiting for the GPU to show as free.
     """
 
     pipeline_id: str
@@ -47,7 +50,7 @@ class Move:
 
 
 class Attempt(Protocol):
-    """What the pool's commands act on."""
+    """The interface through which the GPU pool sleeps or wakes a pipeline's replicas, or aborts its run."""
 
     async def put_to_sleep(self, replica_id: ReplicaId, move: Move) -> None: ...
     async def wake(self, replica_id: ReplicaId, move: Move) -> None: ...
@@ -55,9 +58,16 @@ class Attempt(Protocol):
 
 
 class PoolClient:
-    """A `PipelineRun`. on_stop: called when an attempt must leave, with the reason if a peer's failure is the cause.
+    """A pipeline's client that requests GPUs from the shared pool and executes the pool's commands.
 
-    failed_s: when its last attempt failed, on the pool's clock.
+    It implements `PipelineRun`.
+
+    Args:
+        on_stop: Called when the attempt must leave the pool. It receives the reason if the attempt does not
+            already know it, as after another pipeline's failure, and otherwise "".
+
+    Attributes:
+        failed_s: When the last attempt failed, on the pool's clock.
     """
 
     def __init__(
@@ -77,39 +87,42 @@ class PoolClient:
         self._is_leaving = False
 
     def join(self) -> None:
-        """Begin an attempt."""
+        """Register the pipeline with the GPU pool at the start of a run attempt."""
         self.standing, self.reason, self.failed_s = Standing.BUILDING, "", inf
         self.attempt, self.is_admitted, self._is_leaving, self._left_on = None, True, False, NO_GPUS
         self.tell(ev.PipelineRegistered(self.spec))
         self.tell(ev.PipelineAdmitted(self.name))
 
     def tell(self, event: ev.FleetEvent) -> None:
-        """No effect once the pipeline was told to stop."""
+        """Send an event to the pool's controller, unless the pipeline has been ordered to stop."""
         if self.is_admitted:
             self.pool.tell(event)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work that ends when the pipeline leaves. Its exception fails the attempt."""
+        """Start a task that is cancelled when the pipeline leaves the pool. Its exception fails the attempt."""
         return self._tasks.spawn(work)
 
     def serving_gpu_s(self) -> float:
-        """The GPU time of its rollouts so far."""
+        """Return the GPU seconds that the pipeline has spent on rollout so far."""
         return self.pool.timeline.serving_gpu_s(self.name, self.pool.clock.now_s())
 
     async def acquire(self, role: Role, priority: Priority) -> None:
-        """Wait for all GPUs of the trainer or the engines. If the pipeline is stopped, its caller is cancelled."""
+        """Request all GPUs of the trainer or the engines from the pool, and wait for the grant.
+
+        If the pipeline is stopped, the caller is cancelled.
+        """
         granted = self._grants[role] = asyncio.get_running_loop().create_future()
         self.tell(self._requests.request(role, priority))
         await granted
         self._requests.granted(role, priority)
 
     async def release(self, role: Role) -> None:
-        """Give them back, once they are free. Raises UserError."""
+        """Return a role's GPUs to the pool once their memory is free, raising UserError on a timeout."""
         await self._launcher.wait_free(self.spec.clusters[role].gpus, self.pool.config.move_timeout_s)
         self.tell(self._requests.release(role))
 
     def obey(self, command: ev.Command) -> None:
-        """Begin what the pool commands."""
+        """Start executing a pool command: grant GPUs, sleep or wake a replica, or stop the pipeline."""
         match command:
             case ev.GrantGpus():
                 if not (granted := self._grants.pop(command.role)).done():
@@ -128,7 +141,7 @@ class PoolClient:
         assert self.attempt is not None
         await self.attempt.put_to_sleep(ReplicaId(command.rank), move)
         asleep_s = self.pool.clock.now_s()
-        # The pool's own deadline would not say what was found.
+        # Time out before the pool does, because its error would not report the GPU's memory use.
         left_s = 0.9 * (move.begin_s + self.pool.config.move_timeout_s - asleep_s)
         await self._launcher.wait_free(self.spec.rollout.ranks[command.rank], round(left_s, 1))
         move.device_s = self.pool.clock.now_s() - asleep_s
@@ -145,14 +158,14 @@ class PoolClient:
         self.tell(answer)
 
     def abort(self, error: BaseException) -> None:
-        """End the attempt for an error outside of its own driver."""
+        """Fail the current attempt and leave the pool, because of an error outside the pipeline's driver."""
         if self.is_admitted:
             if self.attempt is not None:
                 self.attempt.abort(error)
             self.leave(error)
 
     def leave(self, error: BaseException | str | None = None) -> None:
-        """Withdraw all requests; with an error, as a failure. No effect the second time."""
+        """Leave the pool and withdraw all GPU requests, as a failure if `error` is given. This is idempotent."""
         if not self.is_admitted:
             return
         self._is_leaving = True
@@ -180,10 +193,10 @@ class PoolClient:
         self._on_stop("" if is_heard else reason)
 
     async def gone(self) -> None:
-        """Its processes have exited: give back its GPUs. Raises UserError if they stay in use."""
-        self.is_admitted = False  # a broken pool has not said so
+        """Return the pipeline's GPUs after its processes have exited, raising UserError if they stay in use."""
+        self.is_admitted = False  # A crashed pool controller sends no stop command.
         self._tasks.cancel()
         await self._tasks.all_ended()
-        with contextlib.suppress(NodeLost):  # the next pipeline that needs that node finds out
+        with contextlib.suppress(NodeLost):  # The next pipeline that needs the node will detect its loss.
             await self._launcher.wait_free(self._left_on, FREE_AFTER_EXIT_S)
         self.pool.tell(ev.PipelineStopped(self.name))

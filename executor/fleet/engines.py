@@ -1,4 +1,4 @@
-"""A pipeline's engines, which sleep and wake on the pool's commands and not on actions of its own controller."""
+"""A pipeline's rollout engines, whose sleep and wake-up the GPU pool controls instead of the pipeline."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -15,11 +15,15 @@ from libra.core.ids import NO_ACTION, ReplicaId, WeightVersion
 
 
 class EngineLost(TrainerLost):
-    """An engine died, or did not sleep or wake. Its pipeline restarts as after the loss of its trainer."""
+    """An engine died, or failed to sleep or wake. The pipeline restarts, as after a trainer failure."""
 
 
 class PooledEngines(VllmEngines):
-    """A lost engine cannot restart by itself on GPUs that may be another's by then, so its loss ends the attempt."""
+    """A pipeline's vLLM engines on a shared GPU pool, which sleep and wake on the pool's commands.
+
+    Losing an engine fails the run attempt. It cannot simply restart, because another pipeline may own its
+    GPUs by then.
+    """
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
@@ -30,7 +34,10 @@ class PooledEngines(VllmEngines):
     def hold(
         self, replica_id: ReplicaId, version: WeightVersion, work: Callable[[RealReplica], Awaitable[None]]
     ) -> asyncio.Task[None] | None:
-        """See `VllmEngines`. A load would wake a sleeping replica, so that one counts as down."""
+        """Run `work` with the replica pinned to weight `version`, and return the task, or None if it is down.
+
+        A sleeping replica counts as down, because loading weights would wake it.
+        """
         task = None if replica_id in self._closed else super().hold(replica_id, version, work)
         if task is not None:
             self._evaluating.add(task)
@@ -38,12 +45,15 @@ class PooledEngines(VllmEngines):
         return task
 
     def close_routing(self, replica_id: ReplicaId) -> None:
-        """Tell the controller that the replica takes no more turns."""
+        """Notify the controller that the replica accepts no more turns."""
         self._closed.add(replica_id)
         self._emit(ev.ReplicaStopped(NO_ACTION, replica_id))
 
     async def empty(self, replica_id: ReplicaId, drain_s: float, evaluation_s: float) -> None:
-        """Give turns and an evaluation so long to end, then abort them. Turns keep their tokens."""
+        """Drain a replica, aborting turns after `drain_s` and evaluations after a further `evaluation_s`.
+
+        Aborted turns keep their generated tokens.
+        """
         life = self._lives[replica_id]
         await _wait([turn.task for turn in life.turns.values() if turn.task], drain_s)
         for turn in life.turns.values():
@@ -54,7 +64,7 @@ class PooledEngines(VllmEngines):
         await _wait({*life.tasks, *(turn.task for turn in life.turns.values() if turn.task)} - {life.watch})
 
     async def free_memory(self, replica_id: ReplicaId) -> None:
-        """Put an empty replica to sleep. Raises EngineLost."""
+        """Put a drained replica to sleep to free its GPU memory, raising EngineLost on failure."""
         life, replica = self._running(replica_id)
         try:
             async with life.loading:
@@ -63,7 +73,10 @@ class PooledEngines(VllmEngines):
             raise EngineLost(f"{replica.name}: did not go to sleep: {error}") from error
 
     async def serve_again(self, replica_id: ReplicaId) -> None:
-        """Wake it with the newest weights, even if they come meanwhile, and open routing. Raises EngineLost."""
+        """Wake a replica with the newest weights and resume routing to it, raising EngineLost on failure.
+
+        Weights published during the wake-up are loaded too.
+        """
         life, replica = self._running(replica_id)
         try:
             async with life.loading:

@@ -1,9 +1,9 @@
-"""The folder of a real fleet.
+"""The output folder of a fleet (several pipelines that share a GPU pool).
 
 run.json, status.json, stop   as in a single run's folder, for the fleet as a whole
-pool.json                     its pipelines, and who holds which GPUs
-attempts/001/                 the pool's record, with the tables of a simulated fleet and `moves.json`
-pipelines/ID/                 the run folder of each pipeline (`executor.runtime.store.run_folder`)
+pool.json                     the pipelines, and the current owner of each GPU
+attempts/001/                 the pool's record: the same tables as in simulation, and `moves.json`
+pipelines/ID/                 each pipeline's run folder (`executor.runtime.store.run_folder`)
 """
 
 import json
@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
-from executor.runtime._roots import default_root as default_root  # released here
-from executor.runtime._roots import fleet_root as fleet_root  # released here
-from executor.runtime._roots import is_fleet_file as is_fleet_file  # released here
+from executor.runtime._roots import default_root as default_root  # Re-exported for compatibility.
+from executor.runtime._roots import fleet_root as fleet_root  # Re-exported for compatibility.
+from executor.runtime._roots import is_fleet_file as is_fleet_file  # Re-exported for compatibility.
 from executor.runtime.store.run_folder import RunFinished, RunFolder, stored_config, write_json
 from libra.config._completion.resuming import recorded_choices
 from libra.core.errors import UserError
@@ -24,11 +24,17 @@ from libra.record.versions import VERSION_KEY
 POOL_FILE: Final = "pool.json"
 _POOL_VERSION: Final = 1
 _IDENTITY: Final = {"kind": "fleet"}
-"""Each pipeline's folder checks its own experiment. The pool, the allocator and who takes part may change."""
+"""The placeholder config that a fleet's folder is checked against on resume. Each pipeline's folder checks
+its own config, so the pool, the allocator and the set of pipelines may change.
+"""
 
 
 def unfinished_pipelines(plan: FleetPlan, root: Path, *, fresh: bool) -> list[str]:
-    """Those that have steps left. Raises the UserError that `open_folders` would, and changes nothing."""
+    """Return the names of the pipelines that have train steps left, without modifying any files.
+
+    Raises:
+        UserError: In the same cases as `open_folders`.
+    """
     RunFolder.check(root, _IDENTITY, {}, fresh=fresh)
     names = [name for name, own in plan.pipelines.items() if _has_steps_left(own, root, fresh)]
     if not names:
@@ -52,7 +58,11 @@ def _has_steps_left(plan: PipelinePlan, root: Path, fresh: bool) -> bool:
 def open_folders(
     stack: ExitStack, plan: FleetPlan, root: Path, *, fresh: bool
 ) -> tuple[RunFolder, dict[str, RunFolder]]:
-    """Lock the fleet's folder and those of its unfinished pipelines until `stack` closes. Raises UserError."""
+    """Open and lock the output folders of the fleet and its unfinished pipelines until `stack` closes.
+
+    Raises:
+        UserError: If a folder is unusable, or all pipelines have finished.
+    """
     names = unfinished_pipelines(plan, root, fresh=fresh)
     own = stack.enter_context(closing(RunFolder.open(root, _IDENTITY, {}, fresh=fresh)))
     write_pool(root, list(plan.pipelines), [])
@@ -71,14 +81,17 @@ def open_folders(
 
 
 def write_pool(root: Path, pipelines: Sequence[str], holders: Sequence[Mapping[str, str]]) -> None:
-    """Raises OSError."""
+    """Write the pipeline names and GPU owners to `pool.json`, raising OSError on failure."""
     write_json(root / POOL_FILE, {VERSION_KEY: _POOL_VERSION, "pipelines": pipelines, "gpus": holders})
 
 
 def read_pool(root: Path) -> tuple[list[str], list[dict[str, Any]]]:
-    """What `write_pool` was given; nothing where the folder is no fleet's, or the file is damaged."""
+    """Return the pipeline names and GPU owners from `pool.json`.
+
+    Both are empty if the folder is not a fleet's, or the file is corrupt.
+    """
     try:
-        if stored_config(root) != _IDENTITY:  # a single run has taken the folder over
+        if stored_config(root) != _IDENTITY:  # A single run has taken over the folder.
             return [], []
         stored = json.loads((root / POOL_FILE).read_bytes())
         holders = [{key: str(row[key]) for key in ("gpus", "pipeline", "use")} for row in stored["gpus"]]

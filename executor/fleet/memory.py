@@ -1,4 +1,4 @@
-"""The memory of shared GPUs: what stays on each while its pipeline is idle, and what that leaves to its owner."""
+"""Memory budgets for shared GPUs: what idle pipelines keep resident, and what remains for the active one."""
 
 from collections.abc import Mapping
 
@@ -11,15 +11,20 @@ from libra.fleet.pipeline import PipelineSpec
 
 
 class GpuBudget:
-    """Raises UserError if a trainer or an engine does not fit beside the others' resident memory.
+    """The memory budget of GPUs that several pipelines share.
 
-    engine_shares: by pipeline, the share of a whole GPU that its engines take.
+    Attributes:
+        engine_shares: The fraction of a GPU's total memory that each pipeline's engines use.
+
+    Raises:
+        UserError: If a trainer or engine does not fit beside the others' resident memory.
     """
 
     def __init__(self, pipelines: Mapping[str, tuple[PipelineSpec, RunPlan]]) -> None:
         self._pipelines = pipelines
         self._gpu = find_gpu(next(iter(pipelines.values()))[1].resolved.experiment.hardware_config)
-        self._resident: dict[int, dict[tuple[str, str], float]] = {}  # GiB by GPU, pipeline and program
+        # GiB by GPU, then by (pipeline, program).
+        self._resident: dict[int, dict[tuple[str, str], float]] = {}
         for name, (spec, plan) in pipelines.items():
             for gpu in spec.rollout.gpu_ids:
                 self._resident.setdefault(gpu, {})[name, "engine"] = plan.config.engines.sleeping_gib
@@ -30,7 +35,7 @@ class GpuBudget:
         self.engine_shares = {name: self._engine_share(name) for name in pipelines}
 
     def needed_gib(self, gpu: int, total_gib: float) -> float:
-        """How much of a GPU must be unused for any of its possible owners to take it."""
+        """Return the free memory that a GPU needs for any of its trainers or engines to become active."""
         return max(
             (
                 self.engine_shares[name] * total_gib
@@ -42,12 +47,12 @@ class GpuBudget:
         )
 
     def summary(self) -> str:
-        """The fullest GPU, in words."""
+        """Describe the GPU on which idle trainers and engines keep the most memory."""
         gpu = max(self._resident, key=lambda each: sum(self._resident[each].values()))
         return self._described(gpu, self._resident[gpu])
 
     def _beside(self, name: str, role: Role, program: str) -> tuple[float, str]:
-        """What others keep on the fullest of a program's GPUs: in GiB and in words."""
+        """Return the most memory that others keep on any of this program's GPUs, in GiB and as text."""
         others = {
             gpu: {key: gib for key, gib in self._resident[gpu].items() if key != (name, program)}
             for gpu in self._pipelines[name][0].clusters[role].gpu_ids

@@ -1,4 +1,4 @@
-"""A pipeline's view of the pool's machines: its own GPUs and ports, and the check that a GPU is free."""
+"""Per-pipeline wrappers of the pool's nodes that map GPUs and ports, and check that GPUs are free."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,11 @@ _POLL_S: Final = 0.1
 
 
 class PipelineNode:
-    """A `Node` that turns the pipeline's GPU numbers into the pool's. gpus: see `PipelinePlan.node_gpus`."""
+    """A `Node` wrapper that maps a pipeline's GPU indices to the node's actual GPUs.
+
+    Attributes:
+        gpus: The actual index of each of the pipeline's GPUs, from `PipelinePlan.node_gpus`.
+    """
 
     def __init__(self, node: Node, started: list[Process]) -> None:
         self.name, self.address = node.name, node.address
@@ -27,39 +31,43 @@ class PipelineNode:
         self._node, self._started = node, started
 
     async def start(self, program: Program) -> Process:
-        """See `Node`."""
+        """Start a program on the node, mapping its GPU indices to the actual GPUs."""
         process = await self._node.start(replace(program, gpus=tuple(self.gpus[i] for i in program.gpus)))
         self._started[:] = [*(each for each in self._started if each.returncode is None), process]
         return process
 
     async def run_helper(self, program: Program) -> int:
-        """See `Node`."""
+        """Run a helper program outside the site's container and return its exit status."""
         return await self._node.run_helper(program)
 
     async def take_port(self) -> int:
-        """See `Node`."""
+        """Reserve one of the pipeline's engine ports."""
         return await self._node.take_port()
 
     async def give_back(self, port: int) -> None:
-        """See `Node`."""
+        """Release a port reserved by `take_port`."""
         await self._node.give_back(port)
 
     async def any_port(self) -> int:
-        """See `Node`."""
+        """Return a free port chosen by the kernel."""
         return await self._node.any_port()
 
     async def is_alive(self) -> bool:
-        """Whether the node answers now. One without a heartbeat always does."""
+        """Return whether the node responds. A node without a heartbeat always counts as alive."""
         is_alive = getattr(self._node, "is_alive", None)
         return is_alive is None or await is_alive()
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:
-        """See `Node`."""
+        """Return the node's memory and GPU status, and which of `paths` it cannot read."""
         return await self._node.look(paths)
 
 
 class PipelineLauncher:
-    """A `Launcher` with the pipeline's ports. common: says for all pipelines which machine stands for a node."""
+    """A `Launcher` that starts one pipeline's processes on the shared nodes, using that pipeline's ports.
+
+    Args:
+        common: The launcher that maps node IDs to machines for all pipelines.
+    """
 
     def __init__(self, fleet: FleetPlan, plan: PipelinePlan, own: Launcher, common: Launcher) -> None:
         self._fleet, self._plan, self._own, self._common = fleet, plan, own, common
@@ -68,11 +76,11 @@ class PipelineLauncher:
 
     @property
     def nodes(self) -> list[PipelineNode]:
-        """See `Launcher`."""
+        """All nodes that are alive, including spares."""
         return [self._by_name[node.name] for node in self._own.nodes]
 
     def node(self, node_id: NodeId) -> PipelineNode:
-        """See `Launcher`."""
+        """Return the machine currently assigned to `node_id`, raising NodeLost if there is none."""
         node = self._by_name[self._common.node(node_id).name]
         if node not in self.nodes:
             raise NodeLost(f"node {node.name} is lost")
@@ -80,18 +88,21 @@ class PipelineLauncher:
         return node
 
     async def roll_call(self) -> None:
-        """See `Launcher`."""
+        """Ping every node, so that `nodes` excludes any that has just failed."""
         await asyncio.gather(self._own.roll_call(), self._common.roll_call())
 
     def kill_all(self) -> None:
-        """SIGKILL to every program of the pipeline."""
+        """Send SIGKILL to all of the pipeline's processes."""
         for process in self._started:
             process.kill()
 
     async def wait_free(self, gpus: GpuSet, limit_s: float) -> None:
-        """Wait until nvidia-smi shows room on these GPUs of the pool for any next owner. Raises UserError.
+        """Wait until nvidia-smi shows enough free memory on these pool GPUs for any next owner.
 
-        Without GPUs it returns at once: the reply of the engine or trainer, or its exit, has to do.
+        A CPU-only run returns immediately, and relies on the engine's or trainer's reply or exit.
+
+        Raises:
+            UserError: If a GPU is still in use after `limit_s`.
         """
         deadline_s = time.monotonic() + limit_s
         while problem := await self._in_use(gpus):
@@ -118,7 +129,11 @@ class PipelineLauncher:
 
 
 def allocation_for_fleet(plan: FleetPlan) -> Allocation | None:
-    """None without Slurm, and outside of a job. Raises UserError where the job is over, or too small."""
+    """Return the current Slurm allocation, or None if the fleet does not run in a Slurm job.
+
+    Raises:
+        UserError: If the job has ended or is too small.
+    """
     first = plan.first
     allocation = current_allocation(first.slurm.addresses) if first.abilities.needs_allocation else None
     if allocation is not None:
@@ -130,7 +145,7 @@ def allocation_for_fleet(plan: FleetPlan) -> Allocation | None:
 async def open_launchers(
     plan: FleetPlan, allocation: Allocation | None, owner: str, report: Callable[[str], None]
 ) -> AsyncIterator[dict[str, PipelineLauncher]]:
-    """A launcher for each pipeline; see `open_launcher`. Raises UserError."""
+    """Open a process launcher for each pipeline with `open_launcher`, which may raise UserError."""
     async with contextlib.AsyncExitStack() as stack:
         launchers = {
             name: await stack.enter_async_context(open_launcher(own, allocation, f"{owner}/{name}", report))
@@ -138,7 +153,7 @@ async def open_launchers(
         }
         common = next(iter(launchers.values()))
         for node_id in sorted({node for own in plan.pipelines.values() for node in own.layout.used_nodes}):
-            common.node(node_id)  # so that none of them is taken for a spare
+            common.node(node_id)  # Assign the node now, so that it is not used as a spare.
         yield {
             name: PipelineLauncher(plan, plan.pipelines[name], own, common) for name, own in launchers.items()
         }

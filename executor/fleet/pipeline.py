@@ -1,4 +1,4 @@
-"""Runs one pipeline of a fleet, attempt after attempt, in a run folder of its own."""
+"""Supervision of one pipeline on a shared GPU pool, with restarts, in its own run folder."""
 
 import asyncio
 import io
@@ -30,12 +30,16 @@ from libra.record.fleet_runs.outcome import Standing
 
 KILL_AFTER_S: Final = 35.0
 CANCEL_AFTER_S: Final = 45.0
-"""A pipeline that is leaving has its processes killed, and then its attempt cancelled. With the wait for its GPUs
-that is less than a minute."""
+"""When a stopping pipeline's attempt is cancelled, after its processes are killed at `KILL_AFTER_S`.
+Including the wait for its GPUs, shutdown takes under a minute.
+"""
 
 
 class _Lines(io.StringIO):
-    """Passes on whole lines. It is no terminal, so pipelines do not overwrite each other's status line."""
+    """A text stream that forwards each non-blank write to a callback.
+
+    It is not a TTY, so pipelines do not overwrite each other's status line.
+    """
 
     def __init__(self, say: Callable[[str], None]) -> None:
         super().__init__()
@@ -48,9 +52,11 @@ class _Lines(io.StringIO):
 
 
 class PipelineRunner(Supervisor):
-    """The supervisor of a pipeline, which takes its signals from the fleet.
+    """The supervisor that runs and restarts one pipeline on a shared GPU pool.
 
-    give_up: called if its GPUs stay in use after it has left. time_left_s: see `Supervisor`.
+    Args:
+        give_up: Called if the pipeline's GPUs stay in use after it has left the pool.
+        time_left_s: Returns the Slurm allocation's remaining time.
     """
 
     def __init__(
@@ -81,10 +87,11 @@ class PipelineRunner(Supervisor):
         self._is_over = self._is_asked_to_end = False
 
     async def run_pipeline(self, host: Callable[[], Host], parts: Parts, job_id: str, log: str) -> Ending:
-        """Until it is done, stopped, or has failed for good. Raises what is a defect of the program."""
+        """Run the pipeline until it finishes, is stopped or fails permanently. Only bugs raise exceptions."""
         state, client = RunState.read(self.folder.root), self.client
         state.begin(self.folder.root, "starting", "", self.plan.resolved.experiment.total_steps, log)
-        state.job_id = job_id  # the job's id leads to the fleet's folder, not here
+        # Set it after `begin`, because the job ID must map to the fleet's folder, not this one.
+        state.job_id = job_id
         trainer = partial(self._trainer_on_its_gpus, parts)
         parts = replace(parts, trainer=trainer, world=partial(PooledWorld, client, _Lines(self._say)))
         try:
@@ -106,21 +113,25 @@ class PipelineRunner(Supervisor):
         return ending
 
     def interrupt(self) -> None:
-        """Stop at once; a second call waits for nothing."""
+        """Stop the pipeline immediately. A second call skips the graceful shutdown."""
         if not self._is_over:
             self._is_asked_to_end = True
             self._interrupt()
 
     def save_and_stop(self, reason: EndReason) -> None:
-        """Stop after the train step under way, with a checkpoint."""
+        """Finish the current train step, write a checkpoint and stop."""
         if not self._is_over:
             self._save_and_stop(reason)
 
     def _take_signals(self) -> None:
-        """They go to the fleet."""
+        """Install no signal handlers, because the fleet handles signals for all pipelines."""
 
     async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:
-        """Under `strict` its failure has cancelled the others, so it does not go on with a spare node either."""
+        """Run one attempt and return how the run ended, or None to retry.
+
+        In `strict` mode, a failure has cancelled the other pipelines, so there is no retry, even on a spare
+        node.
+        """
         ending = await super()._try(attempt, launcher)
         if ending is None and self.client.pool.config.strict:
             return Ending(Exit.FAILED, self.client.reason)
@@ -138,7 +149,7 @@ class PipelineRunner(Supervisor):
             client.leave()
             for timer in self._timers:
                 timer.cancel()
-            self._launcher.kill_all()  # a cancelled shutdown may have left some
+            self._launcher.kill_all()  # A cancelled shutdown may have left processes running.
             try:
                 await client.gone()
             except UserError as error:

@@ -1,6 +1,6 @@
-"""Works out what a fleet needs: each pipeline's run, placed on the pool's GPUs, with ports of its own.
+"""Launch planning for pipelines that share a GPU pool: each one's run plan, GPU placement and ports.
 
-Errors name the pipeline and the config key, and come before any process starts.
+Errors are raised before any process starts, and specify the pipeline and the config key.
 """
 
 import logging
@@ -36,7 +36,7 @@ from libra.fleet.names import Role, rollout_base_port
 from libra.fleet.pipeline import PipelineSpec
 
 PIPELINES: Final = "pipelines"
-"""The folder, in a fleet's own, that holds a run folder for each pipeline."""
+"""The subfolder of a fleet's output folder that contains each pipeline's run folder."""
 _PORTS: Final = "executor.engines.ports"
 _FOLDER_NAME: Final = re.compile(r"\w[\w.-]{0,99}")
 _OFFLOADS_ANYWAY: Final = (
@@ -47,9 +47,13 @@ _OFFLOADS_ANYWAY: Final = (
 
 @dataclass(frozen=True, kw_only=True)
 class PipelinePlan(RunPlan):
-    """The run of one pipeline. Its layout numbers each node's GPUs as a run of its own would, the trainer's first.
+    """The launch plan of one pipeline on a shared GPU pool.
 
-    node_gpus: by node, the index on that node of each of these GPUs. memory_share: see `engine_memory_share`.
+    Its layout numbers each node's GPUs as a standalone run would, with the trainer's first.
+
+    Attributes:
+        node_gpus: For each node, the actual index of each GPU in the layout.
+        memory_share: The value of `engine_memory_share`.
     """
 
     spec: PipelineSpec
@@ -58,18 +62,23 @@ class PipelinePlan(RunPlan):
 
     @property
     def engine_memory_share(self) -> float:
-        """`gpu_memory_utilization` of what all idle trainers and sleeping engines leave."""
+        """The engines' GPU memory fraction: `gpu_memory_utilization` of what idle programs leave free."""
         return self.memory_share
 
     def run_started(self, supply: Supply, version: WeightVersion) -> RunStarted:
-        """The pool counts the GPUs, so the pipeline's controller is told of none."""
+        """Return the `RunStarted` event without GPU counts, because the pool accounts for the GPUs."""
         alone = super().run_started(supply, version)
         return RunStarted(supply, version, train_layout=alone.train_layout)
 
 
 @dataclass(frozen=True)
 class FleetPlan:
-    """cluster: the machines; without Slurm this one has all GPUs. budget: None without GPUs."""
+    """The launch plan of all pipelines that share a GPU pool.
+
+    Attributes:
+        cluster: The machines. Without Slurm, the local machine has all GPUs.
+        budget: The GPU memory budget, or None for a CPU-only run.
+    """
 
     fleet: ResolvedFleet
     pipelines: Mapping[str, PipelinePlan]
@@ -78,18 +87,18 @@ class FleetPlan:
 
     @property
     def total_steps(self) -> int:
-        """Of all pipelines."""
+        """The total number of train steps across all pipelines."""
         return sum(each.resolved.experiment.total_steps for each in self.pipelines.values())
 
     @property
     def first(self) -> PipelinePlan:
-        """Any pipeline, for the settings that all have in common: the launcher and the `slurm` block."""
+        """The first pipeline's plan, used for the settings that all share: the launcher and `slurm`."""
         return next(iter(self.pipelines.values()))
 
 
 @contextmanager
 def of_pipeline(name: str) -> Iterator[None]:
-    """Name the pipeline in a UserError."""
+    """Prefix any UserError raised in the block with the pipeline's name."""
     try:
         yield
     except UserError as error:
@@ -101,9 +110,11 @@ def resolve_real_fleet(
     variables: Mapping[str, str] | None = None,
     resumes: Callable[[str], Path] | None = None,
 ) -> ResolvedFleet:
-    """Validate a fleet file for the executor, and give each pipeline its ports. Raises UserError.
+    """Validate a multi-pipeline config for real execution and assign ports, or raise UserError.
 
-    resumes: gives the folder of the fleet of a name, whose pipelines keep the choices and rules that they began with.
+    Args:
+        resumes: Maps a fleet's name to its output folder. Resumed pipelines keep the choices and rules that
+            they started with.
     """
 
     def stored(fleet_name: str, name: str) -> dict[str, Any] | None:
@@ -127,7 +138,7 @@ def resolve_real_fleet(
 
 
 def _port_windows(fleet: ResolvedFleet) -> dict[str, str]:
-    """A thousand ports by position. Pipelines that name the same ports get equal parts of them."""
+    """Assign each pipeline 1,000 ports by position, or an equal part of the ports that several specify."""
     windows, naming = dict[str, str](), defaultdict[tuple[int, ...], list[str]](list)
     for index, (name, pipeline) in enumerate(fleet.pipelines.items(), start=1):
         if (given := value_at(pipeline.resolved.document, _PORTS)) is None:
@@ -144,7 +155,7 @@ def _port_windows(fleet: ResolvedFleet) -> dict[str, str]:
 
 
 def _check_pipeline(name: str, resolved: Resolved) -> None:
-    """Refuse what a run may do on GPUs of its own only."""
+    """Raise UserError for settings that are supported only on dedicated GPUs, not in a shared pool."""
     if resolved.experiment.trainer.fsdp:
         raise UserError(
             "trainer.fsdp: true, but fleets train only with Megatron; run this pipeline on its own"
@@ -168,7 +179,7 @@ def _check_pipeline(name: str, resolved: Resolved) -> None:
 
 
 def _own_things(name: str, resolved: Resolved) -> dict[str, set[Any]]:
-    """By config key, what no two pipelines may have in common."""
+    """Return the pipeline's values that no other pipeline may share, such as ports, by config key."""
     config: ExecutorConfig = resolved.private["executor"]
     shared_load, evidence = settings_of(resolved), resolved.evidence_paths()
     return {
@@ -208,7 +219,11 @@ def _check_pair(pair: Mapping[str, Resolved]) -> None:
 def make_fleet_plan(
     fleet: ResolvedFleet, resumes: Path | None = None, *, on_paper: bool = False
 ) -> FleetPlan:
-    """Find out and check everything. resumes: the fleet's folder. Raises UserError."""
+    """Build and validate the launch plan of all pipelines, raising UserError if it is invalid.
+
+    Args:
+        resumes: The fleet's output folder to resume from.
+    """
     pool = fleet.pool
     launcher = next(iter(fleet.pipelines.values())).resolved.private["executor"].launcher
     spans_nodes = abilities_of(launcher).spans_nodes
@@ -234,7 +249,7 @@ def make_fleet_plan(
 
 
 def _placed(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> PipelinePlan:
-    """Move a run onto its GPUs of the pool, where trainer and engines give way as colocated ones do."""
+    """Map a standalone run plan onto its pool GPUs, which trainer and engines share as in colocation."""
     on_gpus, per_node, tp = alone.layout.on_gpus, cluster.gpus_per_node, spec.rollout.tp
     if alone.installed is not None:
         engine = alone.resolved.experiment.heterogeneous_rollout.engine

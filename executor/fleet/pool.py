@@ -1,6 +1,6 @@
-"""The pool's driver on the wall clock: events go to the `FleetController`, and its commands to the pipelines.
+"""The real-time driver of the shared GPU pool's `FleetController`.
 
-The controller and its allocator are those of a simulated fleet, and the record has the same tables.
+It uses the same controller, allocator and record tables as the simulator.
 """
 
 import asyncio
@@ -21,7 +21,12 @@ from libra.record.fleet_runs.timeline import Shares, Timeline
 
 
 class PoolDriver:
-    """obey: begins a command, and tells the pool nothing before it returns. on_defect: the allocator broke."""
+    """Feeds events to the shared GPU pool's controller and dispatches its commands to the pipelines.
+
+    Args:
+        obey: Starts executing a command. It must not call `tell` before returning.
+        on_defect: Called with the exception if the allocator fails.
+    """
 
     def __init__(
         self,
@@ -43,17 +48,17 @@ class PoolDriver:
 
     @property
     def view(self) -> FleetView:
-        """The ledger, read-only."""
+        """A read-only view of the pool's GPU allocation state."""
         return self._controller.view
 
     def tell(self, event: ev.FleetEvent) -> None:
-        """Handle an event, and begin what comes of it."""
+        """Pass an event to the pool's controller, record the step and start the resulting commands."""
         if self._is_broken:
             return
         try:
             step = self._controller.handle(self.clock.now_s(), event)
             assert not step.refused, step.refused
-        except Exception as error:  # no fault of the pipeline that told it
+        except Exception as error:  # This is not the fault of the pipeline that sent the event.
             self._is_broken = True
             self._on_defect(error)
             return
@@ -77,7 +82,7 @@ class PoolDriver:
         self.tell(ev.Tick())
 
     def is_stalled(self) -> bool:
-        """Whether all pipelines wait for GPUs that nothing will give them."""
+        """Return whether the pool is deadlocked: all pipelines wait for GPUs that will never be granted."""
         view = self.view
         if not view.pipelines or view.stopping or self._look_again_s < inf:
             return False
@@ -90,7 +95,7 @@ class PoolDriver:
         )
 
     def holders(self) -> list[dict[str, str]]:
-        """Who has which GPUs now, and who waits for some."""
+        """Return status rows for the GPUs that are currently held, free or waited for, with their pipelines."""
         view = self.view
         rows = [
             (each.gpus, each.pipeline_id, each.use.value)
@@ -105,7 +110,7 @@ class PoolDriver:
         return [{"gpus": gpu_ranges(gpus), "pipeline": name, "use": use} for gpus, name, use in rows]
 
     def outcome(self, reason: EndReason, pipelines: Mapping[str, PipelineRun], problem: str) -> FleetRun:
-        """The run up to now; it may go on."""
+        """Return a snapshot of the fleet's results so far, without affecting the run."""
         kept: dict[int, Any] = {
             id(each): each for each in (self.view, self._controller, *self.timeline.slices)
         }
@@ -117,5 +122,5 @@ class PoolDriver:
         return FleetRun(reason, end_s, num_gpus, pipelines, timeline, tuple(shares.rows), problem)
 
     def close(self) -> None:
-        """The run is over."""
+        """Cancel the pending timer at the end of the run."""
         self._set_timer(inf)

@@ -1,4 +1,4 @@
-"""Checks before a fleet starts: each pipeline's own, and that hosts and disk hold all of them together."""
+"""Preflight checks of each pipeline, and of the host memory and disk that all need together."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,7 +12,7 @@ from libra.core.ids import NodeId
 
 
 def check_shared_disk(plan: FleetPlan, root: Path) -> Verdict:
-    """Room for the checkpoints and weights of all pipelines. Raises UserError."""
+    """Check that the disk can fit all pipelines' checkpoints and weights, or raise UserError."""
     free_gib = free_disk_gib(root)
     parts = {name: disk_needed_gib(own, root / PIPELINES / name) for name, own in plan.pipelines.items()}
     found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {_summed(parts)}"
@@ -22,7 +22,11 @@ def check_shared_disk(plan: FleetPlan, root: Path) -> Verdict:
 
 
 def check_hosts(plan: FleetPlan, available: Mapping[NodeId, tuple[str, float]]) -> Verdict:
-    """available: each node's name and memory in GiB. Raises UserError where its pipelines need more."""
+    """Check that each node has enough host memory for its pipelines, or raise UserError.
+
+    Args:
+        available: Each node's name and memory in GiB.
+    """
     needed = {node_id: _host_gib(plan, node_id) for node_id in available}
     for node_id, (name, available_gib) in available.items():
         if sum(needed[node_id].values()) > available_gib:
@@ -35,7 +39,7 @@ def check_hosts(plan: FleetPlan, available: Mapping[NodeId, tuple[str, float]]) 
 
 
 def check_hosts_before_allocation(plan: FleetPlan) -> Verdict:
-    """`check_hosts` against what Slurm would give a node. Raises UserError."""
+    """Check the pipelines' host memory needs against what Slurm would allocate, or raise UserError."""
     name, available_gib = slurm_node_gib(plan.first)
     if not available_gib:
         return Verdict("host memory", "skipped", "the nodes' memory is unknown here")
@@ -43,7 +47,7 @@ def check_hosts_before_allocation(plan: FleetPlan) -> Verdict:
 
 
 async def check_pool(plan: FleetPlan, launchers: Mapping[str, PipelineLauncher], root: Path) -> list[Verdict]:
-    """Files, ports, GPUs and host memory, on the nodes themselves. Raises UserError."""
+    """Check files, ports, GPUs and host memory on the allocated nodes, raising UserError on a problem."""
     verdicts: list[Verdict] = []
     for name, launcher in launchers.items():
         with of_pipeline(name):

@@ -1,4 +1,4 @@
-"""The Hydra callback in the process of verl's command. It runs before Ray starts, and again after the job."""
+"""The Hydra callback that runs in verl's launching process, before Ray starts and after the job."""
 
 import pickle
 import socket
@@ -16,7 +16,7 @@ from libra.core.ids import EndReason
 
 
 def begin(settings: Mapping[str, Any], verl: VerlSettings) -> tuple[Attempt, Job]:
-    """Check everything, and then open the record. Raises UserError and PolicyError."""
+    """Validate the settings and open the job's run record. Raises UserError or PolicyError."""
     version = check_verl(routes=settings.get("policy", OWN_ROUTING) != OWN_ROUTING)
     job = plan_job(settings, verl, version)
     try:
@@ -29,13 +29,13 @@ def begin(settings: Mapping[str, Any], verl: VerlSettings) -> tuple[Attempt, Job
 
 
 def hook_settings(attempt: Attempt, job: Job) -> dict[str, Any]:
-    """Return the section `libra` of verl's configuration, which the hooks in Ray's processes read."""
+    """Return the `libra` section of verl's config, which Libra's hooks read in the Ray processes."""
     where = {"journal": str(attempt.journal), "host": socket.gethostname()}
     return where | {"timeout_s": job.timeout_s, "routes": job.routes}
 
 
 def plain_config(config: Any) -> dict[str, Any]:
-    """Return verl's configuration as plain values. Hydra's own section cannot be resolved yet."""
+    """Convert verl's config to plain values, omitting the `hydra` section, which cannot be resolved yet."""
     from omegaconf import OmegaConf
 
     def plain(value: Any) -> Any:
@@ -46,9 +46,10 @@ def plain_config(config: Any) -> dict[str, Any]:
 
 
 class Libra:
-    """Adds Libra to a verl job: `+hydra.callbacks.libra={_target_: executor.verl.Libra, out: FOLDER}`.
+    """The Hydra callback that adds Libra's recording and routing to a verl job.
 
-    The settings are those of `executor.verl._job.Settings`.
+    Enable it with `+hydra.callbacks.libra={_target_: executor.verl.Libra, out: FOLDER}`. It accepts the
+    fields of `executor.verl._job.Settings`.
     """
 
     def __init__(self, **settings: Any) -> None:
@@ -56,7 +57,7 @@ class Libra:
         self._attempt: Attempt | None = None
 
     def on_run_start(self, config: Any, **_: Any) -> None:
-        """Stop the job if a setting is wrong, and otherwise give verl Libra's agent loop manager."""
+        """Install Libra's agent loop manager in verl's config, or exit if a setting is invalid."""
         from omegaconf import OmegaConf
 
         # Hydra would turn any exception but SystemExit into a warning, and run the job without Libra.
@@ -77,17 +78,17 @@ class Libra:
             )
 
     def on_run_end(self, job_return: Any, **_: Any) -> None:
-        """Turn the journal into the record."""
+        """Convert the journal written during the job into the final run record."""
         if self._attempt is not None:
             has_completed = job_return.status.name == "COMPLETED"
             self._attempt.close(EndReason.COMPLETED if has_completed else EndReason.FAILED)
 
     def on_multirun_start(self, **_: Any) -> None:
-        """Refuse a multirun, in which Hydra never calls `on_run_start`."""
+        """Exit with an error, because Hydra never calls `on_run_start` in a multirun."""
         say(f"{PLACE}: cannot record a Hydra multirun; start each job with a command of its own")
         sys.exit(2)
 
     def on_job_start(self, **_: Any) -> None:
-        """Do nothing. Hydra warns of a callback that lacks this method."""
+        """Do nothing. Hydra warns if a callback lacks this method."""
 
     on_job_end = on_job_start

@@ -1,7 +1,8 @@
-"""The driver: turns the workers' messages into events, and the policy's actions into routes.
+"""The driver that runs Libra's controller for a verl job.
 
-It runs in a process of its own, so that a policy which hangs or crashes cannot take the job with it. It never waits,
-and acts only when a worker calls. After any failure it marks the record and tells the workers to fall back.
+It runs in its own process, so that a hung or crashed policy cannot take down the job. It never blocks, and
+acts only when a worker calls. After any failure, it adds a warning to the record and tells the workers to
+fall back to verl's routing.
 """
 
 import heapq
@@ -39,15 +40,20 @@ from libra.policies.recovery import Recovery
 from libra.record._journal import step_line
 
 _LONGEST_WAIT_S: Final = 1.0
-"""Workers call several times a second. A longer silence means that they are busy, and is not the policy's time."""
+"""The most time between two worker calls that counts toward a policy stall. Workers call several times a
+second, so a longer gap means that they are busy.
+"""
 _ANY_LENGTH: Final = 2**30
 
 
 @dataclass(slots=True)
 class _Sample:
-    """pending: its last `StartTrajectory` or `SubmitTurn`. since_s: when its last request began or ended.
+    """The driver's state for one verl trajectory.
 
-    is_watched: verl routes it, so it waits for no route.
+    Attributes:
+        pending: The ID of its last `StartTrajectory` or `SubmitTurn` action.
+        since_s: When its last request started or finished.
+        is_watched: Whether verl routes it, so that it needs no routing decision.
     """
 
     key: Key
@@ -62,7 +68,13 @@ class _Sample:
 
 
 class Driver:
-    """first_poll: names the servers at the start. Raises what the policy's constructor raises."""
+    """Turns verl workers' messages into controller events, and policy actions into routing decisions.
+
+    Exceptions from the policy's constructor propagate.
+
+    Args:
+        first_poll: The initial list of inference servers.
+    """
 
     def __init__(self, job: Job, journal: Path, first_poll: Poll) -> None:
         resolved = job.resolved()
@@ -76,7 +88,7 @@ class Driver:
         self._by_id: dict[int, _Sample] = {}
         self._trajectory_ids: Any = itertools.count()
         self._group_ids: Any = itertools.count()
-        self._servers: list[str] = []  # by replica id
+        self._servers: list[str] = []  # Indexed by replica ID.
         self._serving: dict[str, ReplicaId] = {}
         self._timers: list[tuple[float, ActionId, str]] = []
         self._routes: defaultdict[str, list[tuple[Key, Route]]] = defaultdict(list)
@@ -87,11 +99,11 @@ class Driver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any sample is under way."""
+        """Whether any trajectory is in flight."""
         return bool(self._samples)
 
     def exchange(self, worker: str, messages: Sequence[Message | Poll]) -> Reply:
-        """Take in a worker's messages, and return its routes."""
+        """Process a worker's messages and return its new routing decisions, or None after a failure."""
         if self._has_fallen_back:
             return None
         try:
@@ -120,7 +132,10 @@ class Driver:
         say(f"WARNING: {fallback_warning(reason, routes=self._does_route)}")
 
     def _check_stall(self, waited_s: float) -> None:
-        """A policy may hold turns while others generate or run a tool, which can make room for them."""
+        """Raise PolicyError if the policy holds back ready turns for too long while nothing is running.
+
+        Holding turns is allowed while others generate or run tools, because that may free capacity.
+        """
         count = self._view.count
         if not count(Place.READY) or count(Place.GENERATING) or count(Place.IN_TOOL):
             self._held_s = 0.0
@@ -154,7 +169,7 @@ class Driver:
             self._emit(ev.TrajectoryArrived(sample.trajectory_id, group_id, prompt_id, index, group.size, 0))
 
     def _placed(self, sample: _Sample, server: str) -> None:
-        """Tell the router where verl has sent a request by itself, before the event that makes its turn ready."""
+        """Notify the router of the server that verl chose for a request, before the turn becomes ready."""
         if not server:
             return
         if server not in self._serving:
@@ -174,7 +189,8 @@ class Driver:
 
     def _answered(self, sample: _Sample, answer: Answered) -> None:
         trajectory = self._view.trajectories[sample.trajectory_id]
-        if trajectory.place is Place.READY:  # Only a turn can fail, so it does once the policy submits it.
+        # Only a submitted turn can fail, so fail it once the policy submits it.
+        if trajectory.place is Place.READY:
             sample.is_cancelled = True
             return
         self._note_version(answer.version)
@@ -197,7 +213,7 @@ class Driver:
             version * tokens,
         )
         submitted_s, sample.since_s = sample.since_s, self._now_s
-        if answer.outcome == "finished":  # verl reports neither queueing nor the first token.
+        if answer.outcome == "finished":  # Queueing time and time to first token are not reported by verl.
             times = submitted_s, submitted_s, submitted_s, self._now_s
             return ev.TurnFinished(*head, *counts, *times, NextStep.UNKNOWN, "")
         kind = FailureKind.ENGINE_ERROR if answer.outcome == "failed" else FailureKind.ABORTED
@@ -209,13 +225,14 @@ class Driver:
         if trajectory.place is Place.STARTING:
             self._emit(ev.ActionFailed(sample.pending, FailureKind.REFUSED, "its agent loop made no call"))
             return
-        # Without a trainer, only a trajectory that awaits its score stays in the view, where policies expect it.
+        # Policies expect the trajectory in the view. Without a trainer, it stays there only while it awaits
+        # its reward.
         sample.reward = reward
         self._emit(ev.TrajectoryFinished(sample.trajectory_id, trajectory.turn, reward, awaits_reward=True))
         self._emit(*self._scores(sample.group_id))
 
     def _scores(self, group_id: GroupId) -> list[ev.Event]:
-        """Return the events that end a group, once none of its members is under way."""
+        """Return a group's `TrajectoryScored` events and forget it, or [] if any member is unfinished."""
         group = self._view.groups.get(group_id)
         members = [] if group is None else list(group.members())
         if any(each.place is not Place.FINISHED for each in members):
@@ -257,7 +274,7 @@ class Driver:
         node_id: Any = replica_id * tp // self._experiment.cluster.gpus_per_node
         if kv_tokens <= 0:
             kv_tokens = self._experiment.rollout_costs()[tp].kv_capacity_tokens
-        # A job that is only recorded may do what Libra has not foreseen.
+        # Without routing, accept any length, because verl may send requests that Libra does not expect.
         sizes = (
             kv_tokens,
             rollout.instances[0].dp * rollout.engine.max_num_seqs,
@@ -270,7 +287,7 @@ class Driver:
             self._emit(ev.ReplicaStopped(NO_ACTION, self._serving.pop(server)))
 
     def _emit(self, *events: ev.Event) -> None:
-        """Handle the events, and those that they lead to at once."""
+        """Pass events and their immediate follow-ups to the controller, and execute the resulting actions."""
         self._inbox.extend(events)
         while self._inbox:
             step = self._controller.handle(self._now_s, self._inbox.popleft())
@@ -294,10 +311,10 @@ class Driver:
                 self._by_id[action.trajectory_id].pending = action_id
             case act.SetTimer():
                 heapq.heappush(self._timers, (action.at_s, action_id, action.key))
-            case act.DropTrajectory() if policy == Recovery.__name__:  # It has failed in verl.
+            case act.DropTrajectory() if policy == Recovery.__name__:  # The trajectory has failed in verl.
                 self._inbox += self._scores(self._forget(action.trajectory_id).group_id)
             case act.AbortTurn() | act.EvictTrajectory():
-                pass  # An abort may lose the race with its turn, and here it always does.
+                pass  # An abort may lose the race with its turn's completion, and here it always does.
             case _:
                 raise PolicyError(
                     f"a verl job cannot serve {type(action).__name__} of {policy} ({action.reason})"

@@ -1,8 +1,8 @@
-"""Subclasses of verl's agent loop manager, worker and client, and the Ray actor of the driver.
+"""Subclasses of verl's agent loop manager, worker and client, and the Ray actor for Libra's driver.
 
-A job that is only recorded keeps its client, which `_watching.py` observes. In one that Libra routes, verl's own
-load balancer stays, and every request passes through it. The policy only tells it which server to take. So it always
-knows the servers' loads, and can take over at any moment.
+A record-only job keeps its own client, which `_watching.py` observes. In a routed job, every request still
+passes through verl's load balancer, and the policy only tells it which server to use. The balancer therefore
+always knows the servers' loads and can take over at any moment.
 """
 
 import hashlib
@@ -41,7 +41,11 @@ _SERVER: Final[ContextVar[str | None]] = ContextVar("server", default=None)
 
 
 class DriverActor:
-    """The driver, with a thread that polls the servers if it routes. balancer: None if it does not."""
+    """The Ray actor that hosts Libra's controller and, when routing, polls the servers in a thread.
+
+    Args:
+        balancer: The load balancer of verl, or None for a record-only job.
+    """
 
     def __init__(self, journal: Path, balancer: Any) -> None:
         self._job: Job = pickle.loads(job_file(journal).read_bytes())
@@ -54,7 +58,7 @@ class DriverActor:
         threading.Thread(target=self._keep_polling, daemon=True).start()
 
     def exchange(self, worker: str, messages: list[Message]) -> Reply:
-        """See `Driver.exchange`."""
+        """Pass a worker's messages and the latest server poll to the driver, and return routing decisions."""
         polls = [self._polls.pop()] if self._polls else []
         return self._driver.exchange(worker, [*polls, *messages])
 
@@ -63,25 +67,31 @@ class DriverActor:
         return poll(servers, reads_counters=is_wanted and self._job.has_counters)
 
     def _keep_polling(self) -> None:
-        with suppress(RayError):  # The load balancer has ended with the job.
+        with suppress(RayError):  # The load balancer has exited with the job.
             while True:
                 time.sleep(POLL_S)
                 self._polls.append(self._poll(is_wanted=self._driver.is_busy))
 
 
 def _pin_servers(balancer: Any) -> None:
-    """Run in verl's load balancer: give each server a request id that sticks to it, which is its name."""
+    """Make each server's name a sticky request ID for that server. This runs in verl's load balancer."""
     balancer._request_id_to_server.update({server: server for server in balancer.get_all_servers()})
 
 
 def _pin_and_acquire(balancer: Any, server: str) -> tuple[str, Any]:
-    """Run in verl's load balancer. It returns another server only if this one has left."""
+    """Acquire `server` from verl's load balancer, after re-pinning each server's name to that server.
+
+    This runs inside the balancer, which returns another server only if this one has been removed.
+    """
     _pin_servers(balancer)
     return balancer.acquire_server(server)
 
 
 class Client(LLMServerClient):
-    """Generates the turns of the current `SAMPLE` through the driver. Other calls are left to verl."""
+    """A verl LLM client that lets Libra's policy route the current trajectory's requests.
+
+    Calls made while `SAMPLE` is unset use verl's own routing.
+    """
 
     def __init__(self, config: Any, balancer: Any, driver: Any) -> None:
         super().__init__(config, balancer)
@@ -95,12 +105,12 @@ class Client(LLMServerClient):
         self._keeps_whole = [name for name, is_used in reported_once.items() if is_used]
 
     def connect(self, engines: Engines) -> Link:
-        """Open the link to the driver, in the worker's process."""
+        """Store the servers' generation settings and connect to Libra's driver. Call this in the worker."""
         self._engines = engines
         return _link_to(self._driver, self.config.libra)
 
     async def generate(self, request_id: str, *, prompt_ids: Any, sampling_params: Any, **more: Any) -> Any:
-        """See `LLMServerClient.generate`."""
+        """Generate one turn, on the servers and in the chunks that Libra's policy chooses."""
         from verl.utils import normalize_token_ids  # Only routing needs it.
 
         request = partial(super().generate, request_id)
@@ -127,7 +137,8 @@ class Client(LLMServerClient):
         if (wanted := _SERVER.get()) is None:
             return await super()._acquire_server(request_id, **extra)
         server, handle = await super()._acquire_server(wanted)
-        if server != wanted:  # The load balancer may only have forgotten the pin. This call costs more.
+        # The balancer may just have forgotten the sticky ID, so retry with a costlier call.
+        if server != wanted:
             self._release_server(server)
             server, handle = await self._load_balancer.__ray_call__.remote(_pin_and_acquire, wanted)
         if server != wanted:
@@ -137,7 +148,10 @@ class Client(LLMServerClient):
 
 
 class Worker(AgentLoopWorkerTQ.__ray_actor_class__):
-    """Reports groups and rewards, which verl's client never sees. Validation is left to verl."""
+    """A verl agent loop worker that reports groups and rewards, which the LLM client never sees.
+
+    Validation rollouts are left to verl.
+    """
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
@@ -160,7 +174,7 @@ class Worker(AgentLoopWorkerTQ.__ray_actor_class__):
         return Engines(*lengths, eos, rollout.ignore_eos, self.tokenizer.decode)
 
     def _group(self, prompt: dict[str, Any], trajectory: Any) -> list[Any]:
-        """Report a prompt, and return its samples."""
+        """Report a prompt's arrival to Libra's driver, and return a tracker for each of its samples."""
         if not self._link.is_open or trajectory["validate"]:
             return []
         uid, size = str(prompt["uid"]), int(prompt.get("__rollout_n__", self.rollout_config.n))
@@ -206,7 +220,7 @@ class Worker(AgentLoopWorkerTQ.__ray_actor_class__):
 
 
 class Manager(AgentLoopManagerTQ):
-    """Starts the driver. If that fails, the job gets verl's own workers."""
+    """A verl agent loop manager that starts Libra's driver, or keeps verl's own workers if that fails."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
@@ -215,7 +229,11 @@ class Manager(AgentLoopManagerTQ):
 
 
 def start_driver(config: Any, client: Any) -> Any:
-    """Return the workers' client, which knows a new driver, or None after a warning. client: the trainer's own."""
+    """Start Libra's driver actor and return an LLM client that uses it, or warn and return None.
+
+    Args:
+        client: The trainer's own LLM client.
+    """
     settings, driver = config.libra, None
     try:
         balancer = client._load_balancer if settings.routes else None
@@ -240,9 +258,9 @@ def _link_to(driver: Any, settings: Any) -> Link:
 
 
 def _give_up(driver: Any, settings: Any, reason: str) -> None:
-    """End a driver that has failed or hangs, which makes the other workers fall back too."""
+    """Warn and kill a failed or hung driver, so that the other workers fall back to verl too."""
     say(f"WARNING: {fallback_warning(reason, routes=settings.routes)}")
-    with suppress(Exception):  # The job goes on, whatever state Ray is in.
+    with suppress(Exception):  # The job must continue, whatever state Ray is in.
         _beside_command(mark_fallback, settings).remote(
             Path(settings.journal), reason, routes=settings.routes
         )
@@ -250,7 +268,7 @@ def _give_up(driver: Any, settings: Any, reason: str) -> None:
 
 
 def _beside_command(code: Any, settings: Any) -> Any:
-    """Make a class or function remote, on the node of verl's command, so that the record needs no shared disk."""
+    """Apply `ray.remote`, pinned to the node that launched verl, so the record needs no shared disk."""
     nodes = [each for each in ray.nodes() if each["Alive"] and each["NodeManagerHostname"] == settings.host]
     strategy = NodeAffinitySchedulingStrategy(nodes[0]["NodeID"], soft=False) if nodes else "DEFAULT"
     return ray.remote(code).options(num_cpus=0, scheduling_strategy=strategy)

@@ -1,4 +1,4 @@
-"""Checks what verl's command gives to Libra, and makes the experiment of the controller that follows the job."""
+"""Validation of the Hydra callback's settings, and the controller config for a verl job."""
 
 import json
 import math
@@ -30,7 +30,7 @@ from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.system.attempts import HOST_JOB_FILE
 
 OWN_ROUTING: Final = "verl"
-"""The policy under which Libra only records."""
+"""The `policy` value that leaves routing to verl, so that Libra only records."""
 _ROUTING_ONLY: Final = {
     "train_gpus": 0,
     "colocate": False,
@@ -38,15 +38,15 @@ _ROUTING_ONLY: Final = {
     "policies.recovery": {"max_turn_failures": 1, "max_failure_rate": 0.99},
     "workload": {"kind": "run", "path": "."},
 }
-"""verl trains, starts every sample at once and does not retry a failed call, so the controller only routes."""
+"""Overrides that limit the controller to routing, since verl trains, starts all samples at once and never retries."""
 _SHARED_FILES: Final = ("cmlfq_warm_start_tree", "cmlfq_tree_path", "cmlfq_shared_load_dir")
 _UNPRICED: Final = {"name": "verl, not priced", "heterogeneous_rollout": {"instances": [{"tp": 1}]}}
-"""The controller's experiment where a job cannot be priced. It then only follows verl, and needs no costs."""
+"""The fallback config for a job that the cost model cannot describe. Recording alone needs no cost model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What verl's command gives to Libra. docs/how-to/verl.md describes each."""
+    """The settings of Libra's Hydra callback for verl, described in docs/how-to/verl.md."""
 
     out: str
     policy: str = OWN_ROUTING
@@ -65,10 +65,13 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A checked job. document: the controller's experiment, with the snapshot of the user's policy.
+    """The validated configuration for recording or routing a verl job.
 
-    simulated: the content of `job.json`, from which the simulator plays this job.
-    routes: otherwise Libra only records. unpriced: why the job cannot be priced, if so.
+    Attributes:
+        document: The controller's config, with a snapshot of the user's policy.
+        simulated: The contents of `job.json`, from which the job can be simulated.
+        routes: Whether Libra routes requests as well as recording them.
+        unpriced: Why the cost model cannot describe the job, or "" if it can.
     """
 
     out: Path
@@ -80,11 +83,11 @@ class Job:
     unpriced: str = ""
 
     def resolved(self) -> Resolved:
-        """Return the controller's experiment."""
+        """Return the controller's fully resolved experiment config."""
         return resolve(self.document, {})
 
     def info(self) -> RunInfo:
-        """Return the manifest of the record, as it is if the job is killed."""
+        """Return the run record's manifest, marked as interrupted in case the job is killed."""
         resolved, packages = self.resolved(), package_versions((*RECORDED_PACKAGES, "verl", "ray", "vllm"))
         seed, policies = resolved.experiment.seed, resolved.policy_hashes()
         return RunInfo(
@@ -92,11 +95,11 @@ class Job:
         )
 
     def files(self) -> dict[str, bytes]:
-        """Return what the record keeps beside its tables."""
+        """Return the extra files to store in the run record, by name."""
         return {HOST_JOB_FILE: json.dumps(self.simulated, indent=2, default=str).encode()}
 
     def notes(self) -> list[str]:
-        """Say who routes, and what the policy or the record has to do without."""
+        """Return startup log lines that state whether Libra routes or only records, and any limitations."""
         if not self.routes:
             notes = [f"recording into {self.out}"]
             if (version := self.simulated["verl_version"]) not in TESTED_VERSIONS:
@@ -116,9 +119,16 @@ class Job:
 
 
 def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED_VERSIONS[-1]) -> Job:
-    """Check the settings and the policy. Raises UserError, and PolicyError for a constructor that fails.
+    """Validate the callback's settings and the policy, and return the job's configuration.
 
-    version: verl's. What Libra cannot find out or price stops only a job that it is to route.
+    Failure to detect the hardware or model, or to build a cost model, is an error only for a routed job.
+
+    Args:
+        version: The installed verl version.
+
+    Raises:
+        UserError: If a setting is invalid.
+        PolicyError: If the policy's constructor fails.
     """
     settings = validate(Settings, dict(given), Document(source=PLACE))
     routes = settings.policy != OWN_ROUTING
@@ -135,14 +145,14 @@ def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED
             raise
         document = _with_policy(
             Document(deepcopy(_UNPRICED)), settings
-        )  # This still refuses a wrong `config`.
+        )  # This still rejects an invalid `config`.
         hosted, unpriced = replace(hosted, is_priced=False), str(error) or repr(error)
     out = Path(settings.out).absolute()
     return Job(out, document, hosted.stored(), settings.timeout_s, hosted.has_counters, routes, unpriced)
 
 
 def _engines(hosted: HostedJob, costs: Document) -> Document:
-    """Add the job's engines to the user's costs."""
+    """Add the verl job's rollout engine settings to the user's cost config, and return it."""
     if hosted.hardware is None:
         problem = "is required, because this machine has no GPU to look at"
         raise UserError(problem, place=PLACE, key="hardware", fix="name the job's, as in hardware: H100")
@@ -155,7 +165,7 @@ def _engines(hosted: HostedJob, costs: Document) -> Document:
 
 def _with_policy(document: Document, settings: Settings) -> Document:
     apply_overrides(document, deepcopy(_ROUTING_ONLY), "verl's settings")
-    # As a pair, a name stands for a router alone, and not for a whole method, which verl could not run.
+    # In a pair, the name selects only a router, not a whole method, which verl could not run.
     router = None if settings.policy is None else (settings.policy, None)
     put_policies(document, {"routing": router}, settings.config)
     if entries := own_policies(document):
@@ -163,7 +173,7 @@ def _with_policy(document: Document, settings: Settings) -> Document:
         check_can_travel(captured.snapshot)
         document = replace(document, policies=captured)
     resolved = resolve(document, {})
-    resolved.experiment.rollout_costs()  # The driver needs them for the size of a KV cache.
+    resolved.experiment.rollout_costs()  # The driver needs the cost model for the KV cache size.
     _check_policy(resolved)
     return document
 
@@ -188,7 +198,7 @@ def _costs(settings: Settings) -> Document:
 
 
 def _hardware(settings: Settings) -> str | dict[str, Any] | None:
-    """Return a catalogue name or the GPU's figures, or None if neither the user nor this machine tells."""
+    """Return the GPU's catalogue name or specs, from the settings or by detection, or None if unknown."""
     if not settings.hardware:
         gpus = find_gpus()
         with suppress(UserError):
@@ -205,7 +215,7 @@ def _hardware(settings: Settings) -> str | dict[str, Any] | None:
 
 
 def _model(settings: Settings, hosted: HostedJob) -> str | dict[str, Any] | None:
-    """Return a catalogue name or the model's keys, so that the record can be simulated on another machine."""
+    """Return the model's catalogue name or config values, so the job can be simulated on another machine."""
     try:
         keys = locate_model({"base": settings.model or hosted.settings().peek(MODEL_KEY)}, Path())
         return catalogue_name(find_model(keys)) or keys

@@ -1,8 +1,8 @@
-"""The messages between an agent loop worker and the driver, and the worker's end of that link.
+"""The messages between a verl agent loop worker and Libra's driver, and the worker's connection.
 
-Ray may reorder calls, so a link has one call in flight, which carries all that has happened since the last one. That
-keeps a worker's reports in order, and makes a burst of requests cheap. No call waits in the driver: a link asks again
-while the policy holds one of its turns. So a call that takes long means that the driver hangs.
+Ray may reorder calls, so each connection has one call in flight, which batches all messages since the last.
+This keeps them in order and makes bursts cheap. The driver never blocks a call: the worker polls while the
+policy holds back one of its turns. A slow call therefore means that the driver is hung.
 """
 
 import asyncio
@@ -11,16 +11,16 @@ from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 Key: TypeAlias = tuple[str, int]
-"""A sample: verl's id of its group, and its index there."""
+"""A sample's identifier: verl's group ID and the index within the group."""
 _HELD_POLL_S: Final = 0.02
 _IDLE_POLL_S: Final = 0.5
-"""The driver has no clock of its own, so its timers and the engines' counters need calls too."""
+"""The polling interval when no turn is waiting. The driver needs calls to fire timers and process engine metrics."""
 _NUM_WAITS: Final = 60
-"""A time limit is counted in so many waits. However long the worker's own code blocks it, that is one of them."""
+"""The number of slices in a timeout, so that a blocked event loop in the worker uses up only one."""
 
 
 class GroupArrived(NamedTuple):
-    """verl has submitted a prompt. version: of the weights that serve now."""
+    """A message that verl has submitted a prompt. `version` is the weight version being served."""
 
     uid: str
     prompt_id: int
@@ -29,7 +29,7 @@ class GroupArrived(NamedTuple):
 
 
 class Called(NamedTuple):
-    """A sample's next turn waits for a route, unless verl has sent it to `server` by itself."""
+    """A message that a sample's next turn needs routing, or that verl has already sent it to `server`."""
 
     key: Key
     prompt_tokens: int
@@ -37,10 +37,12 @@ class Called(NamedTuple):
 
 
 class Answered(NamedTuple):
-    """A request has ended. After `paused` and `server_left`, the rest of its turn waits for a route.
+    """A message that a generation request has ended.
 
-    After `failed`, which includes a cancellation, nothing more is reported of the sample.
-    next_server: where verl has sent that rest by itself.
+    Attributes:
+        outcome: After `paused` or `server_left`, the rest of the turn needs routing. After `failed`, which
+            includes cancellation, the sample sends no more messages.
+        next_server: The server to which verl itself sent the rest of the turn, if any.
     """
 
     key: Key
@@ -52,14 +54,14 @@ class Answered(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """A sample's agent loop has ended. reward: nan if there is none."""
+    """A message that a sample's agent loop has finished. `reward` is NaN if there is none."""
 
     key: Key
     reward: float
 
 
 class Route(NamedTuple):
-    """Where a request goes. max_tokens: 0 for the whole turn."""
+    """A routing decision for one request. A `max_tokens` of 0 means generating the whole turn."""
 
     server: str
     max_tokens: int
@@ -68,11 +70,16 @@ class Route(NamedTuple):
 
 Message: TypeAlias = GroupArrived | Called | Answered | Ended
 Reply: TypeAlias = list[tuple[Key, Route]] | None
-"""The routes that the policy has chosen for a worker since its last call; None once routing has fallen back."""
+"""A worker's new routing decisions since its last call, or None once routing has fallen back to verl."""
 
 
 class Link:
-    """exchange: calls the driver. on_failure: is told why, if such a call fails or takes `timeout_s`."""
+    """A verl worker's connection to Libra's driver, which batches messages and keeps them in order.
+
+    Args:
+        exchange: Makes one call to the driver.
+        on_failure: Called with the reason if a call fails or exceeds `timeout_s`.
+    """
 
     def __init__(
         self,
@@ -88,20 +95,20 @@ class Link:
         self.is_open = True
 
     def tell(self, message: Message) -> None:
-        """Send a message without waiting."""
+        """Queue a message for the driver without waiting for a reply."""
         if self.is_open:
             self._outbox.append(message)
             self._has_mail.set()
             self._task = self._task or asyncio.create_task(self._run())
 
     def fail(self, reason: str) -> None:
-        """Close the link for good, and say why."""
+        """Close the connection permanently and pass `reason` to `on_failure`."""
         if self.is_open:
             self.is_open = False
             self._on_failure(reason)
 
     async def ask(self, message: Called | Answered) -> Route | None:
-        """Send a message, and wait for its sample's route. None leaves the request to verl's own routing."""
+        """Send a message and wait for the sample's routing decision. None means that verl should route it."""
         if not self.is_open:
             return None
         route = self._waiting[message.key] = asyncio.get_running_loop().create_future()

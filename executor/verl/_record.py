@@ -1,8 +1,8 @@
-"""The record of a verl job: a folder of attempts, as that of a real run.
+"""The run record of a verl job: a folder with one subfolder per attempt, as for a Libra run.
 
-While the job runs there is only a journal, so Libra's memory does not grow and a kill loses nothing that was
-reported. The command's process writes its header, the driver appends to it, and the command's process turns it into
-tables at the end. Readers do that for a job that was killed.
+While the job runs, only a journal is written, so memory use does not grow and a kill loses nothing that was
+reported. The launching process writes the header, the driver appends steps, and the launching process
+converts it to tables at the end. For a killed job, readers do the conversion.
 """
 
 import dataclasses
@@ -22,24 +22,27 @@ from libra.system.locks import take_lock
 
 _MAX_REASON: Final = 600
 _SPARE_BYTES: Final = 12 * _MAX_REASON
-"""Blanks after the header, so that a full disk has room for the mark. JSON takes up to 12 bytes for a character."""
+"""Padding after the header, so that a warning fits even on a full disk. JSON needs up to 12 bytes per character."""
 
 
 def say(line: str) -> None:
-    """Print a line into the job's log, which may be on the disk that is full."""
+    """Print a line to the job's stderr log, ignoring write errors such as a full disk."""
     with suppress(OSError):
         sys.stderr.write(f"libra: {line}\n")
         sys.stderr.flush()
 
 
 def fallback_warning(reason: str, *, routes: bool = True) -> str:
-    """Return the line that the log and the record get when Libra stops following the job."""
+    """Return the warning to log and record when Libra stops routing or recording the job."""
     what = "routing fell back to verl's own, and the record ends there" if routes else "the record ends early"
     return f"{what}: {reason}"[:_MAX_REASON]
 
 
 def mark_fallback(journal: Path, reason: str, *, routes: bool = True) -> None:
-    """Put the warning into the journal's header, in place. The first one stays."""
+    """Add a warning to the journal's header, in place, that Libra has stopped tracking the job.
+
+    Only the first warning is kept.
+    """
     with suppress(OSError), journal.open("r+b") as file:
         stored = read_journal(cast(BufferedReader, file))
         if stored is not None and not stored.info.warnings:
@@ -49,12 +52,15 @@ def mark_fallback(journal: Path, reason: str, *, routes: bool = True) -> None:
 
 
 def job_file(journal: Path) -> Path:
-    """Return the file in which the command's process leaves the pickled job for the driver."""
+    """Return the path of the pickled `Job` that the launching process writes for the driver."""
     return journal.with_suffix(".job")
 
 
 class Attempt:
-    """The next attempt in a folder, which stays locked until `close`. Raises UserError and OSError."""
+    """The record of one launch of a verl job. The output folder stays locked until `close`.
+
+    The constructor raises UserError or OSError if the folder is unusable.
+    """
 
     def __init__(self, out: Path, info: RunInfo, files: Mapping[str, bytes], job: bytes) -> None:
         attempts = out / ATTEMPTS
@@ -72,7 +78,7 @@ class Attempt:
         self.journal.write_bytes(header_line(info, files).rstrip() + b" " * _SPARE_BYTES + b"\n")
 
     def close(self, reason: EndReason) -> None:
-        """Write the tables, and repeat the warning of a fallback. A failure keeps the journal."""
+        """Convert the journal to tables and print any fallback warning again. On failure, keep the journal."""
         try:
             job_file(self.journal).unlink(missing_ok=True)
             with self.journal.open("rb") as file:

@@ -1,4 +1,4 @@
-"""Removes secrets from verl's configuration, which a record keeps and its owner may pass on."""
+"""Redaction of secrets from verl's config, which is stored in a run record that may be shared."""
 
 import re
 from collections.abc import Collection, Mapping
@@ -8,20 +8,24 @@ from executor.system._secrets import KEY_NAME, REMOVED, SECRET_NAME, known_secre
 
 _COLUMN: Final = re.compile(r"data\.(prompt|reward_fn|image|video|audio)_key")
 _FREE_FORM: Final = re.compile(r"(^|\.)(env|env_vars|\w*headers|reward_kwargs|ray_kwargs|sandbox_fusion)\.")
-"""Sections whose keys the user names, so that no name tells what they hold."""
+"""Config sections with user-defined keys, whose names do not reveal whether a value is secret."""
 _SECRET_TEXT: Final = re.compile(
     r"://[^/\s]*@|://\S*\?|\b(sk-|hf_|gh[pos]_)[\w-]{16}|^(?=.*\d)[A-Za-z\d+=]{32,}$"
 )
 
 
 def without_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy in which each value that may be a secret reads `REMOVED`."""
+    """Return a copy of the config with every possible secret replaced by `REMOVED`."""
     known = known_secrets()
     return {key: _cleaned(value, str(key), known) for key, value in config.items()}
 
 
 def _cleaned(value: Any, path: str, known: Collection[str]) -> Any:
-    """known: the secrets of the environment, which an interpolation may have put under any name."""
+    """Recursively redact possible secrets in the config value at `path`.
+
+    Args:
+        known: Secret values from the environment, which interpolation may have put under any key.
+    """
     if isinstance(value, Mapping):
         return {key: _cleaned(each, f"{path}.{key}", known) for key, each in value.items()}
     if isinstance(value, list | tuple):
@@ -33,7 +37,7 @@ def _cleaned(value: Any, path: str, known: Collection[str]) -> Any:
     if isinstance(value, int | float):
         return value
     text = str(value)
-    # Only a text is a secret under such a name, since verl has many limits on tokens.
+    # Under names with "key" or "token", only strings are secrets, because verl has many token limits.
     is_key = KEY_NAME.search(path.rpartition(".")[2]) and not _COLUMN.fullmatch(path)
     is_secret = is_key or _FREE_FORM.search(path) or _SECRET_TEXT.search(text)
     return REMOVED if is_secret or any(each in text for each in known) else text

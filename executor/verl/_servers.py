@@ -1,4 +1,4 @@
-"""Polls which servers verl has, and their vLLM counters."""
+"""Polling of verl's inference servers for their vLLM metrics."""
 
 import urllib.request
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ _WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler(
 
 
 class Poll(NamedTuple):
-    """The servers in verl's load balancer. The mappings have those that answered."""
+    """A snapshot of the servers in verl's load balancer, with metrics for those that responded."""
 
     servers: Sequence[str]
     metrics: dict[str, EngineMetrics]
@@ -21,7 +21,7 @@ class Poll(NamedTuple):
 
 
 def poll(servers: Sequence[str], *, reads_counters: bool) -> Poll:
-    """Ask the servers, which verl names by their `host:port`. This blocks."""
+    """Fetch each `host:port` server's vLLM metrics if `reads_counters` is true. This call blocks."""
     found = Poll(servers, {}, {})
     for server in servers if reads_counters else ():
         with suppress(OSError, HTTPException):

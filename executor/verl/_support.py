@@ -1,4 +1,4 @@
-"""Which programs, copies and settings of verl Libra can record, and which of those it can route as well."""
+"""Checks that verl's entry point, version and settings support recording or routing by Libra."""
 
 import json
 import sys
@@ -37,13 +37,13 @@ HOOKS: Final = {
     ),
     "verl.workers.rollout.router": ("GlobalRequestLoadBalancer.acquire_server",),
 }
-"""What `_hooks.py` overrides or calls. A fork may have a tested version number and lack one."""
+"""The verl methods that `_hooks.py` overrides or calls. A fork may lack one despite a tested version number."""
 _ROUTING_HOOKS: Final = ("LLMServerClient._release_server", "GlobalRequestLoadBalancer.acquire_server")
 _FOR_RECORDING: Final[dict[str, tuple[Any, str]]] = {
     "trainer.use_v1": (True, "Libra extends the V1 trainer"),
     MANAGER_KEY: (None, "Libra brings its own manager"),
 }
-"""The value that each of these settings of verl must have, and why."""
+"""The verl settings that recording requires, as key: (value, reason)."""
 _FOR_ROUTING: Final[dict[str, tuple[Any, str]]] = {
     "trainer.v1.trainer_mode": ("sync", "Libra routes only for the synchronous trainer"),
     f"{_ROLLOUT}.name": ("vllm", "Libra routes only to vLLM's engines"),
@@ -58,9 +58,9 @@ _INSTALL: Final = f"install verl=={TESTED_VERSIONS[-1]}, or {_REMOVE}"
 
 
 def check_program() -> None:
-    """Raise UserError unless this process runs verl's V1 trainer, as its command or from a script of the user's.
+    """Raise UserError unless this process runs verl's V1 trainer, directly or through a user's script.
 
-    verl's other programs inherit the V1 trainer's settings without reading them, so those cannot tell.
+    The config cannot show this, because verl's other entry points inherit the V1 settings without using them.
     """
     main = sys.modules["__main__"]
     path = PurePath(getattr(main, "__file__", None) or "this program")
@@ -76,14 +76,15 @@ def check_program() -> None:
 
 
 def check_verl(*, routes: bool = True) -> str:
-    """Return the version of the installed verl. Raises UserError if it lacks a hook, or is untested for routing."""
+    """Return verl's version, raising UserError if it lacks a hook, or if routing with it is untested."""
     version = str(import_module("verl").__version__)
     if routes and version not in TESTED_VERSIONS:
         raise UserError(f"routing has not been tested with verl {version}", fix=_INSTALL)
     for module, names in HOOKS.items():
         for name in names if routes else [each for each in names if each not in _ROUTING_HOOKS]:
             try:
-                with warnings.catch_warnings(action="ignore"):  # verl lists the backends that it lacks.
+                # On import, verl warns about missing backends.
+                with warnings.catch_warnings(action="ignore"):
                     reduce(getattr, name.split("."), import_module(module))
             except (ImportError, AttributeError) as error:
                 raise UserError(f"this verl lacks the hook {module}.{name} ({error})", fix=_INSTALL) from None
@@ -91,7 +92,7 @@ def check_verl(*, routes: bool = True) -> str:
 
 
 def check_settings(config: Mapping[str, Any], *, routes: bool) -> None:
-    """Raise UserError for a setting of verl under which Libra cannot record, or route if it is to."""
+    """Raise UserError if a verl setting prevents recording, or prevents routing when `routes` is true."""
     values = {".".join(path): value for path, value in leaves(config)}
     for key, (wanted, why) in (_FOR_RECORDING | _FOR_ROUTING if routes else _FOR_RECORDING).items():
         if (value := values.get(key)) != wanted:
@@ -104,12 +105,12 @@ def check_settings(config: Mapping[str, Any], *, routes: bool) -> None:
 
 
 def config_of(verl: VerlSettings) -> Mapping[str, Any]:
-    """Return verl's configuration. Of a function, that is the values which the checks and the reader ask for."""
+    """Return verl's config as a mapping. Given a lookup function, fetch only the keys that Libra reads."""
     if not callable(verl):
         return verl
     asked, config = set[str](), dict[str, Any]()
     wanted = {*_FOR_RECORDING, *_FOR_ROUTING, f"{_ROLLOUT}.disable_log_stats"}
-    while wanted - asked:  # What the reader asks for depends on what it has read.
+    while wanted - asked:  # Which keys the reader needs depends on the values read so far.
         config |= {key: value for key in sorted(wanted - asked) if (value := verl(key)) is not None}
         asked |= wanted
         settings = HostedJob("", config).settings()

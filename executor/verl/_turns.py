@@ -1,7 +1,7 @@
-"""Generates the turns of a sample in an agent loop worker, in the chunks and on the servers that the policy chooses.
+"""Generation of a sample's turns in a verl worker, in the chunks and on the servers the policy picks.
 
-Outputs are verl's `TokenOutput`. Where a cut turn ends, and which turns must stay whole, is decided by the rules of
-`libra.core._continuation`, as in the executor.
+Outputs are verl's `TokenOutput`. As in Libra's executor, `libra.core._continuation` decides where a chunked
+turn ends and which turns cannot be chunked.
 """
 
 import math
@@ -15,16 +15,22 @@ from executor.verl._record import say
 from libra.core._continuation import ENDED, PAUSED, Continuation, inexact_settings
 
 Send: TypeAlias = Callable[[Route | None, list[int], dict[str, Any]], Awaitable[Any]]
-"""Runs one request, given its route, prompt and sampling settings. Without a route, verl chooses the server."""
+"""A function that sends one request, given its route, prompt and sampling parameters. With no route, verl
+routes it.
+"""
 
 
 class ServerLeft(Exception):
-    """verl has removed the server of a request, which has therefore generated nothing."""
+    """Raised if verl has removed a request's server, so that the request generated nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Engines:
-    """What verl's servers do that a cut turn has to repeat. decode: takes token ids and `skip_special_tokens`."""
+    """The length limits and stop rules of verl's servers, which chunked generation must reproduce.
+
+    Attributes:
+        decode: Converts token IDs to text, and accepts `skip_special_tokens`.
+    """
 
     prompt_length: int
     response_length: int
@@ -34,14 +40,14 @@ class Engines:
     decode: Callable[..., str]
 
     def max_tokens(self, prompt_tokens: int, sampling: Mapping[str, Any]) -> int:
-        """Return the limit that the server would give to the whole turn."""
+        """Return the output token limit that the server would apply to the turn without chunking."""
         default = min(self.response_length, self.prompt_length + self.response_length - prompt_tokens)
         return max(1, min(sampling.get("max_tokens", default), self.max_model_len - prompt_tokens))
 
     def continuation(
         self, context: list[int], num_generated: int, sampling: Mapping[str, Any]
     ) -> Continuation:
-        """Return the rules for the request that continues a turn from `context`."""
+        """Return the stop conditions for the next chunk of a turn that continues from `context`."""
         eos = frozenset() if sampling.get("ignore_eos", self.ignore_eos) else self.eos_token_ids
         stop = sampling.get("stop") or ()
         return Continuation(
@@ -54,7 +60,11 @@ class Engines:
 
 
 class Turn:
-    """One call of an agent loop. keeps_whole: what else than its sampling forbids a cut, such as an image."""
+    """One LLM call of an agent loop, which may be generated in several chunks.
+
+    Args:
+        keeps_whole: Reasons other than sampling parameters that forbid chunking, such as an image.
+    """
 
     def __init__(
         self,
@@ -68,7 +78,11 @@ class Turn:
         self.output: Any = None
 
     async def advance(self, route: Route | None, send: Send) -> tuple[tuple[int, int, int], bool]:
-        """Run the next request. Returns the counts of its `Answered`, and whether the turn goes on."""
+        """Generate the turn's next chunk.
+
+        Returns:
+            `(output tokens, cached tokens, weight version)`, and whether the turn continues.
+        """
         chunk = route.max_tokens if route else 0
         if self.output is None and not (chunk and self._may_be_cut()):
             self.output = await send(route, self.context, dict(self._sampling))
@@ -107,7 +121,7 @@ class Turn:
 
 
 def _finish_reason(part: Any, limit: int, rules: Continuation) -> str:
-    """Return vLLM's finish reason, of which verl reports both `stop` and `length` as `completed`."""
+    """Recover vLLM's finish reason, since verl reports both `stop` and `length` as `completed`."""
     if part.stop_reason != "completed":
         return str(part.stop_reason)
     if len(part.token_ids) < limit:
@@ -117,25 +131,25 @@ def _finish_reason(part: Any, limit: int, rules: Continuation) -> str:
 
 
 def _answer(part: Any, count: int) -> tuple[int, int, int]:
-    """Return the last three fields of `Answered`."""
+    """Return a response's output token count, cached token count and weight version."""
     return count, part.extra_fields.get("num_cached_tokens") or 0, part.extra_fields.get("global_steps") or 0
 
 
 @cache
 def say_once(line: str) -> None:
-    """Print a line the first time that it is given."""
+    """Print a log line, unless the same line has already been printed."""
     say(line)
 
 
 class Sample:
-    """One trajectory of verl. Libra follows one call of it at a time, until one fails."""
+    """A verl trajectory that Libra routes. It tracks one LLM call at a time, until a call fails."""
 
     def __init__(self, link: Link, key: Key) -> None:
         self._link, self._key = link, key
         self._is_followed, self._is_generating = True, False
 
     async def generate(self, turn: Turn, send: Send) -> Any:
-        """Return the output of the whole turn. Raises what verl's own client would raise."""
+        """Generate a whole turn and return its output, raising the same errors as verl's own client."""
         if self._is_generating:
             say_once(
                 "a sample has several calls at once; verl routes all but the first, and the record lacks them"
@@ -164,13 +178,13 @@ class Sample:
             report = Answered(self._key, "paused" if goes_on else "finished", *answer)
             if not goes_on:
                 break
-        if not turn.output.token_ids:  # It was aborted at once, and a workload cannot have an empty turn.
+        if not turn.output.token_ids:  # It was aborted immediately, and a workload cannot have an empty turn.
             self._leave(Answered(self._key, "failed"))
         elif self._is_followed:
             self._link.tell(report)
 
     def end(self, reward: float | None = None) -> None:
-        """Report the end of the agent loop. Later calls do nothing."""
+        """Report to the driver that the trajectory's agent loop has ended. Later calls do nothing."""
         ended = Ended(self._key, math.nan if reward is None else float(reward))
         self._leave(Answered(self._key, "failed") if self._is_generating else ended)
 
@@ -181,6 +195,6 @@ class Sample:
 
 
 async def unrouted(turn: Turn, send: Send) -> Any:
-    """Return the output of a turn that verl routes, and that the record lacks."""
+    """Generate a turn with verl's own routing, without recording it, and return its output."""
     await turn.advance(None, send)
     return turn.output

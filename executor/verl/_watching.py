@@ -1,4 +1,4 @@
-"""Reports the calls of a job that Libra only records. They run as verl makes them, and never wait for Libra."""
+"""Passive reporting of a record-only verl job's LLM calls, which run unchanged and never wait for Libra."""
 
 import math
 from collections.abc import Generator
@@ -12,7 +12,7 @@ from executor.verl._turns import say_once
 
 @contextmanager
 def harmless(link: Link) -> Generator[None]:
-    """End the record at a fault of Libra's, and let the job go on."""
+    """Catch any exception from Libra's code in the block and stop recording, so that the job continues."""
     try:
         yield
     except Exception as error:
@@ -20,19 +20,20 @@ def harmless(link: Link) -> Generator[None]:
 
 
 class WatchedSample:
-    """One trajectory of verl. Libra follows one call of it at a time, until one fails.
+    """A verl trajectory that Libra only records. It tracks one LLM call at a time, until a call fails.
 
-    version: of the weights when it began, for servers that do not tell theirs.
+    Args:
+        version: The weight version at its start, used if servers do not report theirs.
     """
 
     def __init__(self, link: Link, key: Key, version: int) -> None:
         self.link, self._key, self._version = link, key, version
         self._is_followed = True
-        self._prompt_tokens: int | None = None  # of the call that is under way
-        self._answer: Answered | None = None  # of its last request, if that has ended
+        self._prompt_tokens: int | None = None  # The prompt length of the call in flight.
+        self._answer: Answered | None = None  # The pending report of that call's last request.
 
     def begin_turn(self, prompt_tokens: int) -> bool:
-        """Note a call of the agent loop, and return whether it is followed."""
+        """Start tracking an LLM call of the agent loop, and return whether it will be recorded."""
         if not self._is_followed:
             return False
         if self._prompt_tokens is not None:
@@ -42,7 +43,10 @@ class WatchedSample:
         return True
 
     def placed(self, server: str) -> None:
-        """Report a request. Any but the first of a turn resumes it, after verl has aborted it for new weights."""
+        """Report that verl has sent a request to `server`.
+
+        Any request after a turn's first resumes the turn, which verl aborted for a weight sync.
+        """
         assert self._prompt_tokens is not None
         if self._answer is None:
             self._tell(Called(self._key, self._prompt_tokens, server))
@@ -51,23 +55,23 @@ class WatchedSample:
         self._answer = Answered(self._key, "failed")
 
     def answered(self, output: Any) -> None:
-        """Keep a request's end until it is known whether its turn goes on."""
+        """Store a request's result, deferring its report until it is known whether the turn continues."""
         fields = output.extra_fields
         self._version = fields.get("global_steps") or self._version
         counts = len(output.token_ids), fields.get("num_cached_tokens") or 0, self._version
         self._answer = Answered(self._key, "finished", *counts)
 
     def end_turn(self) -> None:
-        """Report the end of the call, however it ended."""
+        """Report the end of the current LLM call, whether it succeeded or failed."""
         answer, self._answer, self._prompt_tokens = self._answer, None, None
         if answer is not None and answer.output_tokens:
             self._tell(answer)
         elif answer is not None:
-            # It has failed or was aborted at once, and a workload cannot have an empty turn.
+            # The call failed or was aborted immediately, and a workload cannot have an empty turn.
             self._leave(Answered(self._key, "failed"))
 
     def end(self, reward: float | None = None) -> None:
-        """Report the end of the agent loop. Later calls do nothing."""
+        """Report to the driver that the trajectory's agent loop has ended. Later calls do nothing."""
         ended = Ended(self._key, math.nan if reward is None else float(reward))
         self._leave(ended if self._answer is None else Answered(self._key, "failed"))
 
@@ -85,10 +89,11 @@ _CALLING: Final[ContextVar[WatchedSample | None]] = ContextVar("calling", defaul
 
 
 def watching(own: type[Any], base: type[Any]) -> type[Any]:
-    """Return a subclass of the trainer's own client that reports the calls of the sample in `WATCHED`.
+    """Return a subclass of the trainer's LLM client `own` that reports the current sample's calls.
 
-    base: verl's plain client, each call of which is one request. An asynchronous trainer's client extends it to
-    resume aborted requests, so requests are watched beneath that client, and turns above it.
+    The current sample is in `WATCHED`. `base` is verl's plain client, which makes one request per call. An
+    asynchronous trainer's client extends it to resume aborted requests, so requests are observed below that
+    client and turns above it.
     """
 
     class Requests(base):
@@ -124,7 +129,7 @@ def watching(own: type[Any], base: type[Any]) -> type[Any]:
 
 
 def _followed(arguments: dict[str, Any]) -> WatchedSample | None:
-    """Begin a turn of the current sample, and return the sample if the turn is followed."""
+    """Begin a turn of the current sample, and return the sample if the turn is recorded, else None."""
     if (sample := WATCHED.get()) is None:
         return None
     with harmless(sample.link):

@@ -1,1 +1,1 @@
-"""Tools that a model's turn may call, and the sandbox that runs them in processes of their own."""
+"""Tools that the model can call, and the sandbox that runs them in separate processes."""

@@ -1,7 +1,7 @@
-"""Removes containers and folders after their owner was killed, even by SIGKILL.
+"""A cleanup process that removes containers and folders after their owner is killed, even by SIGKILL.
 
-The reaper is a process in a session of its own. Its owner sends it cleanup commands through a pipe, and withdraws
-those that it has run itself. When the pipe closes, the reaper runs the rest. This file is its program.
+This file runs as the reaper, in its own session. The owner registers cleanup commands through a pipe and
+withdraws those that it has run itself. When the pipe closes, the reaper runs the rest.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Final
 
 _PAUSES_S: Final = (0, 2, 10, 50)
-"""Each command is repeated, because a container that was starting may appear after its first removal."""
+"""The delay before each cleanup pass. Passes repeat because a starting container may appear after the first."""
 _COMMAND_S: Final = 120
 _AT_ONCE: Final = 16
 _DETACH: Final = 'exec 3<&0; "$@" <&3 >/dev/null 2>&1 &'
@@ -30,7 +30,7 @@ def removal(argv: Sequence[str], folder: str) -> list[str]:
 def run_detached(
     argv: Sequence[str], stdin: int = subprocess.DEVNULL, env: Mapping[str, str] | None = None
 ) -> "subprocess.Popen[bytes]":
-    """Start a command that outlives this process and its group. Return the shell that started it, which has ended."""
+    """Start a command that outlives this process and its group, and return the exited launcher shell."""
     shell = subprocess.Popen(
         ("/bin/sh", "-c", _DETACH, "sh", *argv), stdin=stdin, bufsize=0, env=env, start_new_session=True
     )
@@ -39,9 +39,12 @@ def run_detached(
 
 
 class Reaper:
-    """The owner's side. The process starts with the first `add`, and again after `close`.
+    """A handle to a detached process that runs cleanup commands when this process dies.
 
-    environment: returns that of the commands, or None for this process's own.
+    The cleanup process starts on the first `add`, and again on the first `add` after `close`.
+
+    Args:
+        environment: Returns the commands' environment, or None to inherit this process's.
     """
 
     def __init__(self, environment: Callable[[], Mapping[str, str] | None] = lambda: None) -> None:
@@ -49,34 +52,36 @@ class Reaper:
         self._pipe: IO[bytes] | None = None
 
     def add(self, key: str, argv: Sequence[str]) -> None:
-        """Have a command run when this process ends or calls `close`, unless it is discarded before."""
+        """Register a cleanup command to run when this process exits or calls `close`, unless discarded."""
         if self._pipe is None:
             program = (sys.executable, "-I", "-S", __file__)
             self._pipe = run_detached(program, subprocess.PIPE, self.environment()).stdin
             assert self._pipe is not None
-            weakref.finalize(self, self._pipe.close).atexit = False  # Other finalizers still discard at exit.
+            # Keep the pipe open at exit, because other finalizers still call `discard`.
+            weakref.finalize(self, self._pipe.close).atexit = False
         self._send(key, argv)
 
     def discard(self, key: str) -> None:
-        """Withdraw a command. Any thread may call this."""
+        """Unregister the cleanup command with this key. Any thread may call this."""
         self._send(key, ())
 
     def close(self) -> None:
-        """Let the reaper run what is left, and end."""
+        """Close the pipe, so that the cleanup process runs the remaining commands and exits."""
         pipe, self._pipe = self._pipe, None
         if pipe is not None:
             pipe.close()
 
     def _send(self, key: str, argv: Sequence[str]) -> None:
         if (pipe := self._pipe) is not None:
-            with contextlib.suppress(BrokenPipeError, ValueError):  # It was killed, or has just been closed.
+            # The reaper was killed, or the pipe has just been closed.
+            with contextlib.suppress(BrokenPipeError, ValueError):
                 pipe.write(f"{json.dumps([key, list(argv)])}\n".encode())
 
 
 def _reap(lines: Iterable[str]) -> None:
     commands: dict[str, list[str]] = {}
     for line in lines:
-        with contextlib.suppress(ValueError):  # The kill may have cut the last line.
+        with contextlib.suppress(ValueError):  # Killing the owner may have truncated the last line.
             key, commands[key] = json.loads(line)
             if not commands[key]:
                 del commands[key]

@@ -1,20 +1,24 @@
-"""How many programs may run at once, where the job leaves that to Libra."""
+"""Default limits on the number of sandboxed programs that run concurrently."""
 
 import os
 from typing import Final
 
 _ON_ONE_HOST: Final = 8
 _SHARE_OF_CORES: Final = 0.75
-"""The other cores are for the node's engines and trainer ranks, and for the driver."""
+"""The fraction of cores for sandboxes. The rest are for the node's engines, trainer ranks and driver."""
 
 
 def slots_of(max_concurrent: int) -> int:
-    """Return the slots that `sandbox.max_concurrent` stands for on the driver's host."""
+    """Return the sandbox concurrency limit on the driver's host: `max_concurrent`, or 8 if it is 0."""
     return max_concurrent or _ON_ONE_HOST
 
 
 def slots_by_cores() -> int:
-    """Return this node's slots. A Slurm without a task plugin leaves all cores in view, whatever the job has."""
+    """Return how many sandboxed programs this node can run at once, based on its usable cores.
+
+    Without a task plugin, Slurm leaves all cores visible, so the count is also capped by the job's
+    allocation.
+    """
     cores = len(os.sched_getaffinity(0))
     if (granted := os.environ.get("SLURM_CPUS_ON_NODE", "")).isdecimal():
         cores = min(cores, int(granted))

@@ -1,4 +1,4 @@
-"""Keeps the numerical libraries of a limited program to one thread."""
+"""Environment variables that make a sandboxed program's numerical libraries single-threaded."""
 
 from typing import Final
 
@@ -12,4 +12,6 @@ ONE_THREAD: Final = dict.fromkeys(
     ),
     "1",
 )
-"""They would start a thread for each core in view. On a GPU node, those exceed the limits on memory and processes."""
+"""Variables that limit numerical libraries to one thread. Their default of one per visible core would exceed
+the sandbox's memory and process limits on a GPU node.
+"""

@@ -1,10 +1,10 @@
-"""A calculator: `python calculator.py` reads an expression and prints its value, with exit code 0, or what is wrong
-with it, with exit code 1.
+"""A calculator script that reads an expression from stdin and prints its value.
 
-Guarantees: only numbers, `+ - * / // % **`, signs and parentheses are evaluated, with Python's own meaning; anything
-else, and any result that is not a finite number of at most `MAX_DIGITS` digits, is refused; no expression takes long.
-Standard library only, and nothing of this project, so that it can be run by its path in a bare interpreter.
-`--sleep S` waits first, to try what a slow tool does.
+On an error, it prints the message and exits with code 1. It evaluates only numbers, `+ - * / // % **`, signs
+and parentheses, with Python semantics. Results must be finite and have at most `MAX_DIGITS` digits, so no
+expression takes long. `--sleep S` waits first, to imitate a slow tool.
+
+It imports only the standard library, so it can be run by path in a bare interpreter.
 """
 
 import ast
@@ -31,21 +31,21 @@ _SIGNS: dict[type[ast.unaryop], Callable[..., Any]] = {ast.UAdd: operator.pos, a
 
 
 class CalculatorError(Exception):
-    """What is wrong with an expression, in one line."""
+    """An expression that cannot be evaluated, with a one-line explanation."""
 
 
 def evaluate(text: str) -> int | float:
-    """Value of the expression `text`. Raises CalculatorError."""
+    """Evaluate an arithmetic expression, raising CalculatorError if it is invalid."""
     if len(text) > MAX_CHARACTERS:
         raise CalculatorError(f"error: the expression is longer than {MAX_CHARACTERS} characters")
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of odd literals, which would mingle with the answer
+            warnings.simplefilter("ignore")  # Warnings about odd literals would mix with the output.
             tree = ast.parse(text.strip(), mode="eval")
         return _value(tree.body)
     except SyntaxError as error:
         raise CalculatorError(f"error: no expression ({error.msg})") from error
-    except ValueError as error:  # a null character, or a number with too many digits
+    except ValueError as error:  # A null character, or a number with too many digits.
         raise CalculatorError(f"error: no expression ({error})") from error
     except (RecursionError, MemoryError) as error:
         raise CalculatorError("error: the expression is nested too deeply") from error
@@ -70,7 +70,7 @@ def _value(node: ast.expr) -> int | float:
 
 
 def _check_power(base: int | float, exponent: int | float) -> None:
-    """Refuse before it is computed what would take long: a power's digits grow with its exponent."""
+    """Reject an exponentiation in advance if its result is not real, or too large to compute quickly."""
     if isinstance(base, int) and isinstance(exponent, int):
         if abs(base) > 1 and exponent * (base.bit_length() - 1) > _MAX_BITS:
             raise CalculatorError("error: the result is too large")
@@ -87,7 +87,7 @@ def _checked(number: int | float) -> int | float:
 
 
 def main(arguments: list[str], text: str) -> int:
-    """Print the value of `text` or what is wrong with it; returns the exit code."""
+    """Print the value of the expression `text`, or an error message, and return the exit code."""
     if arguments[:1] == ["--sleep"]:
         import time
 
@@ -101,5 +101,5 @@ def main(arguments: list[str], text: str) -> int:
 
 
 if __name__ == "__main__":
-    # What a model wrote may be any bytes; reading must not fail where evaluating would refuse.
+    # The model may write arbitrary bytes, so decode leniently and let `evaluate` reject them.
     sys.exit(main(sys.argv[1:], sys.stdin.buffer.read(MAX_CHARACTERS * 4 + 1).decode("utf-8", "replace")))

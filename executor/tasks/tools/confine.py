@@ -1,15 +1,18 @@
-"""The first process of a sandbox's namespaces: `python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...`.
+"""The sandbox's init process (PID 1 in its namespaces), which confines and runs a program.
 
-Guarantees: the program may write in FOLDER and in an empty /tmp, and nowhere else; it has no privileges, also where
-its user is root, so it cannot undo that; it sees no process but its own, and no socket or temporary file of others;
-when it ends, or when it has started more than MAX processes, everything that it started is killed with this process,
-by the kernel. Exits with the program's status, 128 + N for signal N; `CANNOT_CONFINE` where the machine does not
-allow this.
+    python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...
 
-MOUNTS is `mount` to do all that. After bubblewrap has made the mounts it is `limit`, or `mounted` if processes can
-only be watched.
-HIDDEN are folders that it finds empty, but for those of SHOWN in them, which it may read.
-Standard library only and run by path: it starts in a few hundredths of a second and needs no import path.
+The program can write only to FOLDER and an empty /tmp. It has no privileges to undo this, even as root, and
+cannot see others' processes, sockets or temporary files. When it exits or exceeds MAX processes, this process
+exits and the kernel kills everything that it started. The exit code is the program's, 128 + N for signal N,
+or `CANNOT_CONFINE` if the machine does not allow confinement.
+
+MOUNTS is `mount` to do the full setup. If bubblewrap has made the mounts, it is `limit`, or `mounted` if the
+process count can only be polled. The HIDDEN folders appear empty, except for the read-only SHOWN folders
+inside them.
+
+The script uses only the standard library and is run by path, so it starts in tens of milliseconds and needs
+no import path.
 """
 
 import contextlib
@@ -24,16 +27,18 @@ CANNOT_CONFINE = 125
 TOO_MANY_PROCESSES = 128 + signal.SIGKILL
 _LOOK_EVERY_S = 0.02
 TMP_BYTES = 1 << 28
-"""Of an empty /tmp: files there are memory."""
+"""The size limit of the sandbox's /tmp, whose files occupy memory."""
 HIDDEN = ("/tmp", "/var/tmp", "/run")
-"""Places of temporary files and sockets, always among those that are empty: read-only or not, a socket answers."""
+"""Folders of temporary files and sockets that always appear empty, since sockets work even on read-only mounts."""
 _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _RESERVED_PIDS = 300
-"""Process ids that Linux gives out in the first round only."""
+"""The number of low PIDs that Linux does not reuse after wrapping around."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
-# From linux/mount.h, linux/prctl.h and linux/securebits.h; the system call has this number on every architecture.
+# From linux/mount.h, linux/prctl.h and linux/securebits.h. The syscall number is the same on all
+# architectures.
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_BIND = 2, 4, 8, 4096
-_SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _CLOSED = 442, -100, 0x8000, 1 | 4  # read-only, no devices
+# `_CLOSED` means read-only, with no devices.
+_SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _CLOSED = 442, -100, 0x8000, 1 | 4
 _PR_SET_NO_NEW_PRIVS, _PR_CAPBSET_DROP, _LAST_CAPABILITY = 38, 24, 63
 _CAPABILITY_VERSION_3 = 0x20080522
 
@@ -48,7 +53,7 @@ class _MountAttributes(ctypes.Structure):
 
 
 def main(argv: list[str]) -> int:
-    """Run the program and wait; returns the exit status."""
+    """Set up the confinement, run the program and return its exit code."""
     mounts, folder, hidden, shown = argv[:4]
     max_processes, program = int(argv[4]), argv[6:]
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
@@ -68,19 +73,20 @@ def main(argv: list[str]) -> int:
 
 
 def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
-    """Everything read-only but `folder`, devices gone but a few, hidden places empty. Raises OSError."""
-    kept = {folder: os.open(folder, os.O_PATH)}  # what is hidden below may hold them
+    """Make all but `folder` read-only, hide the `hidden` folders and most devices, or raise OSError."""
+    # Open these first, because they may be inside a folder that is about to be hidden.
+    kept = {folder: os.open(folder, os.O_PATH)}
     kept |= {path: os.open(path, os.O_PATH) for name in _DEVICES if os.path.exists(path := f"/dev/{name}")}
     readable = {path: os.open(path, os.O_PATH) for path in shown}
     _set_closed("/", recursive=True)
     for place in (*hidden, "/dev"):
         if os.path.isdir(place) and not os.path.islink(place):
-            # Linux lets nobody open another's device in a folder where everybody may write.
+            # Linux forbids opening another user's device in a world-writable folder.
             options = "mode=755" if place == "/dev" else f"size={TMP_BYTES}"
             _mount("tmpfs", place, "tmpfs", _MS_NOSUID | _MS_NODEV, options)
     for path, file in readable.items():
         Path(path).mkdir(parents=True, exist_ok=True)
-        _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)  # read-only, like its source
+        _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)  # Read-only, like its source.
         os.close(file)
     Path(folder).mkdir(parents=True, exist_ok=True)
     for path, file in kept.items():
@@ -97,11 +103,11 @@ def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
 
 
 def _limit_processes(max_processes: int) -> None:
-    """Bounds that the kernel keeps, so that a burst of forks cannot outrun `_watch`.
+    """Set a kernel-enforced process limit, so that a fork bomb cannot outrun the polling loop.
 
-    Since Linux 6.14 each namespace of process ids has its own largest id; before, this would be the whole machine's.
-    Since 5.14 a user's processes are counted by user namespace; before, these would be all that the user has. Root of
-    the machine is not counted.
+    `pid_max` is per PID namespace from Linux 6.14, and machine-wide before. `RLIMIT_NPROC` is counted per
+    user namespace from 5.14, and over all of the user's processes before. It does not apply to the host's
+    root.
     """
     release = tuple(int(part) for part in os.uname().release.split(".")[:2] if part.isdigit())
     bound = max(64, 2 * max_processes)
@@ -134,15 +140,16 @@ def _raise(what: str) -> None:
 
 
 def _become(program: list[str]) -> None:
-    """In the child: give up all privileges, for good, and run the program."""
-    with contextlib.suppress(BaseException):  # whatever happens, there must not be two of this process
+    """Permanently drop all privileges and exec the program. Call this in the forked child."""
+    with contextlib.suppress(BaseException):  # The child must never return into the parent's code.
         for capability in range(_LAST_CAPABILITY + 1):
             _LIBC.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)
-        # bubblewrap passes capabilities on as ambient ones, which would survive exec.
+        # Bubblewrap passes on ambient capabilities, which would survive exec.
         header, none = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
         if _LIBC.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or _LIBC.capset(header, none):
             os._exit(CANNOT_CONFINE)
-        for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and that would be inherited
+        # Python ignores these signals, and the program would inherit that.
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, set())
         try:
@@ -154,14 +161,15 @@ def _become(program: list[str]) -> None:
 
 
 def _watch(child: int, max_processes: int) -> int:
-    """Wait for the program's end, or for one process too many; the exit status."""
-    with contextlib.suppress(OSError):  # where it may, it comes first: a burst of forks takes every processor
+    """Wait until the program exits or exceeds `max_processes`, and return the exit code."""
+    # Take real-time priority if permitted, because a fork bomb occupies every CPU.
+    with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
     while True:
         signal.sigtimedwait({signal.SIGCHLD}, _LOOK_EVERY_S)
         for _ in range(
             max_processes
-        ):  # and not until there is none: forks may end as fast as they are collected
+        ):  # Bound the loop, because children may exit as fast as they are reaped.
             with contextlib.suppress(ChildProcessError):
                 ended, status = os.waitpid(-1, os.WNOHANG)
                 if ended == child:
@@ -178,4 +186,4 @@ def _watch(child: int, max_processes: int) -> int:
 if __name__ == "__main__":
     status = main(sys.argv[1:])
     sys.stdout.flush()
-    os._exit(status)  # at once: what the program has left running ends with this process
+    os._exit(status)  # Exit immediately, which kills whatever the program left running.

@@ -1,8 +1,7 @@
-"""Replaces a passage of a text file: a program that reads `[path, old, new]` as JSON.
+"""A script that replaces one passage of a text file, given `[path, old, new]` as JSON on stdin.
 
-Guarantees that a file is changed in one place that `old` names beyond doubt, or not at all; an empty `old` makes a
-new file. Runs where the file lies, in a sandbox or a container: standard library only, and its source is its whole
-self.
+The file changes only if `old` occurs exactly once. An empty `old` creates a new file. The source runs inside
+the sandbox or container, so it must be self-contained and use only the standard library.
 """
 
 import json
@@ -11,14 +10,19 @@ from pathlib import Path
 
 
 def edit(path: Path, old: str, new: str) -> str:
-    """Change the file; returns what is wrong, empty where nothing is. Raises OSError, and ValueError for no UTF-8."""
+    """Replace the single occurrence of `old` with `new`, and return an error message, or "" on success.
+
+    Raises:
+        OSError: If the file cannot be accessed.
+        ValueError: If it is not UTF-8.
+    """
     if not old:
         if path.exists():
             return f"{path} is there already; say in old what to replace"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(new.encode())
         return ""
-    text = path.read_bytes().decode()  # line ends stay as they are
+    text = path.read_bytes().decode()  # Preserve line endings.
     count = text.count(old)
     if count != 1:
         return f"old must stand in {path} once, and stands there {count} times"
@@ -27,7 +31,7 @@ def edit(path: Path, old: str, new: str) -> str:
 
 
 def main() -> int:
-    """The exit code."""
+    """Apply the edit given on stdin, print the outcome and return the exit code."""
     path, old, new = json.load(sys.stdin)
     try:
         wrong = edit(Path(path), old, new)

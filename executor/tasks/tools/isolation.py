@@ -1,6 +1,6 @@
-"""What this machine has to keep a program apart: bubblewrap, or namespaces by `unshare`, or nothing.
+"""Detection of the best sandbox isolation on this machine: bubblewrap, `unshare` or none.
 
-Guarantees that what is chosen has been tried: the best that works here, found out once for each `Isolation`.
+Candidates are tested with a trial run, once per `Isolation`.
 """
 
 import asyncio
@@ -17,12 +17,12 @@ from executor.tasks.tools import confine
 from executor.tasks.tools.process import OutputLimits, run_program
 
 _TRY_S = 60.0
-"""Long, since a trial that a busy machine delays beyond it costs the whole run its isolation."""
+"""The trial run's timeout. It is long, because a timeout on a busy machine would cost the whole run its isolation."""
 _NEEDED: Final = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
-"""The interpreter and our own programs, which stay readable where they are installed among temporary files."""
+"""The paths of Python and Libra's scripts, which stay readable even if installed under a temporary folder."""
 _TRIAL_FOLDER: Final = "/usr"
-# The program is a child of this shell and not its successor: the first process of a process id namespace ignores most
-# signals, its own faults included. The shell ends as the program did, with 128 + N for signal N.
+# The shell forks the program instead of exec'ing it, because PID 1 of a namespace ignores most signals,
+# including its own faults. The shell exits with the program's code, or 128 + N for signal N.
 _PARENT: Final = ("/bin/sh", "-c", '"$@"; exit $?', "sandbox")
 _CONFINE: Final = (sys.executable, "-I", "-S", "-B", confine.__file__)
 _PROCESSES: Final = ("--net", "--pid", "--fork", "--kill-child")
@@ -32,30 +32,33 @@ _OPEN: Final = (
     ("unshare", "--net", "--"),
     ("unshare", "--map-root-user", "--net", "--"),
 )
-"""For a program that needs no folder: heads of its command line, best first; the first that works is taken."""
+"""Candidate command prefixes for a program without a working folder, best first. The first that works is used."""
 _BUBBLEWRAP: Final = (
     *("bwrap", "--unshare-net", "--unshare-pid", "--unshare-ipc", "--as-pid-1", "--die-with-parent"),
     *("--cap-drop", "ALL", "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc"),
 )  # fmt: skip
 _FOLDER: Final = ("--bind", "{folder}", "{folder}", "--", *_CONFINE)
 _MAY_LIMIT: Final = ("--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "CAP_SYS_ADMIN")
-"""Lets `confine` have the kernel bound the processes of its namespace. The program gets no capability."""
+"""Bubblewrap flags that let `confine` set a kernel process limit. The program itself gets no capabilities."""
 _IN_FOLDER: Final = (
     (*_BUBBLEWRAP, *_MAY_LIMIT, "{sized}", *_FOLDER, "limit"),
     (*_OPEN[0][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
     (*_OPEN[1][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
     (*_BUBBLEWRAP, "--remount-ro", "/proc", "{hidden}", *_FOLDER, "mounted"),
 )
-"""For one that may write in its folder only, best first; `confine` takes the rest of the line. The last is for an old
-kernel or a setuid bubblewrap."""
+"""Candidate command prefixes for a program that may write only to its working folder, best first. The
+remaining arguments go to `confine`. The last candidate is for an old kernel or a setuid bubblewrap.
+"""
 _NO_NETWORK: Final = ("--net", "--unshare-net")
 
 
 @dataclass(frozen=True, slots=True)
 class Isolation:
-    """open_head: before a program that has no folder. folder_head: before one that has; None where none works.
+    """The command prefixes that isolate a program on this machine. Create instances with `find`.
 
-    Make it with `find`.
+    Attributes:
+        open_head: The prefix for a program without a working folder.
+        folder_head: The prefix for a program with one, or None if no candidate works.
     """
 
     open_head: tuple[str, ...]
@@ -63,21 +66,21 @@ class Isolation:
 
     @classmethod
     async def find(cls, *, network: bool) -> "Isolation":
-        """The best that works here. network: the program keeps the machine's."""
+        """Return the best isolation that works on this machine, keeping network access if `network` is true."""
         in_folder = await _first_that_works(
             _IN_FOLDER, network, lambda head: _filled(head, _TRIAL_FOLDER, (), 8)
         )
         return cls(await _first_that_works(_OPEN, network, list) or (), in_folder)
 
     def head(self, folder: str | None, hidden: Sequence[str], max_processes: int) -> list[str]:
-        """What goes before the program's own command line. hidden: folders that it shall find empty."""
+        """Return the command prefix that isolates a program, making the `hidden` folders appear empty."""
         if folder is None or self.folder_head is None:
             return [*self.open_head, *_PARENT]
         return _filled(self.folder_head, folder, hidden, max_processes)
 
     @property
     def name(self) -> str:
-        """Of what is kept apart, such as `net+pid+files`; `session` where nothing is."""
+        """A label for what is isolated, such as `net+pid+files`, or `session` if nothing is."""
         parts = {"net": _NO_NETWORK, "pid": ("--pid", "--unshare-pid")}
         head = self.folder_head or self.open_head
         found = [name for name, options in parts.items() if set(options) & set(head)]
@@ -87,12 +90,17 @@ class Isolation:
 async def _first_that_works(
     heads: Sequence[tuple[str, ...]], network: bool, whole: Callable[[tuple[str, ...]], list[str]]
 ) -> tuple[str, ...] | None:
-    """whole: makes a head one that can be run. network: without what takes it away."""
+    """Return the first command prefix in `heads` that passes a trial run, or None.
+
+    Args:
+        network: Remove the flags that disable networking.
+        whole: Fills in a prefix's placeholders.
+    """
     limits, env = OutputLimits(1, 1 << 20), {"PATH": os.defpath}
     for head in heads:
         if network:
             head = tuple(part for part in head if part not in _NO_NETWORK)
-        # This interpreter must run behind it.
+        # The prefix must be able to run this interpreter.
         trial = [*whole(head), sys.executable, "-I", "-S", "-c", ""]
         if (
             shutil.which(head[0], path=os.defpath)
@@ -103,10 +111,10 @@ async def _first_that_works(
 
 
 def _filled(head: Sequence[str], folder: str, hidden: Sequence[str], max_processes: int) -> list[str]:
-    """The head with its places, and what `confine` is told."""
+    """Fill in a command prefix's placeholders and append the arguments of `confine.py`."""
     places = list(dict.fromkeys((*confine.HIDDEN, tempfile.gettempdir(), *hidden)))
     tmpfs = ("--size", str(confine.TMP_BYTES), "--tmpfs") if "{sized}" in head else ("--tmpfs",)
-    # A link cannot be mounted over, so its target is.
+    # A symlink cannot be mounted over, so use its target.
     targets = dict.fromkeys(os.path.realpath(place) for place in places if Path(place).is_dir())
     empty = [word for place in targets for word in (*tmpfs, place)]
     shown = [path for path in dict.fromkeys(_NEEDED) if _can_be_shown(Path(path), places)]
@@ -118,14 +126,14 @@ def _filled(head: Sequence[str], folder: str, hidden: Sequence[str], max_process
 
 
 def _can_be_shown(path: Path, hidden: Sequence[str]) -> bool:
-    """Whether it lies in a hidden place and holds none, which would show with it."""
+    """Return whether `path` is inside a hidden folder, and contains none that mounting it would expose."""
     return any(map(path.is_relative_to, hidden)) and not any(
         Path(place).is_relative_to(path) for place in hidden
     )
 
 
 class FoundOnce:
-    """Looks for the isolation when it is first needed."""
+    """Detects the machine's sandbox isolation on first use and caches the result."""
 
     def __init__(self, *, network: bool) -> None:
         self._network = network
@@ -133,7 +141,7 @@ class FoundOnce:
         self._found: Isolation | None = None
 
     async def get(self) -> Isolation:
-        """The isolation; whoever asks meanwhile waits."""
+        """Return the isolation, detecting it on the first call. Concurrent callers wait for that result."""
         async with self._looking:
             if self._found is None:
                 self._found = await Isolation.find(network=self._network)

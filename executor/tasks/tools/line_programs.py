@@ -1,10 +1,4 @@
-"""Programs that stay: each answers one line at a time with one line, for work whose start is dearer than itself.
-
-Guarantees that an answer is waited for no longer than `time_limit_s`; that a program which was too slow, or died of
-what it was asked, is ended and replaced, while the others go on; and that all are over after `close`. A program
-must end when its input does, and end itself when a line takes too long (`signal.alarm`): then none outlives a
-driver that was killed.
-"""
+"""A pool of persistent subprocesses, for requests that are cheaper than starting a process."""
 
 import asyncio
 import contextlib
@@ -19,14 +13,19 @@ from executor.tasks.tools.queueing import Slots
 from libra.core.errors import UserError
 
 READY: Final = b"ready\n"
-"""A program's first line, once it has loaded what it needs."""
+"""The first line that a worker prints, once it has initialized."""
 _START_LIMIT_S: Final = 120.0
 _KILLED: Final = (-signal.SIGKILL, -signal.SIGTERM)
-"""From outside, for example for lack of memory. That says nothing about the line, so a new program is asked once."""
+"""Return codes of an external kill, such as by the OOM killer. The request is not at fault, so it is retried once."""
 
 
 class LinePrograms:
-    """See the module. argv: the program. max_programs: at once; they are started when they are needed."""
+    """A pool of persistent worker processes that answer each request line with one response line.
+
+    Workers start on demand, up to `max_programs`, and `close` stops them. A worker that crashes or exceeds
+    `time_limit_s` is killed and replaced without affecting the others. To avoid outliving a killed driver, a
+    worker must exit at EOF, and also when a request takes too long (`signal.alarm`).
+    """
 
     def __init__(self, argv: Sequence[str], *, time_limit_s: float, max_programs: int) -> None:
         self._argv = tuple(argv)
@@ -35,9 +34,10 @@ class LinePrograms:
         self._idle: list[asyncio.subprocess.Process] = []
 
     async def ask(self, line: str) -> str | None:
-        """The answer to `line`, which holds no line break; None where there was none in time.
+        """Send one line, without newlines, to a worker and return its response, or None on a timeout or crash.
 
-        Raises UserError where the program does not even start, or is killed from outside twice.
+        Raises:
+            UserError: If the worker does not start, or is killed externally twice.
         """
         async with self._places:
             with contextlib.suppress(TimeoutError):
@@ -66,7 +66,7 @@ class LinePrograms:
         return answer.decode().removesuffix("\n") if answer.endswith(b"\n") else None
 
     async def close(self) -> None:
-        """End the idle ones; those at work are ended by whoever waits for them."""
+        """Kill the idle workers. Busy workers are left to the calls that are waiting for them."""
         idle, self._idle = self._idle, []
         for process in idle:
             await _end(process)
@@ -80,7 +80,7 @@ class LinePrograms:
             return await process.stdout.readline()
 
     async def _start(self) -> asyncio.subprocess.Process:
-        # A session of its own: Ctrl-C is for the driver, which ends its programs itself.
+        # Use a new session, so that Ctrl-C reaches only the driver, which then stops its workers.
         process = await asyncio.create_subprocess_exec(
             *self._argv,
             stdin=asyncio.subprocess.PIPE,
@@ -106,7 +106,7 @@ class LinePrograms:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """End it and let go of its pipes, also where nobody reads them any more."""
+    """Kill a worker's process group and release its pipes, even if nothing is reading them."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     if process.stdin is not None:

@@ -1,4 +1,4 @@
-"""Grades mathematical answers in processes of their own: see `executor.tasks.tools.math_program`."""
+"""Grading of math answers in worker processes that run `executor.tasks.tools.math_program`."""
 
 import importlib.util
 import json
@@ -12,9 +12,11 @@ from executor.tasks.tools.line_programs import LinePrograms
 from libra.core.errors import UserError
 
 MAX_ANSWER_CHARACTERS: Final = 1000
-"""Longer ones are no answers."""
+"""The maximum length of an answer. Longer ones are graded as wrong."""
 _WALL_PER_CPU: Final = 30
-"""The program ends itself at its limit of CPU time; it is ended from here only where it cannot."""
+"""The wall-clock timeout as a multiple of the CPU limit. It is a backstop: workers enforce the CPU limit
+themselves.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,9 +24,9 @@ class GraderConfig:
     """Limits of the mathematics grader."""
 
     time_limit_s: int = 5
-    """CPU time limit per answer; an answer that exceeds it is wrong."""
+    """The CPU time limit per answer. An answer that exceeds it is graded as wrong."""
     max_programs: int = 2
-    """Maximum grader processes."""
+    """The maximum number of grader processes."""
 
     def __post_init__(self) -> None:
         for name in ("time_limit_s", "max_programs"):
@@ -33,14 +35,14 @@ class GraderConfig:
 
 
 class MathGrader:
-    """See the module. Raises UserError where math-verify is not installed."""
+    """Grades math answers with math-verify in worker processes. Raises UserError if it is not installed."""
 
     def __init__(self, config: GraderConfig) -> None:
         if importlib.util.find_spec("math_verify") is None:
             raise UserError(
                 "mathematical answers are graded by math-verify; install it: pip install math-verify"
             )
-        # -P: the program's own folder is no place to import from, it has modules with common names.
+        # -P keeps the script's folder off `sys.path`, because it has modules with common names.
         argv = (
             sys.executable,
             "-P",
@@ -52,9 +54,13 @@ class MathGrader:
         self._programs = LinePrograms(argv, time_limit_s=limit_s, max_programs=config.max_programs)
 
     async def is_equal(self, said: str | None, meant: str) -> bool | None:
-        """Whether an answer is right; None, an empty one and a very long one are not.
+        """Return whether the model's answer `said` matches the reference answer `meant`.
 
-        Returns None, which is false too, if the grader did not finish this answer. Raises UserError if it cannot run.
+        A missing, empty or overlong answer is wrong. If grading does not finish, the result is None, which is
+        also falsy.
+
+        Raises:
+            UserError: If the grader cannot run.
         """
         if said is None or not said.strip() or len(said) > MAX_ANSWER_CHARACTERS:
             return False
@@ -62,12 +68,12 @@ class MathGrader:
         return None if answer is None else answer == "1"
 
     async def check(self) -> None:
-        """Grade something. Raises UserError where that does not work."""
+        """Grade a known-correct answer as a self-test, raising UserError if that fails."""
         if not await self.is_equal(r"\frac{1}{2}", "0.5"):
             raise UserError(
                 "math-verify does not grade 1/2 as 0.5; reinstall it: pip install --upgrade math-verify"
             )
 
     async def close(self) -> None:
-        """End the processes."""
+        """Stop the grader processes."""
         await self._programs.close()

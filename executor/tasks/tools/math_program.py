@@ -1,8 +1,9 @@
-"""Whether two mathematical answers are equal, by math-verify: for each JSON line with `said` and `meant` 1 or 0.
+"""A standalone worker script that compares math answers with math-verify.
 
-Guarantees that no answer keeps the program for more CPU seconds than its argument says: a timer ends it, also in
-the midst of a computation in C, and `executor.tasks.tools.line_programs` starts another. That is why it is not in the
-driver: `10^{10^{10}}` is an answer too. It is run by its path and uses nothing of this project.
+For each JSON line with an answer (`said`) and a reference (`meant`), it prints 1 or 0. Its argument is the
+CPU seconds allowed per answer. A timer then kills it, even inside C code, and
+`executor.tasks.tools.line_programs` starts another. Grading runs outside the driver because a model may
+answer `10^{10^{10}}`. The script is run by path and imports nothing from this project.
 """
 
 import json
@@ -31,7 +32,7 @@ _OPERATORS = {
     "halves": "/2", "thirds": "/3", "fourths": "/4", "fifths": "/5", "tenths": "/10",
     "hundredths": "/100", "percent": r"\%",
 }  # fmt: skip
-"""Words after a number that change its value, and so are no units."""
+"""The LaTeX for words that change the value of the preceding number, and so are not units."""
 _NO_UNIT = re.compile(
     r"\b(?:plus|minus|or (?:more|less|fewer)|the power|divided by"
     r"|(?:times|over|root) (?:[b-z]|pi|two|three|four|five|six|seven|eight|nine|ten))\b"
@@ -44,16 +45,18 @@ _SYMBOLS = {
     **dict.fromkeys(map(ord, "\u2212\u2013\u2010\u2011"), "-"),
     **dict.fromkeys(map(ord, "\u00a0\u2009\u202f"), " "),
     **dict.fromkeys(map(ord, "\u00d7\u00b7\u22c5"), r"\cdot "),
-    **{code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)},  # full-width ASCII
+    **{code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)},  # Full-width ASCII.
     0xF7: "/", 0x2044: "/", 0xB0: r"^\circ ", 0x3C0: r"\pi ", 0x221E: r"\infty ",
 }  # fmt: skip
 
 
 def is_equal(said: str, meant: str) -> bool:
-    """Whether the two are the same number, expression, equation, set, interval, tuple, matrix or word.
+    """Return whether the model's answer `said` is mathematically equal to the reference `meant`.
 
-    Decimals are equal that agree to six places, a percentage also if its % is missing; units count for nothing (the
-    rules of math-verify). A sum, product, integral or limit that is left to the grader is wrong.
+    Answers may be numbers, expressions, equations, sets, intervals, tuples, matrices or words. By
+    math-verify's rules, decimals must agree to six places, a percentage may omit its %, and units are
+    ignored. Numbers other than percentages must also be relatively close. An unevaluated sum, product,
+    integral or limit is wrong, unless the reference has one too.
     """
     from math_verify import LatexExtractionConfig, parse, verify  # pyright: ignore[reportMissingImports]
 
@@ -69,7 +72,7 @@ def is_equal(said: str, meant: str) -> bool:
 
 
 def _is_relatively_close(gold: Any, found: Any, tolerance: float) -> bool:
-    """math-verify's tolerance is absolute, so it takes any two tiny numbers for equal."""
+    """Check relative closeness, because math-verify's absolute tolerance equates all tiny numbers."""
     gold, found = (getattr(each, "rhs", each) for each in (gold, found))
     if all(getattr(each, "is_number", False) for each in (gold, found)):
         a, b = gold.evalf(50), found.evalf(50)
@@ -82,8 +85,10 @@ def _is_relatively_close(gold: Any, found: Any, tolerance: float) -> bool:
 
 
 def as_latex(answer: str) -> str:
-    """An answer as math-verify 0.9.0 reads it right: otherwise `12 345` is a sum, and `east` the product of its
-    letters, hence `seat`."""
+    """Normalize an answer to LaTeX that math-verify 0.9.0 parses correctly.
+
+    Otherwise `12 345` is read as a sum, and `east` as a product of letters, which equals `seat`.
+    """
     answer = _DELIMITED.sub(lambda match: match[1] or match[2], _in_ascii(answer).strip())
     answer = _CURRENCY.sub("", answer).strip()
     if _WORDS.fullmatch(answer):
@@ -106,7 +111,7 @@ def _with_words(number: str, words: str) -> str:
 
 
 def _in_ascii(answer: str) -> str:
-    """Unicode's signs, powers, fractions and roots as LaTeX."""
+    """Convert Unicode math symbols, superscripts, fractions and roots to LaTeX."""
     answer = _SUPERSCRIPTS.sub(lambda match: f"^{{{normalize('NFKC', match[0])}}}", answer)
     answer = _FRACTION.sub(
         lambda match: r"\frac{{{}}}{{{}}}".format(*normalize("NFKC", match[0]).split("\u2044")), answer
@@ -116,18 +121,19 @@ def _in_ascii(answer: str) -> str:
 
 
 def main(time_limit_s: int) -> None:
-    """Answer lines until there are no more."""
-    logging.disable()  # it warns of the time limit that it does not have
-    is_equal("1", "1")  # loads everything
+    """Grade each JSON line from stdin and print 1 or 0, until EOF."""
+    logging.disable()  # Silence math-verify's warning that its timeout is disabled.
+    is_equal("1", "1")  # Warm up the lazy imports.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     for line in sys.stdin:
         question = json.loads(line)
-        signal.setitimer(signal.ITIMER_PROF, time_limit_s)  # CPU time: load must not change a reward
+        # Limit CPU time, so that machine load cannot change a reward.
+        signal.setitimer(signal.ITIMER_PROF, time_limit_s)
         try:
             equal = is_equal(question["said"], question["meant"])
-        except Exception:  # whatever parsing such a text brings about: it is no answer
+        except Exception:  # Any failure to parse the text counts as a wrong answer.
             equal = False
         signal.setitimer(signal.ITIMER_PROF, 0)
         sys.stdout.write(f"{equal:d}\n")

@@ -1,12 +1,11 @@
-"""Output of a program, capped: the first and the last part are kept, and what was left out is visible.
+"""A size-limited buffer for a program's output that keeps the start and the end.
 
-Guarantees that the kept bytes never exceed the limit, however much is added. The end is kept because it is where a
-traceback says what went wrong.
+The end is kept because a traceback states its error there.
 """
 
 
 class CappedOutput:
-    """Collects bytes up to `limit_bytes`, half of them from the start and half from the end."""
+    """An output buffer that keeps at most `limit_bytes`, half from the start and half from the end."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._head_room = limit_bytes - limit_bytes // 2
@@ -16,7 +15,7 @@ class CappedOutput:
         self.num_bytes = 0
 
     def add(self, chunk: bytes) -> None:
-        """Take note of `chunk`, the next bytes of the output."""
+        """Append the next chunk of output, dropping bytes from the middle if over the limit."""
         self.num_bytes += len(chunk)
         room = self._head_room - len(self._head)
         self._head += chunk[:room]
@@ -27,11 +26,11 @@ class CappedOutput:
 
     @property
     def truncated_bytes(self) -> int:
-        """Bytes that were left out."""
+        """The number of bytes dropped from the middle of the output."""
         return self.num_bytes - len(self._head) - len(self._tail)
 
     def text(self) -> str:
-        """The kept output; bytes that are no UTF-8 show as U+FFFD."""
+        """Return the kept output, with a marker at any truncation and U+FFFD for invalid UTF-8."""
         if self.truncated_bytes == 0:
             return (self._head + self._tail).decode("utf-8", "replace")
         head = self._head.decode("utf-8", "replace")

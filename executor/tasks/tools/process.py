@@ -1,8 +1,4 @@
-"""One program run to its end, in bounded time and with bounded output: sandbox and container runtimes build on it.
-
-Guarantees that the program and all of its session is over when `run_program` returns or is cancelled, and that a
-program which writes without end is killed instead of keeping the driver busy.
-"""
+"""Subprocess execution with time and output limits, used by the sandbox and container runtimes."""
 
 import asyncio
 import contextlib
@@ -19,12 +15,17 @@ from libra.core.ids import ToolStatus
 _CHUNK_BYTES = 65_536
 _KILLED_S = 10.0
 _END_OF_OUTPUT_S = 2.0
-"""How long the pipe may stay open after everything was killed; only a process that got away holds it."""
+"""How long to wait for EOF after the kill. Only a process that escaped can still hold the pipe open."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutputLimits:
-    """shown_bytes: what is beyond is left out, visibly. written_bytes: a program that writes more is killed."""
+    """Limits on a program's output.
+
+    Attributes:
+        shown_bytes: Output beyond this size is truncated, with a marker.
+        written_bytes: A program that writes more is killed, so that it cannot keep the driver busy.
+    """
 
     shown_bytes: int
     written_bytes: int
@@ -40,7 +41,11 @@ async def run_program(
     *,
     with_stderr: bool = True,
 ) -> ToolResult:
-    """Run `argv`; its output is the payload. A latency that counts from here, and no waiting, is in it."""
+    """Run `argv` under time and output limits, and return a tool result with its output.
+
+    The program's process group is killed before this returns or is cancelled. The result's latency is
+    measured from this call, so it includes no queueing.
+    """
     clock = asyncio.get_running_loop().time
     begun_s = clock()
     output = CappedOutput(limits.shown_bytes)
@@ -76,14 +81,17 @@ async def _start(
     )
     try:
         return await asyncio.shield(starting)
-    except asyncio.CancelledError:  # half started is started: it must be ended too
+    except asyncio.CancelledError:  # The process may already be starting, so it must be killed too.
         process = await starting
         await _end(process, asyncio.ensure_future(_collect(process, CappedOutput(1), 0)))
         raise
 
 
 async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]) -> None:
-    """End the program, or what it has left running. Without `reading`, asyncio would miss the end of a full pipe."""
+    """Kill the program's process group and wait for `reading` to drain its output.
+
+    Without a reader, asyncio would miss EOF on a full pipe.
+    """
     _kill(process)
     await wait_killed(process)
     with contextlib.suppress(TimeoutError):
@@ -92,7 +100,7 @@ async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]
 
 
 async def wait_killed(process: asyncio.subprocess.Process) -> None:
-    """Wait briefly for a killed process. One that is stuck in the kernel, as on a dead mount, is left behind."""
+    """Wait briefly for a killed process, abandoning it if it is stuck in the kernel, as on a dead mount."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_KILLED_S):
             await process.wait()
@@ -105,14 +113,14 @@ def _kill(process: asyncio.subprocess.Process) -> None:
 
 async def _feed(process: asyncio.subprocess.Process, data: bytes) -> None:
     assert process.stdin is not None
-    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # it need not read what it is given
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # The program need not read its stdin.
         process.stdin.write(data)
         await process.stdin.drain()
     process.stdin.close()
 
 
 async def _collect(process: asyncio.subprocess.Process, output: CappedOutput, written_bytes: int) -> None:
-    """Read to the end, also what is not kept, or the program would block on a full pipe."""
+    """Read stdout to EOF, so that the program never blocks, and kill it beyond `written_bytes`."""
     assert process.stdout is not None
     while chunk := await process.stdout.read(_CHUNK_BYTES):
         output.add(chunk)

@@ -1,4 +1,4 @@
-"""Python and the calculator as tools: each call is a fresh interpreter in the sandbox."""
+"""The Python and calculator tools. Each call runs a fresh interpreter in the sandbox."""
 
 import sys
 from pathlib import Path
@@ -8,7 +8,7 @@ from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox
 
 _BARE = ("-I", "-S", "-B")
-"""No site packages, no user settings, no environment, no bytecode files: starts fast and sees nothing of ours."""
+"""Interpreter flags for a fast, isolated start: no site packages, user settings, environment or bytecode files."""
 _LOADER = """
 def load():
     import os, site, sys
@@ -21,21 +21,27 @@ def load():
 __file__ = "main.py"
 exec(globals().pop("load")())
 """
-"""Reads the program from the head of standard input, unbuffered so that the program finds the rest however it reads.
-An argument would bound its length. `setquit` defines `exit`, which `-S` leaves out."""
+"""Bootstrap code that reads the program's source from the start of stdin and runs it.
+
+It reads unbuffered, so the program gets the remaining input however it reads. Passing the source as an
+argument would limit its length. `setquit` defines `exit`, which `-S` omits.
+"""
 _CALCULATOR = str(Path(calculator.__file__).resolve())
 
 
 async def run_python(
     sandbox: Sandbox, code: str, *, stdin: str = "", time_limit_s: float | None = None, packages: bool = False
 ) -> ToolResult:
-    """Run `code` as a program, in a folder of its own; what it prints is the payload.
+    """Run Python code in the sandbox, in a temporary folder, and return a result with its output.
 
-    packages: let it import what is installed beside this interpreter. An exception that it does not catch fails it.
+    An uncaught exception fails the call.
+
+    Args:
+        packages: Allow importing this interpreter's installed packages.
     """
     options = ("-I", "-B") if packages else _BARE
     source = code.encode("utf-8", "replace")
-    # Unbuffered, so that what it has printed is not lost if it is killed.
+    # Run unbuffered, so that output is not lost if the program is killed.
     argv = (sys.executable, *options, "-u", "-c", _LOADER, str(len(source)))
     return await sandbox.run(
         argv, stdin=source + stdin.encode("utf-8", "replace"), time_limit_s=time_limit_s, folder=True
@@ -45,7 +51,7 @@ async def run_python(
 async def calculate(
     sandbox: Sandbox, expression: str, *, sleep_s: float = 0.0, time_limit_s: float | None = None
 ) -> ToolResult:
-    """Evaluate `expression` with the calculator; any text may be given. sleep_s: how long it dawdles first."""
+    """Evaluate an untrusted expression with the sandboxed calculator, after a delay of `sleep_s`."""
     dawdle = ("--sleep", str(sleep_s)) if sleep_s > 0 else ()
     argv = (sys.executable, *_BARE, _CALCULATOR, *dawdle)
     return await sandbox.run(argv, stdin=expression.encode("utf-8", "replace"), time_limit_s=time_limit_s)

@@ -1,7 +1,7 @@
-"""Time limits that count work and not the wait for a free slot, and the measure of that wait.
+"""Timeouts that exclude time spent queueing for a slot, and measurement of that time.
 
-A queue is as long as the run is busy, which says nothing about an episode. The wait is still bounded, because the
-holder of each slot has a time limit of its own.
+Queueing time reflects the run's load, not the episode. It is still bounded, because each slot's holder has
+its own timeout.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ _WAITS: ContextVar["SlotWaits | None"] = ContextVar("slot_waits", default=None)
 
 
 class WorkLimit:
-    """Like `asyncio.timeout`, but its clock stands still inside `queued`."""
+    """An `asyncio.timeout` whose clock pauses inside `queued` blocks, so queueing does not count."""
 
     def __init__(self, limit_s: float) -> None:
         self._timeout = asyncio.timeout(limit_s)
@@ -34,17 +34,20 @@ class WorkLimit:
         await self._timeout.__aexit__(*error)
 
     def expired(self) -> bool:
-        """Whether the time is up."""
+        """Return whether the timeout has expired."""
         return self._timeout.expired()
 
     @property
     def left_s(self) -> float:
-        """The time that is left; negative once it is up."""
+        """The seconds remaining until the timeout, negative once it has expired."""
         due_s = self._timeout.when()
         return self._left_s if due_s is None else due_s - asyncio.get_running_loop().time()
 
     def count_waits(self, change: int) -> None:
-        """A wait begins (1) or ends (-1). Tasks started inside the limit may wait at once, and outlive it."""
+        """Record that a wait starts (+1) or ends (-1), pausing the timeout while any wait is active.
+
+        Tasks started inside the timeout may wait concurrently, and may outlive it.
+        """
         self._num_waits += change
         if not self._is_open or self.expired():
             return
@@ -56,7 +59,7 @@ class WorkLimit:
 
 @contextmanager
 def queued() -> Iterator[None]:
-    """Time spent in this block counts against no `WorkLimit`. What it waits for needs its own deadline."""
+    """Pause all enclosing `WorkLimit` timeouts for this block. The awaited work needs its own deadline."""
     limits = _LIMITS.get()
     for limit in limits:
         limit.count_waits(1)
@@ -68,7 +71,7 @@ def queued() -> Iterator[None]:
 
 
 class SlotWaits:
-    """Adds up the time in which a block, or a task that it starts, is inside `waiting_for_slot`."""
+    """A context manager that measures the time its block and child tasks spend in `waiting_for_slot`."""
 
     def __init__(self) -> None:
         self._ended_s = self._since_s = 0.0
@@ -83,18 +86,21 @@ class SlotWaits:
 
     @property
     def seconds(self) -> float:
-        """The time so far. Waits that overlap count once."""
+        """The total time spent waiting so far. Overlapping waits count once."""
         return self._ended_s + (asyncio.get_running_loop().time() - self._since_s if self._num_waits else 0.0)
 
     def count_waits(self, change: int) -> None:
-        """A wait begins (1) or ends (-1)."""
+        """Record that a wait for a slot starts (+1) or ends (-1)."""
         self._ended_s, self._since_s = self.seconds, asyncio.get_running_loop().time()
         self._num_waits += change
 
 
 @contextmanager
 def waiting_for_slot() -> Iterator[None]:
-    """Like `queued`, for a wait that more slots would end. The run's record keeps it apart from the work."""
+    """Pause enclosing `WorkLimit` timeouts and count this block's duration as queueing time.
+
+    Use it for waits that more slots would remove. The run record reports them separately from work.
+    """
     waits = _WAITS.get() or SlotWaits()
     waits.count_waits(1)
     try:
@@ -105,7 +111,7 @@ def waiting_for_slot() -> Iterator[None]:
 
 
 class Slots(asyncio.Semaphore):
-    """A semaphore whose wait is `waiting_for_slot`."""
+    """A semaphore whose waits are measured as queueing and do not count against `WorkLimit` timeouts."""
 
     async def acquire(self) -> Literal[True]:
         """Wait for a free slot."""

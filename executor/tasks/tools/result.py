@@ -1,4 +1,4 @@
-"""What a tool call ends with. A call that fails or runs out of time is a result like any other."""
+"""The result of a tool call. Failures and timeouts are ordinary results, not exceptions."""
 
 from dataclasses import dataclass, field
 
@@ -7,17 +7,21 @@ from libra.core.ids import ToolStatus
 
 
 class EnvironmentFailed(UserError):
-    """A fault that is not the model's, such as a service that is down. The episode is dropped and gets no reward."""
+    """An environment failure not caused by the model, such as an outage. The episode is dropped unscored."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToolResult:
-    """status: decided by the exit code and the clock, never by words of the output.
+    """The outcome of a tool call.
 
-    payload: what the model is shown. latency_s: from the call to its end, waiting for a free place included.
-    exit_code: of the tool's process, 128 + N where signal N ended it; None after a timeout or without a process.
-    waited_s: the part of the latency spent waiting for a free slot. parts: the payload of each call, if a turn made
-    several.
+    Attributes:
+        status: Determined by the exit code and the timeout, never by the output.
+        payload: The text shown to the model.
+        latency_s: The call's duration, including queueing.
+        exit_code: The process's exit code, 128 + N for signal N, or None after a timeout or without a
+            process.
+        waited_s: The part of the latency spent waiting for a free slot.
+        parts: Each call's payload, if the turn made several calls.
     """
 
     status: ToolStatus

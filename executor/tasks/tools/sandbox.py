@@ -1,13 +1,4 @@
-"""Programs under limits: time, memory, CPU, processes, output, files, network. What a model wrote runs here only.
-
-Guarantees: a program and all that it started is over when `run` returns or is cancelled; it runs in a session of its
-own with an environment of a few fixed variables, so nothing of the driver's leaks in; it gets at most the memory of
-`memory_limit_bytes` a process, writes no file larger than that, and shows at most `output_limit_bytes`; at most
-`max_concurrent` run at once and others wait. If the driver is killed, `timeout` ends the program a little after
-its time. Where the machine lets us, it has no network and its own process ids, so even a process that left its
-session is found; and a program with a folder writes nowhere else, and has at most `max_processes`. `isolation` says
-what is in force. A hostile program can still read the files that the driver's user can, temporary ones excepted.
-"""
+"""The sandbox that runs model-written code under resource and access limits."""
 
 import asyncio
 import contextlib
@@ -29,8 +20,9 @@ from libra.core.errors import UserError
 
 _ORPHAN_GRACE_S = 2
 _SHELL = "/bin/sh"
-# `ulimit` in a shell, as the limits must stand before the program's first instruction: setting them from here would
-# race, and code between fork and exec is unsafe in a driver with threads. A lower limit of the machine's own stays.
+# The limits must apply before the program's first instruction, so a shell sets them with `ulimit`. Setting
+# them from here would race, and code between fork and exec is unsafe in a threaded driver. Any lower system
+# limit stays in force.
 _LIMITS = (
     'ulimit -v "$1" 2>/dev/null; ulimit -S -t "$2" 2>/dev/null; ulimit -H -t "$3" 2>/dev/null; '
     'ulimit -f "$4" 2>/dev/null; ulimit -c 0 2>/dev/null; shift 4; exec "$@"'
@@ -42,7 +34,7 @@ class SandboxConfig:
     """Resource limits of tool processes."""
 
     time_limit_s: float = 10.0
-    """Wall time limit, from the program's start."""
+    """The wall-clock time limit, measured from the program's start."""
     cpu_limit_s: int = 0
     """CPU time limit; 0 means slightly more than `time_limit_s`."""
     memory_limit_bytes: int = 1 << 30
@@ -54,8 +46,9 @@ class SandboxConfig:
     max_processes: int = 64
     """A program with a working folder is killed if it starts more processes than this."""
     max_concurrent: int = 8
-    """Maximum programs running at once in the whole job; the wait for a slot counts against no time limit. 0 means 8,
-    or with `all_nodes` as many as the nodes have slots."""
+    """The maximum number of programs running at once in the whole job. Waiting for a slot counts against no
+    time limit. 0 means 8, or with `all_nodes` the total of the nodes' slots.
+    """
     network: bool = False
     """Allow network access."""
 
@@ -87,7 +80,20 @@ class SandboxConfig:
 
 
 class Sandbox:
-    """See the module. Use it from one event loop."""
+    """Runs untrusted programs with limits on time, memory, CPU, processes, output, files and network.
+
+    Each program gets its own session and a few fixed environment variables, so none of the driver's leak in.
+    `memory_limit_bytes` caps each process's memory and each file's size. The program and its descendants are
+    killed before `run` returns or is cancelled. If the driver dies, `timeout` kills the program shortly after
+    its time limit. Programs beyond `max_concurrent` wait.
+
+    If the machine allows, the program has no network and its own PID namespace, which also catches processes
+    that leave the session. A program with a working folder then cannot write elsewhere or exceed
+    `max_processes`. `isolation` reports what applies. A hostile program can still read any non-temporary file
+    that the driver's user can.
+
+    Use an instance from only one event loop.
+    """
 
     def __init__(self, config: SandboxConfig) -> None:
         self.config = config
@@ -95,7 +101,7 @@ class Sandbox:
         self._isolation = FoundOnce(network=config.network)
 
     async def isolation(self) -> str:
-        """What keeps programs apart, such as `net+pid+files`, or `session` where nothing else works."""
+        """Return a label for the isolation in force, such as `net+pid+files`, or `session` if there is none."""
         return (await self._isolation.get()).name
 
     async def run(
@@ -109,12 +115,16 @@ class Sandbox:
         variables: Mapping[str, str] | None = None,
         output_limit_bytes: int | None = None,
     ) -> ToolResult:
-        """Run `argv` with `stdin` as its input; what it writes, to either stream, is the payload.
+        """Run `argv` in the sandbox and return a result with its stdout and stderr. Exit code 0 is success.
 
-        Success means exit code 0. time_limit_s, output_limit_bytes: instead of the config's. folder: the program
-        starts in this one and may write there; true for an empty one, removed afterwards; otherwise it starts in `/`.
-        hidden: folders that a program with a folder finds empty. variables: added to its environment. Raises
-        UserError if `argv[0]` is no program.
+        Args:
+            time_limit_s: Overrides the config, as does `output_limit_bytes`.
+            folder: The writable working folder. True uses an empty temporary one, and False starts in `/`.
+            hidden: Folders that appear empty to a program that has a working folder.
+            variables: Extra environment variables.
+
+        Raises:
+            UserError: If `argv[0]` is not found.
         """
         if shutil.which(argv[0], path=os.defpath) is None:
             raise UserError(f"sandbox: no program {argv[0]}; install it, or name it with its full path")
@@ -135,7 +145,7 @@ class Sandbox:
         return replace(result, latency_s=latency_s, waited_s=latency_s - result.latency_s)
 
     def _head(self, limit_s: float) -> list[str]:
-        """What goes before the program: limits, and a last resort if the driver dies."""
+        """Return the command prefix that sets ulimits, and a backup timeout in case the driver dies."""
         config = self.config
         cpu_s = config.cpu_limit_s or int(limit_s) + 2
         sizes = (config.memory_limit_bytes // 1024, cpu_s, cpu_s + 1, config.memory_limit_bytes // 512)
@@ -153,5 +163,5 @@ async def _folder(wanted: bool | Path) -> AsyncIterator[str]:
     path = tempfile.mkdtemp(prefix="sandbox-")
     try:
         yield path
-    finally:  # it may hold any number of files
+    finally:  # Delete in a thread, because the folder may contain any number of files.
         await asyncio.shield(asyncio.to_thread(remove_tree, Path(path)))

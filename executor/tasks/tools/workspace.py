@@ -1,8 +1,8 @@
-"""Folders in which episodes work: one each, for as long as somebody holds it.
+"""Temporary working folders, one per episode.
 
-Guarantees that a folder is gone when its `Workspace` is closed, when nobody refers to it any more (a trajectory that
-was dropped closes nothing), and when the process ends; and that what a killed process left is removed by its reaper,
-or else by the next process that makes folders here. Whatever a program did to permissions in there, it is removed.
+A folder is deleted, whatever its permissions, when its `Workspace` is closed or garbage-collected (a dropped
+trajectory closes nothing), or at process exit. If the process is killed, its cleanup process deletes the
+folders, or else the next process that creates folders here does.
 """
 
 import contextlib
@@ -22,24 +22,24 @@ _PREFIX: Final = "libra-episodes-"
 
 
 _SWEPT_AFTER_S: Final = 60.0
-"""Since its last change: a folder that was just made is not locked yet."""
+"""How long an unlocked folder must be unmodified to count as abandoned, because a new one is not yet locked."""
 
 
 class Workspace:
-    """A folder, empty at first. `path`: where it is."""
+    """An episode's temporary working folder at `path`, initially empty."""
 
     def __init__(self, home: "Workspaces", path: Path) -> None:
         self.path = path
-        self._home = home  # whose own folder goes after this one
+        self._home = home  # Keeps the parent folder alive until this one is deleted.
         self._remove = weakref.finalize(self, remove_tree, path)
 
     def close(self) -> None:
-        """Remove it with all that is in it; harmless a second time. It may take a while where that is much."""
+        """Delete the folder and its contents. This is idempotent, and may be slow for a large folder."""
         self._remove()
 
 
 class Workspaces:
-    """Makes folders in one of its own under `parent`, by default that for temporary files (`TMPDIR`)."""
+    """Creates episodes' working folders in a private subfolder of `parent` (by default `TMPDIR`)."""
 
     def __init__(self, parent: Path | None = None) -> None:
         self._parent = parent
@@ -47,20 +47,20 @@ class Workspaces:
         self._let_go: Callable[[], object] | None = None
 
     def new(self) -> Workspace:
-        """An empty folder."""
+        """Create an empty working folder."""
         if self._root is None:
             self._root = self._make_root(self._parent or Path(tempfile.gettempdir()))
         return Workspace(self, Path(tempfile.mkdtemp(dir=self._root)))
 
     def close(self) -> None:
-        """Remove all of them, also those that somebody still holds; `new` may be called again."""
+        """Delete all working folders, including those still in use. `new` may be called again afterwards."""
         if self._let_go is not None:
             self._let_go()
         self._root = self._let_go = None
 
     def _make_root(self, parent: Path) -> Path:
         for left in parent.glob(f"{_PREFIX}*"):
-            with contextlib.suppress(OSError):  # another one removes it too, or it is somebody else's
+            with contextlib.suppress(OSError):  # Another process is deleting it too, or another user owns it.
                 if left.stat().st_mtime < time.time() - _SWEPT_AFTER_S and not is_in_use(left):
                     remove_tree(left)
         root = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
@@ -80,7 +80,7 @@ def _let_go(root: Path, lock: contextlib.ExitStack) -> None:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a folder, also where a program has taken away its own permissions. What cannot be removed is left."""
+    """Delete a folder recursively, restoring permissions if necessary. Leave what cannot be deleted."""
     shutil.rmtree(path, ignore_errors=True)
     if not path.exists():
         return

@@ -1,4 +1,4 @@
-"""The tool `search`: finds a text in a file or below a folder. It reads its arguments as a JSON object."""
+"""The agent's `search` tool, which finds text in a file or folder. Arguments arrive as JSON on stdin."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _MOST_FILES = 100
 
 
 def in_file(path: Path, term: bytes) -> list[str]:
-    """Return each line that has the term, after its number."""
+    """Return the file's lines that contain `term`, each prefixed with its line number."""
     lines = enumerate(path.read_bytes().split(b"\n"), 1)
     return [f"{number}:{line.decode(errors='replace').rstrip()}" for number, line in lines if term in line]
 
 
 def in_folder(folder: Path, term: bytes) -> list[str]:
-    """Return each text file that has the term, with its number of such lines."""
+    """List the text files under `folder` that contain `term`, with their counts of matching lines."""
     found: list[str] = []
     for path in _files(folder):
         with contextlib.suppress(OSError):
@@ -33,7 +33,7 @@ def in_folder(folder: Path, term: bytes) -> list[str]:
 
 
 def _files(folder: Path) -> Iterator[Path]:
-    """Hidden files and folders are left out, and with them the history and the installed packages."""
+    """Yield the non-hidden files under `folder`, which excludes git history and installed packages."""
     for parent, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         paths = (Path(parent, name) for name in sorted(names) if not name.startswith("."))
@@ -41,7 +41,7 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def main() -> int:
-    """Return the exit code."""
+    """Run the search given on stdin, print the matches and return the exit code."""
     given = json.loads(sys.stdin.buffer.read())
     path, term = Path(given.get("path") or "."), given["search_term"].encode(errors="replace")
     try:

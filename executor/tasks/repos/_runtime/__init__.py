@@ -1,1 +1,1 @@
-"""The command lines, scripts and variables of container runtimes, and the check of what a container can reach."""
+"""Container runtime support: command lines, scripts, environment variables and isolation checks."""

@@ -1,4 +1,4 @@
-"""Tries a job's images before its run, and says what an agent could reach of the host."""
+"""Preflight checks that a job's container images start and do not expose the host to agents."""
 
 import asyncio
 import os
@@ -24,9 +24,16 @@ _IN_SLURMS_CGROUP: Final = (
 
 
 async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, needs_all: bool) -> list[str]:
-    """Return notes and warnings. Raises UserError if none of the first images starts, or the host is open to agents.
+    """Check that containers start and are isolated from the host, and return notes and warnings.
 
-    needs_all: any image that does not start is refused.
+    Only images that look damaged and the first few others are tried.
+
+    Args:
+        needs_all: Treat any image that fails to start as an error.
+
+    Raises:
+        UserError: If none of the first few images starts, or the site's Apptainer lets agents write to host
+            folders.
     """
     problems: list[str] = []
     damaged = await asyncio.to_thread(_damaged, runtime, images)
@@ -70,7 +77,7 @@ def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
 
 
 async def _try(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
-    """Return the image's problem, or else what its container has of the host."""
+    """Start a container from `image` and return `([error], None)` or `([], its access to the host)`."""
     place = ContainerPlace(runtime, image)
     try:
         if problem := await place.open():

@@ -1,4 +1,4 @@
-"""The `container` block of a task, and the command lines of Docker and Apptainer."""
+"""A task's `container` config block, and the default Docker and Apptainer command lines."""
 
 import os
 import re
@@ -11,8 +11,8 @@ FOLDERS: Final = "{folders}"
 _VARIABLE: Final = re.compile(r"[A-Za-z_*][\w*]*", re.ASCII)
 _FOLDER: Final = re.compile(r"(?P<host>/[^:,]*)(?::(?P<inside>/[^:,]*))?(?::(?P<mode>ro|rw))?")
 
-# Process 1 inherits what a command leaves behind, and a shell collects those processes once they are dead. Its
-# `sleep` is killed with them after every command, so the lifetime, $0, is measured by the machine's uptime.
+# PID 1 inherits orphaned processes, and a shell reaps them once they exit. Its `sleep` is killed along with
+# them after every command, so the container's lifetime ($0) is measured against the machine's uptime.
 _FIRST_PROCESS: Final = (
     "read now _ </proc/uptime; end=$((${now%.*} + $0)); "
     'while read now _ </proc/uptime && [ "${now%.*}" -lt "$end" ]; do sleep $((end - ${now%.*})) & wait; done'
@@ -20,7 +20,7 @@ _FIRST_PROCESS: Final = (
 
 
 class Folder(NamedTuple):
-    """A folder of the host that a job gives to its containers. mode: `ro` or `rw`."""
+    """A host folder mounted into containers at the path `inside`, with `mode` either `ro` or `rw`."""
 
     host: str
     inside: str
@@ -29,25 +29,29 @@ class Folder(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ContainerCommands:
-    """What containers get of the host, and overrides of the runtime's commands. These may use `{name}`, `{image}`,
-    `{workdir}`, `{memory_bytes}`, `{max_processes}`, `{lifetime_s}` and `{scratch}`, a folder with empty `overlay`
-    and `work` folders. The words `{network}` and `{folders}` become the flags for `sandbox.network` and `folders`."""
+    """The host folders and variables that containers receive, and overrides of the runtime's commands.
+
+    Commands may use the placeholders `{name}`, `{image}`, `{workdir}`, `{memory_bytes}`, `{max_processes}`,
+    `{lifetime_s}` and `{scratch}`, a folder with empty `overlay` and `work` subfolders. The arguments
+    `{network}` and `{folders}` expand to the flags for `sandbox.network` and `folders`.
+    """
 
     start: tuple[str, ...] = ()
-    """Command that starts the container and returns once it runs."""
+    """The command that starts the container and returns once it is running."""
     call: tuple[str, ...] = ()
-    """Prefix that runs a command in the container."""
+    """The command prefix that runs a command in the container."""
     end: tuple[str, ...] = ()
     """Command that removes the container."""
     probe: tuple[str, ...] = ()
     """Command that fails if the runtime is unusable."""
     fetch: tuple[str, ...] = ()
-    """Command that downloads `{image}` ahead of its first container; an own `start` has none by default."""
+    """The command that downloads `{image}` before its first use. With a custom `start`, there is no default."""
     variables: tuple[str, ...] = ()
-    """Variables to pass on, by name or with `*`. The runtime's own settings reach only the runtime, and all others
-    reach the agent too."""
+    """The environment variables to pass through, by name or `*` pattern. Variables that configure the
+    container runtime reach only the runtime; all others also reach the agent.
+    """
     folders: tuple[str, ...] = ()
-    """Folders of the host to show in every container, as `/host[:/inside][:rw]`. They are read-only without `rw`."""
+    """The host folders to mount in every container, as `/host[:/inside][:rw]`. They are read-only without `rw`."""
 
     def __post_init__(self) -> None:
         for name in self.variables:
@@ -59,7 +63,7 @@ class ContainerCommands:
 
 
 def folders_of(commands: ContainerCommands) -> list[Folder]:
-    """Return the folders that a job names. Raises ValueError."""
+    """Parse the `folders` setting into bind mounts, raising ValueError for a malformed entry."""
     found: list[Folder] = []
     for text in commands.folders:
         if not (match := _FOLDER.fullmatch(text)):
@@ -70,7 +74,7 @@ def folders_of(commands: ContainerCommands) -> list[Folder]:
 
 
 def flags_of(backend: str, commands: ContainerCommands, has_network: bool) -> dict[str, list[str]]:
-    """Return the flags that stand for `NETWORK` and `FOLDERS`."""
+    """Return the Docker or Apptainer flags that replace the `{network}` and `{folders}` placeholders."""
     is_docker = backend == "docker"
     no_network = ["--network", "none"] if is_docker else ["--net", "--network", "none"]
     binds: list[str] = []
@@ -95,14 +99,14 @@ BUILT_IN: Final = {
     "apptainer": ContainerCommands(
         start=(
             *("apptainer", "instance", "start", "--containall", "--no-home", *CGROUP_LIMITS),
-            *("--no-mount", "hostfs"),  # A site's `mount hostfs = yes` outlasts --containall.
+            *("--no-mount", "hostfs"),  # A site's `mount hostfs = yes` overrides --containall.
             *("--overlay", "{scratch}/overlay", "--workdir", "{scratch}/work"),
             *(NETWORK, FOLDERS, "{image}", "{name}"),
         ),
         call=("apptainer", "exec", "--cleanenv", "--pwd", "{workdir}", "instance://{name}"),
         end=("apptainer", "instance", "stop", "{name}"),
         probe=("apptainer", "version"),
-        fetch=(  # Running an image puts it into Apptainer's cache, where `pull` would write a second copy.
+        fetch=(  # Running an image caches it, whereas `pull` would write a second copy.
             *("apptainer", "exec", "--containall", "--no-home", NETWORK),
             *("{image}", "true"),
         ),

@@ -1,4 +1,7 @@
-"""Finds out from inside a container what it has of the host. A site's own configuration may add to Libra's flags."""
+"""Detection, from inside a container, of the host resources that it can access.
+
+A site's configuration may expose more than Libra's flags request.
+"""
 
 import os
 import re
@@ -12,19 +15,19 @@ from executor.tasks.tools._threads import ONE_THREAD
 
 _KERNELS: Final = ("/proc", "/sys", "/dev")
 _OWN_VOLUME: Final = re.compile(r"/volumes/[0-9a-f]{64}/_data$")
-"""Docker makes such a folder for each container of an image with a VOLUME."""
+"""The anonymous volume that Docker creates per container if the image declares a VOLUME."""
 _OCTAL: Final = re.compile(r"\\([0-7]{3})")
 _IN_EVERY_IMAGE: Final = frozenset(
     ("PATH", "HOME", "USER", "LANG", "TERM", "SHELL", "SHLVL", "PWD", "OLDPWD", "_", *ONE_THREAD)
 )
 _SHORTEST_VALUE: Final = 8
-"""An image and a host may well agree on a shorter value, such as 1 or C.UTF-8."""
+"""The minimum length of a value that counts as leaked. Shorter ones, such as 1 or C.UTF-8, may match by chance."""
 _LIMIT_S: Final = 120.0
 _OUTPUT_BYTES: Final = 1 << 20
 
 
 class Mount(NamedTuple):
-    """A line of /proc/self/mountinfo. source: its folder in the file system that it comes from."""
+    """An entry of /proc/self/mountinfo. `source` is the mounted folder's path in its own file system."""
 
     inside: str
     source: str
@@ -33,7 +36,11 @@ class Mount(NamedTuple):
 
 
 class Exposure(NamedTuple):
-    """What an agent could reach although its job does not name it. has_network: that of the host, named or not."""
+    """The host folders and variables that an agent can access although the job did not request them.
+
+    Attributes:
+        has_network: Whether the container shares the host's network, requested or not.
+    """
 
     writable: list[str]
     readable: list[str]
@@ -42,7 +49,11 @@ class Exposure(NamedTuple):
 
 
 async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Exposure:
-    """Look around in an open container. Raises EnvironmentFailed."""
+    """Probe a running container for access to the host's folders, variables and network.
+
+    Raises:
+        EnvironmentFailed: If a probe cannot run.
+    """
 
     async def ask(command: str) -> list[str]:
         return (await place.execute(command, b"", _LIMIT_S, _OUTPUT_BYTES)).payload.splitlines()
@@ -67,7 +78,7 @@ async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Expos
 
 
 def _foreign_mounts(lines: list[str], container: str, named: Collection[str]) -> Iterator[Mount]:
-    """Yield the mounts that are not the container's own, the kernel's or the job's."""
+    """Yield the mounts other than the container's own, the kernel's and those the job requested."""
     for line in lines:
         before, separator, after = line.partition(" - ")
         if not separator:
@@ -79,7 +90,10 @@ def _foreign_mounts(lines: list[str], container: str, named: Collection[str]) ->
 
 
 def _folder_test(mount: Mount) -> str:
-    """Return a command that prints `yes` or `no`. Runtimes mount single files and an empty tmpfs for themselves."""
+    """Return a shell command that prints `yes` if the mount is an accessible folder, else `no`.
+
+    Single files and empty tmpfs mounts do not count, because runtimes create those for themselves.
+    """
     path = shlex.quote(mount.inside)
     test = f"[ -d {path} ] && [ -x {path} ]"
     if mount.kind == "tmpfs":

@@ -1,4 +1,4 @@
-"""Removes containers in the background, with the files that their runtime leaves."""
+"""Background removal of containers and of the files that their runtime leaves behind."""
 
 import contextlib
 import os
@@ -13,18 +13,18 @@ from typing import Final
 from executor.tasks.tools._reaper import Reaper, run_detached
 
 _WAIT_S: Final = 60.0
-# The folder between the host's and the file is named after the user. $0: the host's folder. $1: the container.
+# $0 is this host's log folder and $1 the container's name. The `*` matches the per-user subfolder.
 _THEN_REMOVE_LOGS: Final = 'name=$1; shift; "$@"; rm -f -- "$0"/*/"$name".out "$0"/*/"$name".err'
 
 
 def then_remove_logs(argv: Sequence[str], name: str) -> list[str]:
-    """Return a command that runs `argv`, and then removes the two logs that Apptainer keeps of an instance."""
+    """Return a command that runs `argv`, then deletes the two log files of Apptainer instance `name`."""
     logs = _apptainer_folder() / "instances" / "logs" / os.uname().nodename
     return ["/bin/sh", "-c", _THEN_REMOVE_LOGS, str(logs), name, *argv]
 
 
 def _apptainer_folder() -> Path:
-    """Apptainer takes the home folder from the user database, and not from HOME."""
+    """Return Apptainer's config folder. Apptainer finds the home folder in the user database, not HOME."""
     if given := os.environ.get("APPTAINER_CONFIGDIR") or os.environ.get("SINGULARITY_CONFIGDIR"):
         return Path(given)
     with contextlib.suppress(KeyError):
@@ -33,9 +33,10 @@ def _apptainer_folder() -> Path:
 
 
 class Removals:
-    """Removals that outlive this process. Slurm ends all of a job's processes with it, so one can wait for them.
+    """Runs container removals as detached processes that outlive this one.
 
-    Each holds the writing end of a pipe as its input, and the pipe ends with the last of them.
+    Slurm kills all of a job's processes when this one exits, so `wait` lets them finish first. Each removal
+    holds a pipe's write end as its stdin, so the pipe closes when the last one exits.
     """
 
     def __init__(self, reaper: Reaper) -> None:
@@ -45,7 +46,7 @@ class Removals:
         weakref.finalize(self, _close_all, self._pipe).atexit = False
 
     def begin(self, name: str, argv: Sequence[str], is_starting: threading.Event) -> None:
-        """Remove a container. If its start was cut short, the reaper removes it again later."""
+        """Start removing a container. If its startup was interrupted, the cleanup process retries later."""
         with self._lock, contextlib.suppress(OSError):
             self._pipe[:] = self._pipe or os.pipe()
             run_detached(argv, self._pipe[1], self._reaper.environment())
@@ -53,7 +54,7 @@ class Removals:
                 self._reaper.discard(name)
 
     def wait(self) -> None:
-        """Return when all that have begun are over, or after a minute."""
+        """Block until all started removals have finished, for at most a minute."""
         with self._lock:
             pipe, self._pipe[:] = list(self._pipe), []
         if pipe:

@@ -1,4 +1,4 @@
-"""Finds a runtime's reason for a failure among its other notices."""
+"""Extraction of the cause of a failure from a container runtime's output."""
 
 import re
 from typing import Final
@@ -8,7 +8,7 @@ from executor.tasks.tools.result import ToolResult
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 _OUR_REMARK: Final = re.compile(r"\[exit code \d+\]")
 _ERROR: Final = re.compile(r"(?:FATAL|ERROR) *:|docker: |Error[: ]")
-# Apptainer reports that it could not clean up after a failed start before it says why the start failed.
+# After a failed start, Apptainer prints this cleanup error before the actual cause.
 _CLEANUP: Final = "container cleanup failed"
 _SHOWN_CHARACTERS: Final = 400
 _NO_NETWORK_NAMESPACE: Final = re.compile("network namespace|max_net_namespaces", re.IGNORECASE)
@@ -20,7 +20,7 @@ NETWORK_FIX: Final = (
 
 
 def reason_of(result: ToolResult) -> str:
-    """Return the first line that is marked as an error, which causes the later ones, or else the last line."""
+    """Return the output's first error line, which is the root cause, or else its last line."""
     lines = [" ".join(line.split()) for line in _COLOUR.sub("", result.payload).splitlines() if line.strip()]
     said = [line for line in lines if not _OUR_REMARK.fullmatch(line)] or lines or [""]
     errors = [line for line in said if _ERROR.match(line)]
@@ -29,7 +29,7 @@ def reason_of(result: ToolResult) -> str:
 
 
 def needs_unpacking(reason: str) -> bool:
-    """Whether a start has failed because this machine cannot mount SIF files."""
+    """Return whether a container failed to start because this machine cannot mount SIF images."""
     return "/dev/fuse" in reason or "squashfuse" in reason
 
 

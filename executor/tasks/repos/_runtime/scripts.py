@@ -9,21 +9,22 @@ from executor.tasks.tools._threads import ONE_THREAD
 
 WORKDIR: Final = "/testbed"
 
-# What was left in the background must not see the next command, nor hidden tests. `kill -1` spares the shell itself;
-# it would reach far beyond a container that shares our process ids, so there it is left out. $1: our namespace.
+# Kill background processes, which must not see the next command or the hidden tests. `kill -1` spares the
+# shell itself. It is skipped if the container shares the host's PID namespace ($1), because it would then
+# reach processes outside the container.
 KILL_REST: Final = (
     'own=$(readlink /proc/self/ns/pid) && [ -n "$own" ] && [ "$own" != "$1" ] && kill -9 -1 2>/dev/null'
 )
 RAISE_OOM_SCORE: Final = "{ echo 1000 >/proc/self/oom_score_adj; } 2>/dev/null; "
-"""Makes this shell and its children the kernel's first victims when memory runs out, ahead of a trainer rank."""
+"""A shell prefix that makes the OOM killer choose this shell and its children before a trainer rank."""
 _THREADS: Final = " ".join(f"{name}={value}" for name, value in ONE_THREAD.items())
 RUN: Final = (
     f"""export {_THREADS}; nl='\n'; IFS= read -r exports; eval "$exports"; echo '{STARTED}'; """
     f"""/bin/sh -c "$2" 2>&1; code=$?; {KILL_REST}; exit $code"""
 )
-"""Runs the command $2. The first line of its input is that of `exports_line`, so that `ps` shows no value."""
+"""The script that runs command $2. Its variables come from `exports_line` on stdin, so `ps` cannot show them."""
 
-# In an unpacked image and without root, a folder of the image can be emptied, but not removed or made anew.
+# Without root, a folder of an unpacked image can be emptied, but not removed or recreated.
 _EMPTY: Final = """
 empty() {
     for path; do
@@ -38,7 +39,7 @@ cd {WORKDIR} || exit
 empty /r2e_tests r2e_tests run_tests.sh
 rm -rf /r2e_tests 2>/dev/null
 """
-# Submodules become ordinary folders of the one commit, since their histories go too.
+# Submodules lose their history too, so they become ordinary folders in the single new commit.
 _REPLACE_HISTORY: Final = """
 [ -e .git ] || exit 0
 git --version >/dev/null 2>&1 || { empty .git; exit 0; }
@@ -61,13 +62,16 @@ git -c user.name=libra -c user.email=libra@localhost commit --quiet --allow-empt
 rm -f "$tracked" "$modules"
 """
 PREPARE: Final = _EMPTY + _TAKE_TESTS + _REPLACE_HISTORY
-"""Prints the hidden tests and removes them. The image's git history holds the later fix, so one commit replaces it;
-pruning would repack all of it for every episode. The nearest tag stays, as packages take their version from it."""
+"""The setup script that prints and deletes the hidden tests, then replaces the git history with one commit.
+
+The history contains the future fix, and pruning it would repack the whole repository for every episode. The
+nearest tag is kept, because packages derive their version from it.
+"""
 
 
 def exports_line(variables: Mapping[str, str]) -> bytes:
-    """Return one line of shell that exports the variables, for `RUN`."""
+    """Return a single shell line that exports the variables, to be sent to the `RUN` script's stdin."""
     exports = "".join(f"export {name}={shlex.quote(value)}; " for name, value in variables.items())
-    # A value with a line break stands in single quotes, which are closed around the variable that holds one.
+    # A value with a newline is single-quoted, so close the quotes, insert `$nl` and reopen them.
     one_line = exports.replace("\n", "'\"$nl\"'")
     return f"{one_line}\n".encode(errors="surrogateescape")

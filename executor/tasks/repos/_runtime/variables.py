@@ -1,7 +1,7 @@
-"""Decides which of the driver's variables a container runtime gets, and which reach the agent.
+"""Filtering of the environment variables passed to the container runtime and to the agent.
 
-A runtime takes every flag from the environment too, so `APPTAINER_BIND` would open the host's folders. It therefore
-gets only a list of harmless variables, and those that the job names.
+Runtimes also read their flags from the environment, so `APPTAINER_BIND` would expose host folders. The
+runtime therefore gets only an allowlist of harmless variables, plus those that the job lists.
 """
 
 import re
@@ -32,35 +32,40 @@ _SHELL_NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Variables:
-    """The patterns of one job. named: by `container.variables`. passed: all that its runtime gets."""
+    """A job's allowlists of environment variables for its containers.
+
+    Attributes:
+        named: Matches the variables listed in `container.variables`.
+        passed: Matches all variables that the container runtime receives.
+    """
 
     named: re.Pattern[str]
     passed: re.Pattern[str]
 
     @classmethod
     def of(cls, own: ContainerCommands) -> "Variables":
-        """A variable that one of the job's own commands mentions, as `$NAME`, is passed to the runtime too."""
+        """Build the allowlists from the config, also passing any `$NAME` that its custom commands use."""
         mentioned = _MENTIONED.findall(" ".join((*own.start, *own.call, *own.end, *own.probe, *own.fetch)))
         return cls(_any_of(own.variables), _any_of((*_NEEDED, *mentioned, *own.variables)))
 
     def without_dbus(self) -> "Variables":
-        """Return a copy that withholds the D-Bus address, with which Apptainer asks systemd for a cgroup."""
+        """Return a copy that withholds the D-Bus address, which Apptainer uses to get a systemd cgroup."""
         return replace(self, passed=re.compile(rf"(?!{_BUS}\Z)(?:{self.passed.pattern})"))
 
     def for_runtime(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment of the runtime's commands."""
+        """Return the filtered environment in which to run Docker or Apptainer commands."""
         passed = {name: environ[name] for name in environ if self.passed.match(name)}
-        # Apptainer hands its proxies to the container even with --cleanenv, and they may hold a password.
+        # Apptainer forwards proxy variables even with --cleanenv, and they may contain a password.
         blanks = {f"APPTAINERENV_{name}": "" for name in _PROXIES if name in passed}
         return blanks | passed
 
     def for_agent(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return what the job adds to the image's own variables."""
+        """Return the variables to export to the agent's commands, on top of the image's own."""
         named = (name for name in environ if self.named.match(name) and _SHELL_NAME.fullmatch(name))
         return {name: environ[name] for name in named if not name.startswith(_RUNTIME_PREFIXES)}
 
     def withheld(self, environ: Mapping[str, str]) -> str:
-        """Say what the runtime does not get. Only its own settings are listed by name."""
+        """Return a message that counts the withheld variables and names any container runtime settings."""
         names = sorted(name for name in environ if not self.passed.match(name))
         settings = [name for name in names if name.startswith(_RUNTIME_PREFIXES)]
         listed = f"{', '.join(settings)} and {len(names) - len(settings)} other" if settings else len(names)

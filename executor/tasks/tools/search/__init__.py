@@ -1,1 +1,1 @@
-"""Searching as a tool: one shape of results, from a SearXNG server or an index of one's own."""
+"""The search tool, backed by a SearXNG server or a local index with a common result format."""

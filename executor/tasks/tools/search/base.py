@@ -1,8 +1,7 @@
-"""What a search finds, whoever searches; and how a model is shown it.
+"""The search backend interface, and the formatting of search results for the model.
 
-Guarantees that both backends give the same shape, and that a search is a tool call like any other: what the query
-causes is a failed call or a time-out, and so is a search that finds nothing, as with grep. A backend that is out of
-order raises EnvironmentFailed, so that the episode is not trained on.
+A problem caused by the query is an ordinary failed or timed-out tool call. As with grep, finding nothing is a
+failure. A broken backend raises EnvironmentFailed, so that the episode is not trained on.
 """
 
 import asyncio
@@ -16,7 +15,7 @@ from libra.core.ids import ToolStatus
 
 @dataclass(frozen=True, slots=True)
 class Hit:
-    """One page or passage. url: where it is, or its id in a corpus."""
+    """A search result: one page or passage. `url` is its address, or its ID in a corpus."""
 
     title: str
     text: str
@@ -24,7 +23,7 @@ class Hit:
 
 
 class SearchError(Exception):
-    """A search that did not work, and why, in one line."""
+    """A failed search, with a one-line reason."""
 
 
 class SearchTimeout(SearchError):
@@ -32,25 +31,25 @@ class SearchTimeout(SearchError):
 
 
 class SearchBackend(Protocol):
-    """Who searches."""
+    """The interface of a search engine behind the search tool."""
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
-        """The best hits first, at most `num_hits`. Raises SearchError or EnvironmentFailed."""
+        """Return up to `num_hits` results, best first. Raises SearchError or EnvironmentFailed."""
         ...
 
     async def check(self) -> str:
-        """Search once, for `check`: what there is, in a few words. Raises UserError."""
+        """Test the backend for the `check` command and return a short description, or raise UserError."""
         ...
 
     async def close(self) -> None:
-        """End what it has open; it may be used again."""
+        """Release open resources. The backend may be used again afterwards."""
         ...
 
 
 async def search_tool(
     backend: SearchBackend, query: str, *, num_hits: int, max_characters: int
 ) -> ToolResult:
-    """One call of the tool. max_characters: of each hit's text that is shown."""
+    """Run a search and return it as a tool result, truncating each hit's text to `max_characters`."""
     clock = asyncio.get_running_loop().time
     begin_s = clock()
     try:
@@ -64,7 +63,7 @@ async def search_tool(
 
 
 def shown(hits: Sequence[Hit], max_characters: int) -> str:
-    """As Search-R1 shows them: `Doc 1 (Title: ...) text`. What is cut off can be seen to be."""
+    """Format hits in Search-R1's style, `Doc 1 (Title: ...) text`, marking any truncation."""
     if not hits:
         return "[nothing found]"
     return "\n".join(

@@ -1,9 +1,8 @@
-"""A search engine inside the driver: SQLite's full-text index (FTS5), ranked by BM25.
+"""An in-process search backend that uses SQLite's full-text index (FTS5) with BM25 ranking.
 
-Guarantees that any text may be asked for, since its words are quoted; that a search ends within its time limit; and
-that searches do not hold up the event loop. Of 20,000 passages of 60 words an index takes 0.25 s of CPU, a search
-for rare words 0.4 ms, and one for words that every passage has 30 ms. A corpus of millions is indexed once, into a
-file: `python -m executor.tasks.datasets index CORPUS FILE.sqlite`.
+For 20,000 passages of 60 words, indexing takes 0.25 s of CPU. A search takes 0.4 ms for rare words, and 30 ms
+for words in every passage. Index a corpus of millions once, into a file: `python -m executor.tasks.datasets
+index CORPUS FILE.sqlite`.
 """
 
 import asyncio
@@ -21,24 +20,26 @@ from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
 from libra.core.errors import UserError
 
 _MAX_WORDS: Final = 32
-"""Of a query; the rest would cost time and add little."""
+"""The maximum number of query words used. More would cost time and add little."""
 _FUNCTION_WORDS: Final = re.compile(
     "an?|and|are|at|by|did|do|does|for|from|had|has|have|how|in|is|it|of|on|or|that|the|there|this|to|was|were|what|"
     "when|where|which|who|whose|with"
 )
-"""Searched for only where a query has no others: nearly every passage has them, so they cost much and tell little."""
+"""Stop words, dropped unless the query has no others. Nearly all passages match them, which is slow and
+uninformative.
+"""
 _WATCH_EVERY: Final = 10_000
-"""Of SQLite's instructions between two looks at the time; a passage that is ranked takes about ten."""
+"""The number of SQLite instructions between deadline checks. Ranking one passage takes about ten."""
 _BATCH_ROWS: Final = 10_000
 _TITLE_WEIGHT: Final = 2.0
-"""A word in the title counts as this many in the text."""
+"""The BM25 weight of a match in the title, relative to one in the text."""
 _QUERY: Final = (
     f"SELECT title, text, url FROM pages WHERE pages MATCH ? ORDER BY bm25(pages, {_TITLE_WEIGHT}) LIMIT ?"
 )
 
 
 class _Index(sqlite3.Connection):
-    """A connection that lives as long as its tool. From Python 3.13 on, one that is dropped while open warns."""
+    """An SQLite connection that closes when garbage-collected, since Python 3.13+ warns otherwise."""
 
     def __del__(self) -> None:
         with suppress(sqlite3.Error):  # It may never have opened.
@@ -46,7 +47,7 @@ class _Index(sqlite3.Connection):
 
 
 def build_index(pages: Iterable[Hit], path: str | Path = ":memory:") -> sqlite3.Connection:
-    """An index of `pages`. Raises UserError for a file that cannot be written."""
+    """Build a full-text index of `pages` and return its connection, or raise UserError if unwritable."""
     try:
         connection = sqlite3.connect(path, check_same_thread=False, factory=_Index)
         connection.execute(
@@ -66,7 +67,7 @@ def build_index(pages: Iterable[Hit], path: str | Path = ":memory:") -> sqlite3.
 
 
 def open_index(path: str | Path) -> sqlite3.Connection:
-    """An index that `build_index` has written, for reading. Raises UserError."""
+    """Open an index file from `build_index` read-only, raising UserError if it does not exist."""
     if not Path(path).is_file():
         raise UserError(
             f"{path}: no such index; make it with `python -m executor.tasks.datasets index CORPUS {path}`"
@@ -76,7 +77,14 @@ def open_index(path: str | Path) -> sqlite3.Connection:
 
 
 class Fts5Search:
-    """See the module. connections: to the index; each serves one search at a time. name: of the corpus."""
+    """A search backend over an SQLite FTS5 index, with a time limit per search.
+
+    Searches do not block the event loop. Any query text is safe, because its words are quoted.
+
+    Args:
+        connections: Connections to the index, each serving one search at a time.
+        name: The corpus name.
+    """
 
     def __init__(
         self, connections: Sequence[sqlite3.Connection], name: str, *, time_limit_s: float = 30.0
@@ -88,7 +96,7 @@ class Fts5Search:
         self._time_limit_s = time_limit_s
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
-        """See `SearchBackend`. Pages with any of the words, those with more and rarer ones first."""
+        """Return pages that contain any query word, ranking those with more and rarer matches first."""
         words = list(dict.fromkeys(re.findall(r"\w+", query.lower())))
         if not words:
             raise SearchError("the query has no word")
@@ -103,7 +111,7 @@ class Fts5Search:
         return await asyncio.shield(asked)
 
     async def check(self) -> str:
-        """See `SearchBackend`."""
+        """Return the corpus name and size, raising UserError if the index is invalid or empty."""
         connection = await self._idle.get()
         try:
             (num_pages,) = connection.execute("SELECT count(*) FROM pages").fetchone()
@@ -116,17 +124,17 @@ class Fts5Search:
         return f"{self._name}: {num_pages:,} documents, searched by SQLite FTS5"
 
     async def close(self) -> None:
-        """See `SearchBackend`. The index stays: it is no process, and the episodes need it."""
+        """Do nothing, because the index has no process to stop and episodes still need it."""
 
     def _free(self, connection: sqlite3.Connection, done: "asyncio.Future[list[Hit]]") -> None:
-        """Also where nobody waits for the hits any more."""
+        """Return a connection to the pool after its search finishes, even if the caller was cancelled."""
         self._idle.put_nowait(connection)
         if not done.cancelled():
             done.exception()
 
 
 def _ask(connection: sqlite3.Connection, match: str, num_hits: int, limit_s: float) -> list[Hit]:
-    """Runs in a thread, which nobody can end: it watches the time itself."""
+    """Run a query in a worker thread, enforcing the time limit here because threads cannot be killed."""
     end_s = time.monotonic() + limit_s
     connection.set_progress_handler(lambda: time.monotonic() > end_s, _WATCH_EVERY)
     try:

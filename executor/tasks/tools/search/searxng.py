@@ -1,12 +1,4 @@
-"""Searching by a SearXNG server, through its JSON API (`GET /search?q=...&format=json`).
-
-Guarantees that no more requests are sent than the rate allows, however many episodes ask; that what may pass (a
-server that is busy, restarting, or slow) is tried again, and what cannot (a page instead of JSON) is not; and that
-every failure is named in words that say what to change at the server.
-
-When all tries of a search fail, a harmless query shows whose fault that is. If it fails too, searches wait for the
-server, and their episodes are dropped after `outage_limit_s`.
-"""
+"""A search backend that uses a SearXNG server's JSON API (`GET /search?q=...&format=json`)."""
 
 import asyncio
 import contextlib
@@ -26,18 +18,18 @@ _MAX_ANSWER_BYTES: Final = 8 << 20
 _TRY_AGAIN: Final = frozenset({500, 502, 503, 504})
 _BAD_QUERY: Final = frozenset({400, 413, 414, 422})
 _OPERATOR: Final = re.compile(r"(?<!\S)[!:<?]+")
-"""At the start of a word these select engines, a language or a time limit, or redirect to another site."""
+"""SearXNG's word prefixes that select engines, a language or a timeout, or redirect to another site."""
 _MAX_QUERY_CHARACTERS: Final = 500
 _PROBE: Final = "test"
 _PROBE_PERIOD_S: Final = 10.0
 _NUM_CHECKS: Final = 5
-"""SearXNG's limiter lets four JSON requests an hour pass."""
+"""The number of test queries needed to detect SearXNG's limiter, which allows four JSON requests per hour."""
 _NO_JSON: Final = "add json to search.formats in its settings.yml"
 
 
 @dataclass(frozen=True, slots=True)
 class SearxngConfig:
-    """The SearXNG client."""
+    """Settings of the SearXNG search client."""
 
     url: str = ""
     """The server's URL, such as `http://searxng-host:8080`."""
@@ -46,9 +38,9 @@ class SearxngConfig:
     num_tries: int = 3
     """Maximum attempts per search."""
     retry_wait_s: float = 0.5
-    """Wait before the first retry; it doubles for each further one."""
+    """The delay before the first retry. It doubles for each further retry."""
     max_requests_per_s: float = 20.0
-    """Request rate limit for the whole run; 0 means none."""
+    """The request rate limit for the whole run. 0 means unlimited."""
     engines: str = ""
     """Comma-separated search engines; empty uses the server's defaults."""
     outage_limit_s: float = 240.0
@@ -71,19 +63,26 @@ class SearxngConfig:
 
 
 class _Passing(SearchError):
-    """What may be over at the next try."""
+    """A transient search failure that is worth retrying."""
 
 
 class _Unreachable(_Passing):
-    """No query can have caused it."""
+    """A transient failure to reach the server, which the query cannot have caused."""
 
 
 class _NoEngine(_Passing):
-    """No hit, and some of the server's engines did not answer."""
+    """An empty search result while some of the server's engines were unresponsive."""
 
 
 class SearxngSearch:
-    """See the module."""
+    """A search backend that queries a SearXNG server, with one rate limit across all episodes.
+
+    Transient failures (a busy, restarting or slow server) are retried, and permanent ones (HTML instead of
+    JSON) are not. Error messages say what to change on the server.
+
+    If all attempts fail, a probe query shows whether the query or the server is at fault. If the probe fails
+    too, searches wait for the server, and their episodes are dropped after `outage_limit_s`.
+    """
 
     def __init__(self, config: SearxngConfig) -> None:
         if not config.url:
@@ -95,7 +94,7 @@ class SearxngSearch:
         self._watch: asyncio.Task[str] | None = None
 
     async def search(self, query: str, num_hits: int) -> list[Hit]:
-        """See `SearchBackend`."""
+        """Return up to `num_hits` results, retrying transient failures and waiting out short outages."""
         query = _OPERATOR.sub("", query.encode("utf-8", "replace").decode())[:_MAX_QUERY_CHARACTERS]
         if not query.strip():
             raise SearchError("the query has no word")
@@ -110,7 +109,7 @@ class SearxngSearch:
             )
         try:
             return (await self._try(query))[:num_hits]
-        except _NoEngine:  # The other engines work, and have found nothing.
+        except _NoEngine:  # The other engines work, and found nothing.
             return []
         except _Unreachable as error:
             raise EnvironmentFailed(str(error), place=self.config.url) from error
@@ -125,7 +124,7 @@ class SearxngSearch:
         return await self._ask(query)
 
     async def _wait_for_server(self) -> str:
-        """Send a harmless query until it is answered. Returns the problem if it never is."""
+        """Probe the server until it answers and return "", or return the error after `outage_limit_s`."""
         clock = asyncio.get_running_loop().time
         end_s = clock() + self.config.outage_limit_s
         while True:
@@ -139,7 +138,7 @@ class SearxngSearch:
                 return ""
 
     async def check(self) -> str:
-        """See `SearchBackend`. An answer without hits will do: the server is there, and speaks JSON."""
+        """Verify that the server answers test queries with JSON, even without hits, or raise UserError."""
         try:
             for _ in range(_NUM_CHECKS):
                 await self._try(_PROBE)
@@ -151,17 +150,17 @@ class SearxngSearch:
         return f"{self.config.url}: SearXNG answers"
 
     async def close(self) -> None:
-        """See `SearchBackend`."""
+        """Stop probing the server and close the HTTP session."""
         session, self._session = self._session, None
         watch, self._watch = self._watch, None
-        self._next_s = 0.0  # the next event loop has a clock of its own
+        self._next_s = 0.0  # The next event loop has its own clock.
         if watch is not None and watch.cancel():
             await asyncio.wait([watch])
         if session is not None:
             await session.close()
 
     async def _wait_for_turn(self) -> None:
-        """Requests are spaced evenly: each takes the next free moment."""
+        """Sleep until the rate limit allows the next request, spacing requests evenly."""
         if self.config.max_requests_per_s:
             now_s = asyncio.get_running_loop().time()
             at_s = max(now_s, self._next_s)
