@@ -1,8 +1,8 @@
-"""Small made-up data sets in the column layouts of the public ones, so that every workload runs without a download.
+"""Small synthetic datasets in the formats of public ones, so that workloads need no download.
 
-Guarantees that the same seed gives the same rows, that each answer follows from its question (and, for searches,
-from the corpus), and that answers are single digits: then even a random model is right now and then, which is what
-a first training step needs.
+The same seed gives the same rows, and each answer follows from its question (and, for search tasks, from the
+corpus). Answers are single digits, so even a random model is sometimes right, which the first training step
+needs.
 """
 
 import math
@@ -18,7 +18,7 @@ DAPO_PROMPT: Final = (
     "Answer: $Answer (without quotes) where $Answer is the answer to the problem.\n\n{}\n\nRemember to put "
     'your answer on its own line after "Answer:".'
 )
-"""Around each problem of DAPO-Math-17K."""
+"""The prompt template that DAPO-Math-17K wraps around each problem."""
 _NAMES: Final = ("Ada", "Ben", "Chloe", "Dmitri", "Elif", "Farid", "Grace", "Hugo")
 _THINGS: Final = ("apples", "books", "coins", "marbles", "pencils", "stamps")
 _SYLLABLES: Final = ("bar", "dun", "el", "fos", "gra", "hel", "ik", "kor", "lun", "mir", "nos", "pel")
@@ -26,7 +26,10 @@ _COUNTED: Final = ("bridges", "towers", "harbours", "libraries", "windmills", "s
 
 
 def dapo_math_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
-    """As in DAPO-Math-17K: `prompt` is a chat, the answer stands in `reward_model.ground_truth`."""
+    """Yield synthetic math problems in the DAPO-Math-17K format.
+
+    `prompt` is a list of chat messages, and the answer is in `reward_model.ground_truth`.
+    """
     rng = stream(seed, "datasets.dapo_math")
     for i in range(count):
         problem, answer = _PROBLEMS[i % len(_PROBLEMS)](rng)
@@ -40,7 +43,7 @@ def dapo_math_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
 
 
 def gsm8k_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
-    """As in GSM8K: the solution in words, calculations in `<<>>`, and the answer after `####`."""
+    """Yield synthetic word problems in GSM8K's format: calculations in `<<>>`, the answer after `####`."""
     rng = stream(seed, "datasets.gsm8k")
     for _ in range(count):
         name, thing = _one_of(_NAMES, rng), _one_of(_THINGS, rng)
@@ -56,7 +59,10 @@ def gsm8k_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
 
 
 def search_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
-    """As Search-R1's questions: `golden_answers` is a list. Every second one takes two searches."""
+    """Yield synthetic questions in the Search-R1 format, with a `golden_answers` list.
+
+    Every second question needs two searches.
+    """
     for i, (town, country, thing, number) in enumerate(_towns(count, seed)):
         place = f"the capital of {country}" if i % 2 else town
         yield {
@@ -68,7 +74,10 @@ def search_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
 
 
 def corpus_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
-    """The corpus that answers `search_rows` of equal count and seed; as Search-R1's: title in quotes, then text."""
+    """Yield the documents that answer the questions from `search_rows` with the same count and seed.
+
+    As in Search-R1's corpus, each document is a quoted title followed by the text.
+    """
     for i, (town, country, thing, number) in enumerate(_towns(count, seed)):
         yield {
             "id": str(2 * i),
@@ -81,7 +90,7 @@ def corpus_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
 
 
 def _towns(count: int, seed: int) -> Iterator[tuple[str, str, str, int]]:
-    """Town, country, what is counted there, how many. Names are made of syllables and differ."""
+    """Yield random (town, country, counted thing, number) facts, with unique made-up names."""
     rng = stream(seed, "datasets.search")
     taken: set[str] = set()
     for _ in range(count):

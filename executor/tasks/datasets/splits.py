@@ -1,4 +1,4 @@
-"""Tells training files from held-out files by their names, such as `test.jsonl` or `validation-00000.parquet`."""
+"""Separation of training files from held-out files by name, such as `validation-00000.parquet`."""
 
 import glob
 import os
@@ -12,12 +12,15 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 
 _HELD_OUT: Final = ("validation", "valid", "val", "dev", "eval", "evaluation", "test", "testset", "testing")
-"""In order of preference for evaluation during training."""
+"""The names of held-out splits, in order of preference for evaluation during training."""
 _MAX_NAMES_SHOWN: Final = 6
 
 
 def held_out_split(file: Path) -> str:
-    """Return the held-out split that the file's name mentions, or "". Of several split names the last one counts."""
+    """Return the held-out split in a file's name, such as "test", or "" if there is none.
+
+    If the name mentions several splits, the last one counts.
+    """
     words = re.findall("[a-z]+", file.stem.lower())
     splits = [word for word in words if word in (*_HELD_OUT, "train", "training")]
     return splits[-1] if splits and splits[-1] in _HELD_OUT else ""
@@ -30,7 +33,11 @@ def task_files(path: Path) -> list[Path]:
 
 
 def held_out_path(path: Path) -> Path | None:
-    """Return a file or pattern for the held-out split of a folder, or None if it has none. Raises UserError."""
+    """Return the file or glob pattern of a folder's held-out split, or None if there is none.
+
+    Raises:
+        UserError: If no single pattern matches exactly the split's files.
+    """
     files = data_files(path) if path.is_dir() else []
     for split in _HELD_OUT:
         shards = [file for file in files if held_out_split(file) == split]
@@ -54,7 +61,7 @@ def _common_prefix(names: list[str]) -> str:
 
 
 def split_notes(path: Path) -> list[str]:
-    """Return lines that say which files of `path` are trained on, with a warning if any looks held out."""
+    """Return log lines that list the training files, with a warning if any is named like a held-out split."""
     used = task_files(path)
     skipped = [file for file in data_files(path) if file not in used]
     notes = [f"training on {path}" + ("" if used == [path] else f" ({file_names(used)})")]
@@ -66,7 +73,7 @@ def split_notes(path: Path) -> list[str]:
 
 
 def file_names(files: Sequence[Path]) -> str:
-    """List the first few names."""
+    """Return the first few file names, separated by commas, and a count of the others."""
     more = len(files) - _MAX_NAMES_SHOWN
     return ", ".join(file.name for file in files[:_MAX_NAMES_SHOWN]) + (
         f" and {more} more" if more > 0 else ""

@@ -1,1 +1,1 @@
-"""Environments: tasks, the tools that a trajectory may call, and rewards. One module each."""
+"""The interface and shared code of RL environments, which define tasks, tools and rewards."""

@@ -1,8 +1,8 @@
-"""Decides who caused an episode's failure, for every kind of environment.
+"""Attribution of an episode's failure to the model or the infrastructure, for all environments.
 
-A failure that the model's actions cause is scored, so that failing never pays. Any other failure leaves the episode
-out of training. Most failures show their cause (`blamed_limit`). Those that a model and a machine can both cause,
-such as a dead container, are decided by experiment (`is_caused_by_actions`).
+A failure caused by the model's actions is scored, so that failing never pays off. Any other failure excludes
+the episode from training. Most failures reveal their cause (`blamed_limit`). Ambiguous ones, such as a dead
+container, are decided by replaying the episode (`is_caused_by_actions`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -13,22 +13,26 @@ from libra.core._endings import Ending
 
 
 def is_machine_fault(fault_kind: str) -> bool:
-    """Return whether a fault of this kind says nothing about the model's answers."""
+    """Return whether this kind of failure is an infrastructure problem, unrelated to the model's output."""
     return fault_kind in ("", INFRASTRUCTURE, FILES)
 
 
 def blamed_limit(fault_kind: str, *, refused_for: str, is_cut_off: bool, is_unparsable: bool) -> str:
-    """Return the limit that explains a fault, or "" if the episode is to be dropped.
+    """Return the limit, such as "tokens" or "turns", that explains an episode's failure.
 
     Args:
         fault_kind: The result of `_faults.kind_of`, or an agent's `fault_kind`.
-        refused_for: The limit for which the episode got no further turn, if any.
-        is_cut_off: Whether a token limit cut off its last answer.
-        is_unparsable: Whether its last answer has a malformed tool call.
+        refused_for: The limit that denied the episode another turn, if any.
+        is_cut_off: Whether a token limit truncated the last response.
+        is_unparsable: Whether the last response has a malformed tool call.
+
+    Returns:
+        "" if the model is not to blame and the episode should be dropped.
     """
     if is_machine_fault(fault_kind):
         return ""
-    if refused_for or fault_kind == REFUSED:  # A template may refuse a malformed call that is sent back.
+    # A chat template may reject a malformed tool call that is sent back in the history.
+    if refused_for or fault_kind == REFUSED:
         return refused_for or "tool_call" * is_unparsable
     if fault_kind in (Ending.TURNS, Ending.TIME, Ending.BROKE_GRADER):
         return fault_kind
@@ -40,13 +44,13 @@ def blamed_limit(fault_kind: str, *, refused_for: str, is_cut_off: bool, is_unpa
 async def is_caused_by_actions(
     *, fails_without: Callable[[], Awaitable[bool]], fails_with: Callable[[], Awaitable[bool]]
 ) -> bool:
-    """Return whether a failure is absent without the model's actions, and recurs when they are replayed.
+    """Return whether a failure is absent without the model's actions and recurs when they are replayed.
 
-    The first trial rules out a lasting fault of the machine or the task. The second rules out a passing one, such as
-    a kill from outside. They count against no time limit of the episode, so each needs its own.
+    The first trial rules out a persistent fault of the machine or the task. The second rules out a transient
+    fault, such as an external kill. The episode's time limits are paused, so each trial needs its own.
 
     Args:
-        fails_without: Starts the episode afresh without the actions, and returns whether the failure occurs.
+        fails_without: Restarts the episode without the actions, and returns whether the failure occurs.
         fails_with: Does the same with the actions.
     """
     with queued():

@@ -1,8 +1,8 @@
-"""Time limits for an environment's code.
+"""Timeouts for calls into an environment's code.
 
-Synchronous code stalls the whole driver, and is interrupted by a signal. If it swallows that for ever, or computes in
-C, `executor.system.liveness` ends the driver. Asynchronous code runs in a task of its own, which nobody waits for if
-it ignores its cancellation.
+Synchronous code blocks the whole driver, so a signal interrupts it. If the code keeps swallowing the
+interrupt, or is busy in C, `executor.system.liveness` terminates the driver. Asynchronous code runs in its
+own task, which is abandoned if it ignores cancellation.
 """
 
 import asyncio
@@ -24,20 +24,20 @@ _T = TypeVar("_T")
 _AGAIN_S: Final = 1.0
 _LONGEST_S: Final = 1e8
 _SHORTEST_BLOCK_S: Final = 1.0
-"""Asynchronous code may block for this long even at the end of its time, which others may have used up."""
+"""The time for which async code may block even near its deadline, as other tasks may have used up its time."""
 _GRACE_S: Final = 2.0
-"""How long code that has timed out may clean up before its caller goes on."""
+"""The time that timed-out code gets to clean up before its caller continues."""
 CANCEL_S: Final = 10.0
-"""The same after the caller was cancelled."""
+"""The time that environment code gets to clean up after its caller is cancelled."""
 _LOG: Final = logging.getLogger(__name__)
 
 
 class OverdueError(Exception):
-    """The time limit of `await_in_time` is over. A TimeoutError would be the awaited code's own."""
+    """The timeout error of `await_in_time`, distinct from a TimeoutError raised by the awaited code."""
 
 
 class _Interrupt(BaseException):
-    """It is no Exception, so that the environment's `except Exception` does not swallow it."""
+    """An interrupt raised on timeout. As a BaseException, it escapes the environment's `except Exception`."""
 
 
 def _interrupt(*_: Any) -> None:
@@ -45,7 +45,10 @@ def _interrupt(*_: Any) -> None:
 
 
 def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
-    """Call the function. On the main thread, raise _Interrupt in it after `limit_s`, and again every second."""
+    """Call the function, and raise `_Interrupt` in it after `limit_s` and every second from then on.
+
+    The timeout works only on the main thread.
+    """
     if limit_s > _LONGEST_S or threading.current_thread() is not threading.main_thread():
         return function(*arguments)
     stage = _progress.Stage("environment", f"blocked by {what}")
@@ -65,7 +68,11 @@ def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *argumen
 
 
 def call_in_time(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
-    """Call the function, and interrupt it after `limit_s`. Raises EnvironmentFailed if it does not catch that."""
+    """Call a synchronous function, and interrupt it after `limit_s` seconds.
+
+    Raises:
+        EnvironmentFailed: If the function is interrupted and does not catch the interrupt.
+    """
     try:
         return _with_alarm(what, limit_s, function, *arguments)
     except _Interrupt:
@@ -77,9 +84,15 @@ def call_in_time(what: str, limit_s: float, function: Callable[..., _T], *argume
 async def await_in_time(
     what: str, limit_s: float, function: Callable[[], Any], on_late: Callable[[Any], None] | None = None
 ) -> Any:
-    """Return the result of a plain or async function. Raises OverdueError, or whatever the function raises.
+    """Call a sync or async function with a timeout, and return its result or propagate its exception.
 
-    Waits for a free slot do not count. on_late: receives a result that comes when nobody waits for it any more.
+    Time spent queueing for a concurrency slot does not count.
+
+    Args:
+        on_late: Receives a result that arrives after a timeout or cancellation.
+
+    Raises:
+        OverdueError: If the call times out.
     """
     if limit_s == math.inf:
         return await _result_of(function)
@@ -111,9 +124,10 @@ _suspended: Final[list[Any]] = []
 
 
 class _Call:
-    """One call in a task of its own, which keeps what it raises, since a SystemExit in a task ends the event loop.
+    """A function call that runs in its own asyncio task and stores any exception for the caller.
 
-    No frame of a traceback may refer to that error: the cycle would keep the episode and its sandbox alive.
+    Exceptions are stored because a SystemExit in a task would stop the event loop. No traceback frame may
+    refer to the stored exception, since the cycle would keep the episode and its sandbox alive.
     """
 
     def __init__(self, what: str, function: Callable[[], Any], limit: WorkLimit) -> None:
@@ -123,13 +137,13 @@ class _Call:
         self.task = asyncio.create_task(self._run(function), name=what)
 
     def result(self) -> Any:
-        """Return or raise what the function did, once."""
+        """Return the function's result or raise its exception. Call this only once."""
         if self._errors:
             raise self._errors.pop()
         return self.task.result()
 
     async def cancel(self, grace_s: float, on_late: Callable[[Any], None] | None) -> None:
-        """Cancel the call, and leave it behind unless it ends within `grace_s`."""
+        """Cancel the call, and abandon it if it does not finish within `grace_s`."""
 
         def ended(task: asyncio.Task[Any]) -> None:
             _left_behind.discard(self)
@@ -154,7 +168,7 @@ class _Call:
             )
 
     def stop(self) -> None:
-        """Never resume the call again, once it has had its time to clean up."""
+        """Stop resuming the call's coroutine once its grace period for cleanup has passed."""
         self._is_unwanted = True
         if self._is_past_grace:
             self.task.cancel()
@@ -167,7 +181,7 @@ class _Call:
 
     @types.coroutine
     def _steps(self, coroutine: Any) -> Generator[Any, Any, Any]:
-        """Await the coroutine, with an alarm for each of its steps, and without resuming it once it is stopped."""
+        """Drive the coroutine with a timeout alarm around each step, until it finishes or is stopped."""
         thrown: list[BaseException] = []
 
         def step() -> Any:
@@ -187,9 +201,10 @@ class _Call:
 
 
 def _keep_suspended(coroutine: Any) -> None:
-    """Give a coroutine to an idle daemon thread, whose objects Python does not close when it exits.
+    """Park a coroutine in an idle daemon thread, so that Python does not close it at exit.
 
-    Closing would raise GeneratorExit in it, and a loop around a bare `except` would then spin for ever.
+    Closing would raise GeneratorExit in the coroutine, and a loop around a bare `except` would then spin
+    forever.
     """
 
     def hold(coroutines: list[Any]) -> None:
@@ -201,7 +216,7 @@ def _keep_suspended(coroutine: Any) -> None:
 
 
 def stop_left_behind() -> None:
-    """Stop the calls that have ignored their cancellation, because an event loop cannot end before its tasks."""
+    """Force-stop the calls that ignored cancellation, since their tasks keep the event loop from exiting."""
     loop = asyncio.get_running_loop()
     for call in [each for each in _left_behind if each.task.get_loop() is loop]:
         call.stop()

@@ -1,4 +1,4 @@
-"""Decides why an episode ended, from its last turn, what its environment said, and its reward."""
+"""Classification of why an episode ended, from its last turn, its environment's result and its reward."""
 
 from typing import Final
 
@@ -9,22 +9,23 @@ from libra.core._endings import Ending
 from libra.core.errors import UserError
 
 _OF_LIMIT: Final = {"calls": Ending.TURNS}
-"""The other values of `Episode.limit` are endings themselves."""
+"""The end reason for each value of `Episode.limit` that is not itself an `Ending`."""
 
 
 def ending_of(episode: Episode, end: End) -> str:
-    """Return the ending of an episode that has not been scored yet."""
+    """Return the reason why an episode ended, as far as it is known before scoring."""
     if episode.error:
         return Ending.FAILED
     if episode.out_of_context:
         return Ending.CONTEXT
-    if episode.cut_off_by and end.reason in ("", Ending.TURNS):  # With more room, it might have answered.
+    # With more tokens, the model might have answered.
+    if episode.cut_off_by and end.reason in ("", Ending.TURNS):
         return episode.cut_off_by
     return end.reason or Ending.ANSWER
 
 
 def ending_after(error: BaseException) -> str:
-    """Return `node_lost` if a lost node is behind the error of a tool or a grader, and otherwise ""."""
+    """Return the end reason `node_lost` if a lost node caused a tool's or grader's error, or else ""."""
     cause: BaseException | None = error
     while isinstance(cause, UserError) and not isinstance(cause, NodeLost):
         cause = cause.__cause__
@@ -32,32 +33,36 @@ def ending_after(error: BaseException) -> str:
 
 
 def cutting_limit(turn_end: int, max_model_len: int) -> Ending:
-    """Return the limit that cut off a turn which ends at this position of its context."""
+    """Return whether the context length or the per-turn token limit truncated a turn, as an `Ending`.
+
+    Args:
+        turn_end: The token position in the context at which the turn ends.
+    """
     return Ending.CONTEXT if turn_end >= max_model_len else Ending.TOKENS
 
 
 def ending_at(limit: str, cut_off_by: str) -> str:
-    """Return the ending of an episode that gets `executor.limit_reward` for this limit."""
+    """Return the end reason to record for an episode that hit `limit` and gets `executor.limit_reward`."""
     if limit == Ending.TOKENS and cut_off_by:
         return cut_off_by
     return _OF_LIMIT.get(limit, limit)
 
 
 class _Graded(float):
-    """The reward of an episode that kept its grader from finishing."""
+    """A reward tagged with the reason why the episode's grader did not finish."""
 
     ending: Ending
 
 
 def graded(reward: float, ending: Ending) -> float:
-    """Return the reward with a note of what became of its grader, which `ending_in` reads."""
+    """Tag a reward with the reason why its grader did not finish, for `ending_in` to read."""
     noted = _Graded(reward)
     noted.ending = ending
     return noted
 
 
 def ending_in(reward: float) -> str:
-    """Return the ending that a reward reports of its grader, or "" if that gave its verdict."""
+    """Return the grader failure that a reward is tagged with, or "" if the grader gave a verdict."""
     if isinstance(reward, _Graded):
         return reward.ending
     return Ending.NO_VERDICT if getattr(reward, "is_fallback", False) else ""

@@ -1,7 +1,7 @@
-"""Tells from an exception whether the policy may have caused it. docs/reference/rewards.md has the rule.
+"""Classification of exceptions by whether the model may have caused them.
 
-Standard library only, because the agents' fork server runs it by path. Classes are known by name, so that no client
-or framework has to be installed.
+docs/reference/rewards.md gives the rule. This module uses only the standard library, because the agents' fork
+server runs it by path. Exception classes are matched by name, so no client or framework has to be installed.
 """
 
 import builtins
@@ -12,10 +12,10 @@ from typing import Any
 
 INFRASTRUCTURE = "infrastructure"
 REFUSED = "refused"
-"""A server refused a request for its content or size."""
+"""The failure kind for a request that a server rejected because of its content or size."""
 UNKNOWN = "unknown"
 FILES = "files"
-"""An agent found a file missing or locked. Only a replay shows whether the model's actions did that."""
+"""The failure kind for a missing or locked file in an agent. Only a replay shows whether the model caused it."""
 
 _FRAMEWORK_LIMITS = {
     "MaxTurnsExceeded": "turns",  # OpenAI Agents SDK
@@ -36,15 +36,15 @@ _MAX_CHAIN = 32
 
 
 def kind_of(error: BaseException) -> str:
-    """Return INFRASTRUCTURE, REFUSED, UNKNOWN, or the limit that a framework's exception stands for.
+    """Classify an exception as INFRASTRUCTURE, REFUSED, UNKNOWN or an agent framework's limit, like "turns".
 
-    The outermost exception of a chain or group that is of a known kind decides.
+    In an exception chain or group, the outermost exception of a known kind decides.
     """
     return next((kind for each in _chain(error) if (kind := _own_kind(each)) != UNKNOWN), UNKNOWN)
 
 
 def fault_kind_of(error: BaseException) -> str:
-    """Return the kind that another process has attached to an error, or else `kind_of`."""
+    """Return the `fault_kind` that another process attached to an error, or else classify it with `kind_of`."""
     return getattr(error, "fault_kind", None) or kind_of(error)
 
 
@@ -56,9 +56,10 @@ def _own_kind(error: BaseException) -> str:
 
 
 def kind_in_agent(error: BaseException) -> str:
-    """Return the kind of an exception that ended an outside agent, which runs the model's commands itself.
+    """Classify an exception that terminated an external agent, which runs the model's commands itself.
 
-    That is `time` for a command that ran out of time, FILES for a missing or locked file, and otherwise `kind_of`.
+    Returns:
+        "time" for a command that timed out, FILES for a missing or locked file, and otherwise `kind_of`.
     """
     for each in _chain(error):
         if type(each).__name__ == "TimeoutExpired":
@@ -71,14 +72,14 @@ def kind_in_agent(error: BaseException) -> str:
 
 
 def _is_about_a_program(error: OSError) -> bool:
-    """Return whether `subprocess` could not run its program, as opposed to entering its working directory."""
+    """Return whether `subprocess` failed to execute its program, rather than to enter its working directory."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     is_start = bool(frames) and frames[-1].f_globals.get("__name__") == "subprocess"
     return is_start and error.filename != frames[-1].f_locals.get("cwd")
 
 
 def kind_of_name(name: str) -> str:
-    """Return the kind of an exception of which only the class's name is known."""
+    """Classify an exception by its class name as INFRASTRUCTURE, UNKNOWN or an agent framework's limit."""
     known = getattr(builtins, name, None)
     if _INFRASTRUCTURE_NAMES.search(name) or (
         isinstance(known, type) and issubclass(known, OSError | ImportError)
@@ -88,7 +89,7 @@ def kind_of_name(name: str) -> str:
 
 
 def unparsed_text(error: BaseException) -> str:
-    """Return the text that a `JSONDecodeError` in the chain failed on, or an empty string."""
+    """Return the text that a `JSONDecodeError` in the exception chain failed to parse, or ""."""
     return next((text for each in _chain(error) if isinstance(text := getattr(each, "doc", None), str)), "")
 
 
@@ -103,7 +104,11 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def _http_status(error: BaseException) -> int:
-    """The clients of OpenAI and Anthropic, httpx, requests, aiohttp and urllib each keep it in another place."""
+    """Return the exception's HTTP error status, or 0 if it has none.
+
+    The OpenAI, Anthropic, httpx, requests, aiohttp and urllib clients store the status in different
+    attributes.
+    """
     for holder, name in (
         (error, "status_code"),
         (_attribute(error, "response"), "status_code"),
@@ -117,5 +122,5 @@ def _http_status(error: BaseException) -> int:
 def _attribute(holder: object, name: str) -> Any:
     try:
         return getattr(holder, name, None)
-    except Exception:  # It may be a property.
+    except Exception:  # The attribute may be a property that raises.
         return None

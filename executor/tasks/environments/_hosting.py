@@ -1,4 +1,4 @@
-"""What a run tells an environment that starts programs, as `agent` and `r2e_gym` do."""
+"""Optional hooks for environments that start subprocesses, such as `agent` and `r2e_gym`."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,33 +10,33 @@ from executor.tasks._prompts.chat import ChatTokens
 
 @runtime_checkable
 class UsesNodes(Protocol):
-    """An environment that can run programs on all nodes of a job."""
+    """An environment that can run subprocesses on all nodes of a job."""
 
     def use_launcher(self, launcher: Launcher) -> None:
-        """Let the programs run on the job's nodes."""
+        """Set the launcher that starts the environment's subprocesses on the job's nodes."""
 
     def use_logs(self, folder: Path) -> None:
-        """Write the programs' output into this folder."""
+        """Set the folder for the output of the environment's subprocesses."""
 
 
 @runtime_checkable
 class HostsPrograms(UsesNodes, Protocol):
-    """An environment whose episodes are processes. The checks before a run open only a few of them."""
+    """An environment that runs each episode as a process, so preflight checks open only a few episodes."""
 
     def hide_variables(self, names: tuple[str, ...]) -> None:
-        """Keep these environment variables from the programs."""
+        """Hide these environment variables from the episodes' processes."""
 
     def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
-        """Count tokens with the model's tokenizer during the checks before a run."""
+        """Set the model's tokenizer, for counting tokens during preflight checks."""
 
 
 @runtime_checkable
 class LeavesOutNodes(Protocol):
-    """An environment that stops using a node on which its programs do not start."""
+    """An environment that excludes nodes on which its subprocesses fail to start."""
 
     def report_nodes_to(self, warn: Callable[[str], None]) -> None:
-        """Call `warn` whenever a node is left out."""
+        """Register `warn` to be called whenever a node is excluded."""
 
     def left_out_nodes(self) -> list[str]:
-        """Return the names of the nodes that are left out at present."""
+        """Return the names of the currently excluded nodes."""
         ...

@@ -1,4 +1,4 @@
-"""Closes every episode exactly once, and tells a fault in an environment's code from a cancellation."""
+"""Episode lifecycle helpers, which close each episode exactly once and tell errors from cancellation."""
 
 import asyncio
 import inspect
@@ -15,15 +15,18 @@ _CLOSE_S: Final = 120.0
 _LOG: Final = logging.getLogger(__name__)
 
 IS_TRIAL: Final = ContextVar("is_trial", default=False)
-"""True while episodes are only opened for a look before the run."""
+"""True while episodes are opened only for preflight checks, before the run."""
 
 
 def fault_of(error: BaseException) -> str:
-    """Describe what an environment raised, `sys.exit` included. Raise it again if this task is being stopped."""
+    """Return a one-line description of an exception from environment code, including SystemExit.
+
+    A cancellation or interrupt is re-raised if the current task is being cancelled, or if there is no task.
+    """
     if not isinstance(error, Exception | SystemExit):
         try:
             task = asyncio.current_task()
-        except RuntimeError:  # No loop runs.
+        except RuntimeError:  # No event loop is running.
             task = None
         if task is None or task.cancelling():
             raise error
@@ -31,7 +34,7 @@ def fault_of(error: BaseException) -> str:
 
 
 def checked(value: Any, kinds: tuple[type, ...], source: str) -> Any:
-    """Return a value that has one of the types. Raises EnvironmentFailed."""
+    """Return `value` if it is an instance of one of `kinds`, or else raise EnvironmentFailed."""
     if isinstance(value, kinds):
         return value
     if inspect.iscoroutine(value):
@@ -46,19 +49,19 @@ def checked(value: Any, kinds: tuple[type, ...], source: str) -> Any:
 
 
 class DeferredReset:
-    """An asynchronous `reset` that has not begun. It stands in for the episode until its environment may start."""
+    """A placeholder for an episode, which holds its async `reset` until the environment may start."""
 
     def __init__(self, pending: Awaitable[Any]) -> None:
         self._pending: Awaitable[Any] | None = pending
 
     def take(self) -> Awaitable[Any]:
-        """Return the `reset`, which the caller must await."""
+        """Hand over the pending `reset` call, which the caller must await."""
         pending, self._pending = self._pending, None
         assert pending is not None
         return pending
 
     def close(self) -> None:
-        """Discard the `reset`, unless it was taken."""
+        """Discard the pending `reset` call, unless `take` has handed it over."""
         if inspect.iscoroutine(self._pending):
             self._pending.close()
 
@@ -66,9 +69,13 @@ class DeferredReset:
 async def reset_in_time(
     pending: Awaitable[Any], limit_s: float, name: str = "reset", on_late: Callable[[Any], None] | None = None
 ) -> Any:
-    """Await an asynchronous `reset` or `start_sandbox`. Raises EnvironmentFailed if it takes too long.
+    """Await an async `reset` or `start_sandbox` call with a timeout.
 
-    on_late: receives an episode that it returns after that, or after a cancellation.
+    Args:
+        on_late: Receives an episode that is returned after a timeout or cancellation.
+
+    Raises:
+        EnvironmentFailed: If the call times out.
     """
     try:
         return await await_in_time(name, limit_s, lambda: pending, on_late)
@@ -79,7 +86,7 @@ async def reset_in_time(
 
 
 async def close_environment(environment: Environment, limit_s: float = _CLOSE_S) -> None:
-    """Call the environment's own `close`, if it has one, and stop what still runs. A failure gives a warning."""
+    """Call the environment's `close`, if any, and stop leftover calls. Log a warning if closing fails."""
     try:
         if isinstance(environment, Closing) and (problem := await _closed(environment.close, limit_s)):
             _LOG.warning("warning: shutdown: %s.close %s", type(environment).__name__, problem)
@@ -88,7 +95,7 @@ async def close_environment(environment: Environment, limit_s: float = _CLOSE_S)
 
 
 async def _closed(close: Callable[[], Any], limit_s: float) -> str:
-    """Call `close`, and return what went wrong."""
+    """Call `close` with a timeout, and return a description of its failure, or "" on success."""
     try:
         await await_in_time("close", limit_s, close)
     except OverdueError:
@@ -99,7 +106,7 @@ async def _closed(close: Callable[[], Any], limit_s: float) -> str:
 
 
 class OpenEpisodes:
-    """The episodes that have a `close` which is still to be called. A `close` that fails gives a warning."""
+    """A registry of the episodes that still need closing. A failed `close` only causes a warning."""
 
     def __init__(self) -> None:
         self._open: dict[int, tuple[object, Callable[[], Any]]] = {}
@@ -108,21 +115,25 @@ class OpenEpisodes:
         self._num_failures = 0
 
     def add(self, owner: object, episode: Any) -> None:
-        """Note an episode that `reset` has returned. owner: the key for `close`."""
+        """Register a new episode, so that `close(owner)` closes it later."""
         if callable(close := getattr(episode, "close", None)):
             self._open[id(owner)] = owner, close
 
     def discard(self, episode: Any) -> None:
-        """Close an episode that `reset` has returned too late."""
+        """Close an episode that `reset` returned after a timeout or cancellation."""
         self.add(episode, episode)
         self.close(episode)
 
     def when_closed(self, owner: object, then: Callable[[], object]) -> None:
-        """Call `then` once `close` has been called for this owner, and the episode's own `close` has ended."""
+        """Register `then` to run after `close(owner)` is called and the episode has finished closing."""
         self._after_close[id(owner)] = owner, then
 
     def close(self, owner: object, after: asyncio.Task[Any] | None = None) -> None:
-        """Close the episode in the background, unless that has begun. after: a cancelled task that still uses it."""
+        """Close the owner's episode in the background, unless it is already closing.
+
+        Args:
+            after: A cancelled task that still uses the episode, to wait for first.
+        """
         _, then = self._after_close.pop(id(owner), (None, None))
         if (found := self._open.pop(id(owner), None)) is not None:
             task = asyncio.get_running_loop().create_task(
@@ -136,7 +147,7 @@ class OpenEpisodes:
             then()
 
     async def close_all(self) -> None:
-        """Close those that are left, and wait for all."""
+        """Close all remaining episodes, and wait until they have finished closing."""
         while self._open or self._closing:
             for owner, _ in list(self._open.values()):
                 self.close(owner)

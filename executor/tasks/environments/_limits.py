@@ -1,4 +1,4 @@
-"""Finds the signs that an episode ran into a limit: a turn that was cut off, or a malformed tool call."""
+"""Detection of truncated turns and malformed tool calls, which count as an episode hitting a limit."""
 
 import json
 
@@ -7,13 +7,16 @@ from executor.tasks._prompts.tool_calls import FUNCTION, TAGGED, without_thought
 from executor.tasks.environments._blame import blamed_limit
 from executor.tasks.environments._faults import fault_kind_of, unparsed_text
 from executor.tasks.episodes import Episode
-from libra.config._executor.overlong import is_side_call as is_side_call  # released under this module
+from libra.config._executor.overlong import is_side_call as is_side_call  # Re-exported for compatibility.
 
 
 def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens: int) -> str:
-    """Return the limit behind what an environment's `step` or reward has raised on its last answer, or "".
+    """Return the limit, such as "tokens", that explains an exception from `step` or the reward, or "".
 
-    max_tokens: the environment's own limit of a turn. A small one ends turns by design, so it explains no fault.
+    Args:
+        answer: The model's last response.
+        max_tokens: The environment's own token limit per turn. A small limit ends turns by design, so it does
+            not explain a failure.
     """
     return blamed_limit(
         fault_kind_of(error),
@@ -24,12 +27,12 @@ def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens
 
 
 def is_quoted(unparsed: str, answer: str) -> bool:
-    """Whether the text that JSON could not be read from is the model's."""
+    """Return whether text that failed to parse as JSON came from the model's response."""
     return bool(unparsed.strip()) and unparsed.strip() in answer
 
 
 def has_malformed_call(text: str) -> bool:
-    """Whether a turn begins a tool call from which no name and arguments can be read."""
+    """Return whether the text starts a tool call whose name and arguments cannot be parsed."""
     said = without_thoughts(text)
     hidden = masked(said)
     if any(not each[0].endswith("</function>") for each in FUNCTION.finditer(hidden)):

@@ -1,4 +1,4 @@
-"""Recognises a prompt that is far too long without tokenising it, which takes over 100 bytes a character."""
+"""Detection of huge prompts without tokenizing them, which takes over 100 bytes per character."""
 
 from typing import Final
 
@@ -6,16 +6,16 @@ from executor.tasks.environments.base import Observation
 
 _LEAST_CHARACTERS: Final = 1_000_000
 _CHARACTERS_PER_TOKEN: Final = 16
-"""Four times the usual figure for English text."""
+"""A generous bound: four times the usual number of characters per token in English text."""
 
 
 def most_characters(max_model_len: int) -> int:
-    """Return the size of the largest prompt that is tokenised."""
+    """Return the maximum length, in characters, of a prompt that is worth tokenizing."""
     return max(_LEAST_CHARACTERS, _CHARACTERS_PER_TOKEN * max_model_len)
 
 
 def is_oversized(prompt: Observation, max_model_len: int) -> bool:
-    """Return whether the prompt is larger than that, with its tools and tool calls."""
+    """Return whether a prompt, including its tools and tool calls, has too many characters to tokenize."""
     texts = [prompt.text, *(each.content for each in prompt.messages)]
     others = [*prompt.tools, *(each.extra for each in prompt.messages if each.extra)]
     return sum(map(len, [*texts, *map(str, others)])) > most_characters(max_model_len)

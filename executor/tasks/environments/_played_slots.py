@@ -1,4 +1,4 @@
-"""The slots of `workload.slots` for playback, whose starts, tool calls and rewards only sleep."""
+"""The concurrency limits of `workload.slots` for playback, in which environment work only sleeps."""
 
 import asyncio
 import contextlib
@@ -17,9 +17,10 @@ class _Node:
 
 
 class PlayedSlots:
-    """Makes played work wait for the slots that a simulation of the same job counts.
+    """Concurrency limits for the mock sandbox starts, tool calls and rewards of workload playback.
 
-    Work that takes no time needs no slot. `episode` identifies an episode within its group.
+    The limits match those in a simulation of the same job. Work that takes no time needs no slot. The
+    `episode` argument identifies an episode within its group.
     """
 
     def __init__(self, limits: EpisodeSlots, num_nodes: int) -> None:
@@ -32,13 +33,13 @@ class PlayedSlots:
         self._next_call_s = 0.0
 
     async def start(self, group_id: int, episode: int, duration_s: float) -> None:
-        """Play the start of a sandbox."""
+        """Emulate a sandbox start by waiting for a free slot and sleeping for `duration_s`."""
         if duration_s > 0:
             slots = self._place(group_id, episode).starts if self._limits.limits_starts else None
             await _hold([slots], duration_s)
 
     async def call(self, group_id: int, episode: int, duration_s: float) -> None:
-        """Play a tool call."""
+        """Emulate a tool call by waiting for the rate limit and a free slot, and sleeping for `duration_s`."""
         if duration_s <= 0:
             return
         node = self._place(group_id, episode)
@@ -48,18 +49,18 @@ class PlayedSlots:
             self._next_call_s = turn_s + 1 / self._limits.calls_per_s
             with waiting_for_slot():
                 await asyncio.sleep(turn_s - now_s)
-        # In this order, a call holds none of the job's slots while it waits for a busy node.
+        # Take the node's slot first, so that a call holds no job-wide slot while it waits for a busy node.
         await _hold([node.calls, self._calls], duration_s)
 
     async def reward(self, group_id: int, episode: int, duration_s: float) -> None:
-        """Play the computation of a reward."""
+        """Emulate a reward computation by waiting for a free slot and sleeping for `duration_s`."""
         if self._limits.rewards_are_calls:
             await self.call(group_id, episode, duration_s)
         elif duration_s > 0:
             await _hold([self._rewards], duration_s)
 
     def leave(self, group_id: int, episode: int) -> None:
-        """Remove an episode that has ended or was dropped from its node."""
+        """Remove a finished or dropped episode from the node that its group is assigned to."""
         if (node := self._node_of_group.get(group_id)) is None:
             return
         node.episodes_by_group[group_id].discard(episode)
@@ -67,7 +68,10 @@ class PlayedSlots:
             del node.episodes_by_group[group_id], self._node_of_group[group_id]
 
     def _place(self, group_id: int, episode: int) -> _Node:
-        """Return the group's node. A new group gets the one with the fewest groups, round robin on a tie."""
+        """Assign an episode to its group's node, and return that node.
+
+        A new group gets the node with the fewest groups, round robin on ties.
+        """
         if (node := self._node_of_group.get(group_id)) is None:
             index = min(range(len(self._nodes)), key=lambda each: len(self._nodes[each].episodes_by_group))
             node = self._node_of_group[group_id] = self._nodes.pop(index)

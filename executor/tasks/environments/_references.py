@@ -1,4 +1,4 @@
-"""Reads the reference of a mathematics task as the answers that it accepts, and refuses one that is no answer."""
+"""Parsing and validation of the reference answers of math tasks."""
 
 import re
 from typing import Final
@@ -22,8 +22,13 @@ _MAX_WORDS: Final = 20
 
 
 def accepted_answers(row: Row, column: str) -> tuple[str, ...]:
-    """Return the answers that earn the reward, at least one. Raises BadRow."""
-    if type(value := row.value(column)) is str and value.isdecimal():  # The usual case, in millions of rows.
+    """Return the one or more answers that count as correct for a dataset row.
+
+    Raises:
+        BadRow: If the column has no usable reference answer.
+    """
+    # Fast path, as datasets may have millions of rows.
+    if type(value := row.value(column)) is str and value.isdecimal():
         return (value,)
     value = row.nested(column)
     if isinstance(value, list) and len(value) > 1 and not all(isinstance(each, str) for each in value):

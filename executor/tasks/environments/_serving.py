@@ -1,4 +1,4 @@
-"""Makes a written model stop and render its prompts as it did in training."""
+"""Config updates that make an exported model stop and render prompts as it did in training."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -12,13 +12,16 @@ _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 
 
 def write_own_stop_tokens(folder: Path) -> None:
-    """Add the tokens at which a run on this model's tokenizer ends its turns. Raises UserError or OSError."""
+    """Add the stop tokens that training derives from the model's tokenizer to its generation config.
+
+    Raises UserError or OSError if the model's files cannot be read or written.
+    """
     if all((folder / name).is_file() for name in _TOKENIZER_FILES):
         write_stop_tokens(folder, ChatTokens.load(folder).stop_token_ids)
 
 
 def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
-    """Add these to `eos_token_id` in `generation_config.json`, which transformers, vLLM and SGLang stop at."""
+    """Add tokens to `eos_token_id` in `generation_config.json`, so transformers, vLLM and SGLang stop at them."""
     path = folder / "generation_config.json"
     config = _read(folder / "config.json")
     settings = _read(path) or {
@@ -31,13 +34,14 @@ def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
     missing = [token for token in stop_token_ids if token not in known]
     if missing or (
         config.get("text_config") and not path.is_file()
-    ):  # Loaders read only one of a wrapper's two.
-        settings.pop("_from_model_config", None)  # With it, transformers may take config.json's value again.
+    ):  # A wrapper model has two configs, and loaders read only one of them.
+        # With this flag set, transformers may revert to the value in config.json.
+        settings.pop("_from_model_config", None)
         _write(path, settings | {"eos_token_id": [*known, *missing]})
 
 
 def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
-    """Make these variables the defaults of every chat template in the folder. A caller can still set them."""
+    """Set `options` as overridable default variables in every chat template in a model folder."""
     if not options:
         return
     defaults = "".join(
@@ -54,7 +58,11 @@ def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
 
 
 def serving_notes(stop: Sequence[str]) -> list[str]:
-    """Name what a model's files cannot carry: with `stop_strings`, transformers' plain `generate` would fail."""
+    """Return a note that tells the user to pass the training stop strings when serving, if there are any.
+
+    The model's files cannot store them, because `stop_strings` would make a plain `generate` call in
+    transformers fail.
+    """
     return (
         [f"in training, turns also ended at {json.dumps(list(stop))}; pass these as `stop`"] if stop else []
     )

@@ -1,4 +1,4 @@
-"""Keeps the tasks of a large data set in a temporary file, so that memory holds only where each one begins."""
+"""Storage of a large dataset's tasks in a temporary file, with only their offsets in memory."""
 
 import os
 import pickle
@@ -15,7 +15,7 @@ _MOST_BYTES_IN_MEMORY: Final = 2**23
 
 
 class StoredTasks(Sequence[Task]):
-    """Tasks in the order of `add`, numbered from 0. Read them through `finished`."""
+    """A file-backed sequence of tasks, numbered from 0 in insertion order. Call `finished` before reading."""
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(_MOST_BYTES_IN_MEMORY)  # noqa: SIM115 - closed below
@@ -23,12 +23,12 @@ class StoredTasks(Sequence[Task]):
         self._offsets = array("q", [0])
 
     def add(self, task: Task) -> None:
-        """Append a task. Raises OSError."""
+        """Append a task, with its index as `prompt_id`. Raises OSError if the write fails."""
         task = replace(task, prompt_id=len(self))
         self._offsets.append(self._offsets[-1] + self._file.write(pickle.dumps(task)))
 
     def finished(self) -> Sequence[Task]:
-        """Return the tasks, as a tuple if they are few."""
+        """Flush the file and return the tasks, as an in-memory tuple if they are small enough."""
         self._file.flush()
         if self._offsets[-1] > _MOST_BYTES_IN_MEMORY:
             return self

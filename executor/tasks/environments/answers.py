@@ -1,7 +1,7 @@
-"""The final answer in what a model wrote, and how well a short text answers a question.
+"""Extraction of the final answer from a model's response, and scoring against reference answers.
 
-Guarantees that an answer is found where the model marks it, and nowhere else: a number in passing is none, so that
-there is nothing to gain by writing many.
+Only an explicitly marked answer counts. A number mentioned in passing does not, so the model gains nothing by
+writing many.
 """
 
 import re
@@ -26,7 +26,7 @@ _LABEL_IN_BOX = re.compile(
 )
 _DISPLAY = re.compile(r"\$\$(.*?)\$\$|\\\[(.*?)\\\]|```\w*\n(.*?)```", re.DOTALL)
 _EMPHASIS = re.compile(r"(?<![\w)}])\*\*+|\*\*+(?![\w({-])|__+|`")
-"""Not the `**` of a power."""
+"""Matches Markdown emphasis and backticks, but not `**` as the power operator."""
 _ITALICS = re.compile(r"\A([*_])([^*_]+)\1(?!\w)")
 _REMARK = re.compile(r"\.\s+[A-Z]|,? (?:which|because|since)\b|\s\([A-Za-z]{2,} [A-Za-z ]+\)")
 _PROSE = re.compile(r"(?!(?:pi|sqrt|sin|cos|tan|log|ln)\b)(?:[A-Za-z]{2,}(?![\w^(])|[aI] [a-z]{2})")
@@ -47,10 +47,11 @@ _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
 def math_answer(text: str) -> str | None:
-    """What stands in the last `\\boxed{}`, or after the last `Answer:`, `answer is` or `####`; None without either.
+    r"""Extract the final answer from a math response, or return None if no answer is marked.
 
-    What a model only thinks does not count. The marks are those that DAPO-Math's prompts, MATH and GSM8K ask for.
-    Words after a label, as in "this answer is correct" or a Markdown heading, count only if nothing else is marked.
+    The answer is in the last `\boxed{}`, or after the last `Answer:`, `answer is` or `####`. These are the
+    markers that DAPO-Math's prompts, MATH and GSM8K use. `<think>` blocks are ignored. Prose after a marker,
+    as in "this answer is correct" or a Markdown heading, counts only if nothing else is marked.
     """
     said = without_thoughts(text)
     box = max(_BOX.finditer(said), key=lambda match: match.start(), default=None)
@@ -71,12 +72,12 @@ def math_answer(text: str) -> str | None:
 
 
 def has_whole_math_answer(text: str) -> bool:
-    """Whether more text could not have continued the answer, as `2` continues `Answer: 4`."""
+    """Return whether appending text could not extend the answer, as `2` would extend `Answer: 4`."""
     return math_answer(text) == math_answer(f"{text}0")
 
 
 def _after_label(rest: str) -> str:
-    """The formula or line that follows, without Markdown and without a remark after it."""
+    """Return the formula or line after an answer marker, without Markdown or a trailing remark."""
     rest = re.sub(r"\A[*_]*(?:\s+|\Z)", "", rest)
     if display := _DISPLAY.match(rest):
         return " ".join(display[display.lastindex or 0].split()).rstrip(".")
@@ -95,7 +96,10 @@ def _without_label(boxed: str) -> str:
 
 
 def choice_of(answer: str) -> tuple[str, str] | None:
-    """Split a multiple-choice answer such as `(B) 12` into letter and text. None unless it names one choice."""
+    """Split a multiple-choice answer such as `(B) 12` into its letter and text.
+
+    Return None unless the answer specifies exactly one choice.
+    """
     plain = answer.strip().strip("$")
     for _ in range(2):
         plain = _STYLE.sub(r"\1", plain)
@@ -106,7 +110,12 @@ def choice_of(answer: str) -> tuple[str, str] | None:
 
 
 def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Callable[[str], Awaitable[float]]:
-    """The reward of a turn for a task whose answer is `meant`, or any of `also`: 1 for an equal one, else 0."""
+    """Return a reward function that gives a response 1 if its math answer is correct, and otherwise 0.
+
+    Args:
+        meant: The reference answer.
+        also: Other accepted answers.
+    """
     accepted = tuple(dict.fromkeys((meant, *also)))
     letters = {each for each in accepted if len(each) == 1} | {
         choice[0] for each in accepted if (choice := choice_of(each)) and not choice[1]
@@ -127,24 +136,27 @@ def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Call
 
 
 def tagged_answer(text: str) -> str | None:
-    """What stands in the last `<answer>` tags; None without both of them. Thoughts do not count."""
+    """Return the text in the last `<answer>...</answer>` pair outside `<think>` blocks, or None."""
     found = ANSWER.findall(without_thoughts(text))
     return found[-1].strip() if found else None
 
 
 def exact_match(said: str, golden: Iterable[str]) -> float:
-    """1 if the answer is one of the golden ones, but for case, punctuation, articles and blanks (SQuAD's rule)."""
+    """Return 1 if the answer `said` matches a golden answer, and otherwise 0.
+
+    As in SQuAD, case, punctuation, articles and whitespace are ignored.
+    """
     words = normalized(said)
     return float(bool(words) and any(words == normalized(answer) for answer in golden))
 
 
 def f1_score(said: str, golden: Iterable[str]) -> float:
-    """The harmonic mean of precision and recall of the answer's words, for the best golden answer (SQuAD's rule)."""
+    """Return the best word-level F1 score of the answer `said` against the golden answers, as in SQuAD."""
     return max((_f1(normalized(said), normalized(answer)) for answer in golden), default=0.0)
 
 
 def normalized(answer: str) -> list[str]:
-    """The words that count, as SQuAD's evaluation script takes them."""
+    """Split an answer into lowercase words without punctuation or articles, as SQuAD's evaluation does."""
     return _ARTICLES.sub(" ", answer.lower().translate(_PUNCTUATION)).split()
 
 
@@ -154,7 +166,7 @@ def _f1(said: list[str], golden: list[str]) -> float:
 
 
 def _in_braces(text: str, start: int) -> str | None:
-    """What stands from `start` to the brace that closes the one before it; None where none does."""
+    """Return the text from `start`, just after an opening brace, to the matching brace, or None if unclosed."""
     depth = 1
     for match in re.finditer(r"\\.|[{}]", text[start:], re.DOTALL):
         depth += {"{": 1, "}": -1}.get(match[0], 0)

@@ -1,30 +1,6 @@
-"""What an environment is: tasks, and for each trajectory an episode that answers its turns.
+"""The interface of RL environments: tasks, episodes, observations and step outcomes.
 
-1. An environment is made once, from its own frozen config, before anything is started: outside the event loop. It
-   knows its tasks, and of each trajectory that is played it keeps nothing: that is the `EnvironmentEpisode`, made by
-   `reset`. Before the run, episodes are made for a look at their first prompts.
-2. `step` decides at once, from what the model has written, whether a tool is called or the episode is over; it
-   neither waits nor blocks. What takes time (the tool, a reward that must be computed) is in what it returns.
-   A `step` that blocks is interrupted after `ExecutorConfig.step_timeout_s`, and costs its episode.
-3. An episode sees texts and token ids, no tokenizer: `executor.tasks._prompts.chat` makes tokens of observations.
-4. Whatever a model writes is a turn. What is no well-formed tool call is a failed call, never an error of the run.
-5. All randomness comes from the generator given to `reset`. The samples of a group get equal generators, and so one
-   problem. Evaluation has generators of its own, which are the same at every step.
-6. An environment that needs something outside the run, or has data to tell of, has a `preflight` too (`Prepared`);
-   one that starts something of its own has a `close` (`Closing`).
-7. Fields of its config whose names end in `_path` are file names: relative to the experiment file where the user
-   writes them, and found from here where the environment gets them.
-8. An episode that can use a tool call as the engine's parser read it has a `step_parsed` too (`TakesParsedCalls`).
-9. An exception in `reset`, `step`, `observe` or a reward costs that episode, which is dropped and counted, and
-   so does a value of the wrong type. A tool asks for the same by raising `EnvironmentFailed`. But if `step` or the
-   reward raises on a turn that was cut off or has an unparsable call, the episode gets `executor.limit_reward`.
-10. `reset` may be `async def`. An episode may have a `close`, plain or `async def`, which is called exactly once:
-    when it ends, is dropped, was only made for its first prompt, or is still under way at the end of the run.
-11. If a tool's result does not fit into the context, the episode's `on_context_full` returns its `End`. Without that
-    method `step` gets an empty turn, and unless it returns an `End` the episode gets `executor.limit_reward`.
-12. An episode starts when its trajectory is admitted, or earlier with `start_ahead`: an `async def reset` runs then,
-    followed by the episode's `start_sandbox`, if it has one. A plain `reset` runs when the prompt is fetched, and
-    does not count against `start_ahead.max_environments`.
+`Environment` documents the rules that an implementation must follow.
 """
 
 import asyncio
@@ -52,12 +28,16 @@ _MACHINE_FAULTS: Final = frozenset(
 _REASONS: Final = (Ending.ANSWER, *AT_A_LIMIT)
 _MAX_ERROR_CHARACTERS: Final = 500
 _MAX_REWARD: Final = 1e15
-"""The squares of larger rewards come close to overflowing float32."""
+"""The largest allowed reward magnitude. The squares of larger rewards come close to overflowing float32."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message of a chat. extra: its other keys for the chat template, such as `tool_calls`."""
+    """One chat message.
+
+    Attributes:
+        extra: Additional keys for the chat template, such as `tool_calls`.
+    """
 
     role: str
     content: str
@@ -69,7 +49,7 @@ class Message:
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> "Message":
-        """Read a message in the form of OpenAI's API. Raises ValueError or TypeError."""
+        """Parse a message in the OpenAI API format. Raises ValueError or TypeError if it is invalid."""
         extra = {key: value for key, value in message.items() if value is not None}
         role: Any = extra.pop("role", None)
         content: Any = extra.pop("content", "" if role == "assistant" else None)
@@ -101,10 +81,14 @@ def _as_messages(messages: Sequence[Any]) -> tuple[Message, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What the model sees next, in one of three forms: `messages` for the model's chat template, `text`, or
-    `token_ids`; the last two are taken as they are. tools: descriptions for the template, with the first prompt only.
+    """The model's next input, given as exactly one of `messages`, `text` and `token_ids`.
 
-    Messages may be given as OpenAI-style dicts. formatted: special tokens in `text` are read as such, not spelt out.
+    Attributes:
+        messages: Messages to render with the model's chat template. OpenAI-style dicts are accepted.
+        text: Text to use without the chat template.
+        token_ids: Tokens to use unchanged.
+        tools: Tool descriptions for the chat template, in the first prompt only.
+        formatted: Whether to encode special tokens in `text` as such, rather than as ordinary text.
     """
 
     messages: tuple[Message, ...] = ()
@@ -123,10 +107,15 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One prompt of a data set. prompt_id: its place there, from 0. meta: whatever its environment needs.
+    """One prompt of a dataset.
 
-    messages: the whole chat, where the data gives one; `text` is then what the user says in it. tools: those
-    that the data describes. solution: a whole response that the data gives as right. place: file and line of its row.
+    Attributes:
+        prompt_id: The task's index in the dataset, from 0.
+        meta: Any other data that the environment needs.
+        messages: The whole chat, if the dataset gives one. `text` then contains the user's messages.
+        tools: The tool descriptions from the dataset.
+        solution: A complete reference response from the dataset.
+        place: The file and line of the task's row.
     """
 
     prompt_id: int
@@ -145,11 +134,15 @@ class Task:
 
 @dataclass(frozen=True, slots=True)
 class TurnRules:
-    """How an environment bounds each turn. max_tokens: 0 for the experiment's own bound (the smaller one holds).
+    """The limits that an environment sets on each model turn.
 
-    allowed_characters: the engine samples only tokens made of these (and the end of the turn); empty for all.
-    max_prompt_tokens: where a tool's result makes the next prompt longer, the episode is over; 0 for no such bound.
-    stop: strings that end a turn, besides those of the experiment.
+    Attributes:
+        max_tokens: The token limit per turn, or 0 to use the experiment's. The smaller limit applies.
+        allowed_characters: Restricts sampling to tokens made of these characters, plus the end of the turn.
+            Empty allows all tokens.
+        max_prompt_tokens: The episode ends if a tool result makes the next prompt exceed this. 0 means no
+            limit.
+        stop: Stop strings, in addition to the experiment's.
     """
 
     max_tokens: int = 0
@@ -160,9 +153,11 @@ class TurnRules:
 
 @dataclass(frozen=True, slots=True)
 class ParsedCall:
-    """A tool call as an engine's parser read it, not yet checked. arguments: JSON text, as in OpenAI's API.
+    """An unvalidated tool call, as parsed by the inference engine.
 
-    following: the turn's later calls.
+    Attributes:
+        arguments: JSON text, as in the OpenAI API.
+        following: The later calls in the same turn.
     """
 
     name: str
@@ -172,7 +167,7 @@ class ParsedCall:
 
 @dataclass(frozen=True, slots=True)
 class ToolCall:
-    """The turn calls a tool. `call` keeps its own time limit."""
+    """A step outcome that asks the executor to run a tool. `call` enforces its own time limit."""
 
     name: str
     call: Callable[[], Awaitable[ToolResult]]
@@ -180,10 +175,13 @@ class ToolCall:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The episode is over. reward: any finite number; where finding it takes time, `score` finds it.
+    """A step outcome that ends the episode and gives its reward.
 
-    reason: `answer`, or the environment's own limit that ended it: `turns`, `tokens`, `context` or `time`. Without
-    one, it ended with its answer, unless its last turn was cut off or its context is full.
+    Attributes:
+        reward: Any finite number.
+        score: An async function that computes the reward instead, if that takes time.
+        reason: `answer`, or the environment's own limit that ended the episode: `turns`, `tokens`, `context`
+            or `time`. Empty means `answer`, unless the last turn was truncated or the context is full.
     """
 
     reward: float = math.nan
@@ -195,7 +193,12 @@ class End:
             raise ValueError(f"an End's reason must be one of {', '.join(_REASONS)}, got {self.reason!r:.60}")
 
     async def final_reward(self, time_limit_s: float = math.inf) -> float:
-        """The reward. Raises ValueError if it is not finite, and EnvironmentFailed if `score` takes too long."""
+        """Return the episode's reward, by calling `score` if it is set.
+
+        Raises:
+            ValueError: If the reward is not finite, or its magnitude is too large.
+            EnvironmentFailed: If `score` times out.
+        """
         reward = self.reward if self.score is None else await _in_time(self.score, time_limit_s)
         if not math.isfinite(reward):
             raise ValueError(f"a reward must be a finite number, got {reward}")
@@ -219,77 +222,121 @@ StepOutcome: TypeAlias = ToolCall | End
 
 
 class EnvironmentEpisode(Protocol):
-    """One trajectory in its environment."""
+    """The environment's side of one trajectory, which supplies prompts and reacts to the model's turns."""
 
     @property
     def first_prompt(self) -> Observation:
-        """What the first turn answers."""
+        """The prompt for the model's first turn."""
         ...
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """The model has written a whole turn; the text lacks the token that ended it."""
+        """Handle a complete model turn, and return a tool call or the end of the episode.
+
+        `turn_text` excludes the token that ended the turn.
+        """
         ...
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """What the next turn sees of the tool's result; or the end, where the result decides that there is none."""
+        """Convert a tool result into the model's next input, or return `End` if the result ends the episode."""
         ...
 
 
 @runtime_checkable
 class TakesParsedCalls(Protocol):
-    """What an episode may have besides, if its first prompt offers tools."""
+    """An optional episode interface for engine-parsed tool calls, used if the first prompt offers tools."""
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """In the place of `step`, with the call that the engine found in the turn; None to read it from the text."""
+        """Handle a model turn like `step`, using the tool call that the inference engine parsed.
+
+        If `parsed` is None, parse the call from the text.
+        """
         ...
 
 
 class Environment(Protocol):
-    """See the module. Its constructor takes `(config: <a frozen dataclass>)`."""
+    """An RL environment, which provides tasks and creates an episode for each trajectory.
+
+    The constructor takes `(config: <a frozen dataclass>)`. These rules apply:
+
+    1. The environment is created once, outside the event loop, before anything starts. It stores its tasks
+       but no per-trajectory state, which belongs in the `EnvironmentEpisode` from `reset`. Before the run,
+       episodes are created to inspect their first prompts.
+    2. `step` decides immediately, from the model's output, whether to call a tool or end the episode. It must
+       not wait or block. Slow work, such as the tool or a computed reward, goes in its return value. A
+       blocking `step` is interrupted after `ExecutorConfig.step_timeout_s`, and its episode is dropped.
+    3. An episode sees text and token ids, but no tokenizer. `executor.tasks._prompts.chat` tokenizes
+       observations.
+    4. Any model output is a valid turn. A malformed tool call is a failed call, never an error of the run.
+    5. All randomness comes from the generator passed to `reset`. The samples of a group get equal generators,
+       and so the same problem. Evaluation has its own generators, which are the same at every step.
+    6. An environment that has external dependencies or data to report also defines `preflight` (`Prepared`).
+       One that starts its own resources defines `close` (`Closing`).
+    7. Config fields whose names end in `_path` are file names. Users write them relative to the experiment
+       file, and the environment receives them resolved.
+    8. An episode that can use the engine's parsed tool calls also defines `step_parsed` (`TakesParsedCalls`).
+    9. If `reset`, `step`, `observe` or a reward raises or returns the wrong type, the episode is dropped and
+       counted. A tool requests the same by raising `EnvironmentFailed`. However, if `step` or the reward
+       raises on a turn that was truncated or has an unparsable call, the episode gets
+       `executor.limit_reward`.
+    10. `reset` may be `async def`. An episode may define `close`, sync or async. It is called exactly once:
+        when the episode ends, is dropped, was created only for its first prompt, or is still running at the
+        end of the run.
+    11. If a tool result does not fit in the context, the episode's `on_context_full` returns its `End`.
+        Without that method, `step` receives an empty turn, and the episode gets `executor.limit_reward`
+        unless `step` returns an `End`.
+    12. An episode starts when its trajectory is admitted, or earlier with sandbox prewarming (`start_ahead`).
+        An async `reset` runs at that point, followed by the episode's `start_sandbox`, if any. A sync `reset`
+        runs when the prompt is fetched, and does not count against `start_ahead.max_environments`.
+    """
 
     @property
     def tasks(self) -> Sequence[Task]:
-        """The data set."""
+        """The tasks of the environment's dataset."""
         ...
 
     @property
     def turn_rules(self) -> TurnRules:
-        """The same for every turn."""
+        """The token limits and sampling restrictions that apply to every turn."""
         ...
 
     def reset(
         self, task: Task, rng: np.random.Generator
     ) -> EnvironmentEpisode | Awaitable[EnvironmentEpisode]:
-        """A new episode of `task`."""
+        """Create a new episode for `task`."""
         ...
 
 
 @runtime_checkable
 class Prepared(Protocol):
-    """What an environment may have besides: a look at what it needs."""
+    """An optional environment interface for checking prerequisites before the run."""
 
     async def preflight(self) -> Sequence[str]:
-        """Look whether all is there that the episodes need. Returns what `check` prints, such as counts of the data.
+        """Check the episodes' prerequisites, and return lines for `check` to print, such as dataset counts.
 
-        Called before the run, in an event loop of its own, and followed by `close`. Raises UserError.
+        This is called before the run, in a separate event loop, and is followed by `close`.
+
+        Raises:
+            UserError: If a prerequisite is missing.
         """
         ...
 
 
 @runtime_checkable
 class Closing(Protocol):
-    """What an environment may have besides: an end."""
+    """An optional environment interface for releasing resources."""
 
     async def close(self) -> None:
-        """End what the episodes have started; they may start it again."""
+        """Shut down the resources that episodes have started. Later episodes may start them again."""
         ...
 
 
 async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
-    """Carry a tool call out, at most `time_limit_s` long, not counting its waits for a free slot.
+    """Run a tool call with a timeout, which excludes time spent queueing for a concurrency slot.
 
-    A tool that raises is a failed call, since the model's input may be the cause. Faults of the machine or of a
-    service are not shown to the model: they raise EnvironmentFailed.
+    An exception in the tool becomes a failed result, since the model's input may be the cause.
+
+    Raises:
+        EnvironmentFailed: If the machine or a service fails. Such errors are not shown to the model.
     """
     clock = asyncio.get_running_loop().time
     called_s = clock()
@@ -307,10 +354,10 @@ async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return one line that can be stored. Unless it is a UserError, it has the type and the place too."""
+    """Return a one-line UTF-8-safe description of an error, with its type and location unless a UserError."""
     try:
         text = str(error).strip().partition("\n")[0][:_MAX_ERROR_CHARACTERS]
-    except Exception:  # Its own __str__ is broken.
+    except Exception:  # The exception's `__str__` is broken.
         text = ""
     if not (text and isinstance(error, UserError)):
         frames = traceback.extract_tb(error.__traceback__)

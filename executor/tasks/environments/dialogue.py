@@ -1,7 +1,7 @@
-"""A question, calls of tools, an answer: what the environments with questions from a data set have in common.
+"""The shared episode logic of dataset environments: a question, optional tool calls and an answer.
 
-Guarantees that a turn which calls a tool is answered by its result, as long as there are turns left; and that any
-other turn, and the last one, is the answer and is scored as it stands, unless a limit has cut it in two.
+A turn that calls a tool gets the tool's result, as long as turns remain. Any other turn, and the last turn,
+is the answer. It is scored as written, unless a token limit cut the answer short.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -26,7 +26,10 @@ from libra.system.tables.names import value_at
 
 @dataclass(frozen=True, slots=True)
 class DialogueConfig:
-    """The prompt format. `turn_start`, `loose_calls` and `allowed_characters` are for very weak models."""
+    """The prompt format and turn limits of an environment.
+
+    `turn_start`, `loose_calls` and `allowed_characters` are for very weak models.
+    """
 
     max_turns: int = 1
     """Maximum turns per episode, including the last answer."""
@@ -60,16 +63,19 @@ class DialogueConfig:
 
     @property
     def turn_rules(self) -> TurnRules:
-        """For the environment."""
+        """The per-turn token limit and allowed characters, as `TurnRules`."""
         return TurnRules(self.max_turn_tokens, self.allowed_characters)
 
     def rules_with(self, tools: Sequence[Tool]) -> TurnRules:
-        """Return the rules for an environment with these tools. In plain text a call ends the turn."""
+        """Return the turn rules for these tools. Without a chat template, a call's closing tag ends the turn."""
         return replace(self.turn_rules, stop=() if self.chat else closing_tags(tools))
 
 
 def opening_messages(question: str, chat: Sequence[Message], system_prompt: str) -> tuple[Message, ...]:
-    """Return the row's chat, or else its question, after `system_prompt` unless it has a system message."""
+    """Return an episode's initial messages: `chat` if given, or else `question` as a user message.
+
+    `system_prompt` is prepended unless there is already a system message.
+    """
     messages = tuple(chat) or (Message("user", question),)
     if system_prompt and all(message.role != "system" for message in messages):
         return (Message("system", system_prompt), *messages)
@@ -79,14 +85,18 @@ def opening_messages(question: str, chat: Sequence[Message], system_prompt: str)
 def described_tools(
     row_tools: Sequence[Mapping[str, Any]], tools: Sequence[Tool]
 ) -> tuple[Mapping[str, Any], ...]:
-    """Return a row's tool descriptions, and then those of the environment's tools that it does not name."""
+    """Return a dataset row's tool descriptions, followed by the environment's tools that the row omits."""
     named = [value_at(each, "function.name") or each.get("name") for each in row_tools]
     return (*row_tools, *(tool.schema for tool in tools if tool.name not in named))
 
 
 @dataclass(frozen=True, slots=True)
 class Toolbox:
-    """What an episode may call, and who carries it out. result_tag: stands around results in plain text."""
+    """The tools that an episode may call, and the function that runs them.
+
+    Attributes:
+        result_tag: The tag that wraps tool results in plain-text prompts.
+    """
 
     tools: tuple[Tool, ...] = ()
     run: Callable[[Call], Awaitable[ToolResult]] | None = None
@@ -94,11 +104,15 @@ class Toolbox:
 
 
 class Dialogue(ActionReader):
-    """One question under way. score: the reward for the answer's whole turn.
+    """An episode in which the model answers one question, optionally calling tools first.
 
-    chat: the row's own messages. They replace question and instructions, since such data says how to answer.
-    row_tools: the row's own tool descriptions. has_answer_tags: the answer stands in `<answer>` tags.
-    is_whole: whether a turn that was cut off holds all of its answer.
+    Args:
+        score: Computes the reward from the whole text of the answering turn.
+        chat: The dataset row's messages. They replace `question` and `instructions`, since such data already
+            says how to answer.
+        row_tools: The dataset row's tool descriptions.
+        has_answer_tags: Whether the answer goes in `<answer>` tags.
+        is_whole: Returns whether a truncated turn contains its complete answer.
     """
 
     def __init__(
@@ -126,12 +140,12 @@ class Dialogue(ActionReader):
 
     @property
     def turns_left(self) -> int:
-        """After the turns so far."""
+        """The number of turns that the model has left."""
         return self._config.max_turns - self._num_turns
 
     @property
     def first_prompt(self) -> Observation:
-        """See `EnvironmentEpisode`."""
+        """The initial prompt, with instructions, tool descriptions and the question."""
         config, tools = self._config, self._toolbox.tools
         if config.chat:
             return Observation(messages=self._messages, tools=described_tools(self._row_tools, tools))
@@ -141,18 +155,24 @@ class Dialogue(ActionReader):
         return Observation(text="\n".join([*parts, config.turn_start]), formatted=True)
 
     def action_end(self, turn_text: str) -> int:
-        """See `ActionReader`."""
+        """Return the index just past the turn's complete tool calls or answer, or 0 if there are none.
+
+        The result is always 0 for an episode without tools.
+        """
         if not self._toolbox.tools:
             return 0
         start, names = self._config.turn_start, [tool.name for tool in self._toolbox.tools]
         return max(0, action_end(start + turn_text, names, has_answer=self._has_answer_tags) - len(start))
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """See `EnvironmentEpisode`."""
+        """Return the tool call in the turn's text if turns remain, or else end the episode."""
         return self.step_parsed(turn_text, None)
 
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
-        """See `TakesParsedCalls`."""
+        """Return the turn's tool call if turns remain, or else end the episode with this turn as the answer.
+
+        If `parsed` is None, the call is parsed from the text.
+        """
         self._num_turns += 1
         call = self._call_in(turn_text, parsed)
         if call and self.turns_left > 0:
@@ -161,18 +181,21 @@ class Dialogue(ActionReader):
         return End(score=lambda: self._score(self._answer_in(turn_text)), reason=reason)
 
     def observe(self, result: ToolResult) -> Observation | End:
-        """See `EnvironmentEpisode`."""
+        """Format a tool result as the model's next input, in chat messages or tagged plain text."""
         if self._config.chat:
             return tool_messages(result)
         tag = self._toolbox.result_tag
         return Observation(text=f"\n<{tag}>\n{result.payload.strip()}\n</{tag}>\n{self._config.turn_start}")
 
     def on_context_full(self) -> End:
-        """Score an episode that had no room to answer as an empty answer."""
+        """End an episode whose context is full, and score it as an empty answer."""
         return End(score=lambda: self._score(self._config.turn_start))
 
     def _answer_in(self, turn_text: str) -> str:
-        """Return the text to score. A model need not close an answer that `turn_start` has opened for it."""
+        """Return the text to score, closing an `<answer>` tag that the `turn_start` prefix left open.
+
+        A truncated turn with an incomplete answer is scored as empty.
+        """
         start = self._config.turn_start
         text = start + turn_text
         if self.is_cut_off:

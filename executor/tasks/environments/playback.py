@@ -1,6 +1,7 @@
-"""Plays a simulated workload on real engines: random prompts, turns of forced length, and timed tool waits.
+"""Playback of a simulated workload on real engines, with random prompts and forced turn lengths.
 
-Engines and trainer then do the work that the simulator predicts, whatever the weights are. Nothing is learned.
+Tool calls are timed waits. The engines and trainer thus do the work that the simulator predicts, regardless
+of the weights. The model learns nothing.
 """
 
 import math
@@ -24,14 +25,19 @@ from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 
 _KEY: Final = "executor.playback"
 _NUM_TOKEN_IDS: Final = 256
-"""Every tokenizer has these."""
+"""The number of token ids to draw from, small enough that every tokenizer has them."""
 _REWARD_STEP: Final = 1e-3
 _T = TypeVar("_T")
 
 
 @dataclass(slots=True)
 class PlayedEpisode:
-    """Trajectory `index` of `chunk`. bonus: added to its reward."""
+    """An episode that replays the token counts and latencies of one workload trajectory.
+
+    Attributes:
+        index: The trajectory's index in `chunk`.
+        bonus: An offset added to the reward.
+    """
 
     chunk: Chunk
     index: int
@@ -41,32 +47,35 @@ class PlayedEpisode:
 
     @property
     def start_latency_s(self) -> float:
-        """The time that its environment takes to start."""
+        """The time that the trajectory's environment takes to start."""
         return float(self.chunk.start_latency_s[self.index])
 
     @property
     def output_tokens(self) -> int:
-        """The length of the turn that is next."""
+        """The number of tokens to generate in the next turn."""
         return int(self.chunk.output_tokens[self._row])
 
     @property
     def first_prompt(self) -> Observation:
-        """Begins with the same tokens as the trajectories with which it shares a prefix."""
+        """A prompt of random tokens, which are identical across trajectories within a shared prefix."""
         shared = [token for chain, count in self.chunk.prefix[self.index] for token in _tokens(chain, count)]
         count = int(self.chunk.prompt_tokens[self.chunk.first_turn[self.index]]) - len(shared)
         return Observation(token_ids=(*shared, *_tokens(self._id, count)))
 
     async def start_sandbox(self) -> None:
-        """Wait as long as the environment takes to start. As in a simulation, no time limit applies."""
+        """Sleep for the environment's start latency. As in a simulation, no time limit applies."""
         with queued():
             await self._slots.start(self._group_id, id(self), self.start_latency_s)
 
     def close(self) -> None:
-        """Leave the group's node."""
+        """Remove the episode from the node that its group is assigned to."""
         self._slots.leave(self._group_id, id(self))
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
-        """Wait as long as the turn's tool does, whatever the model wrote."""
+        """Return a tool call, or the final reward, that sleeps for the workload's latency for this turn.
+
+        The model's output is ignored.
+        """
         chunk, row = self.chunk, self._row
         latency_s = float(chunk.tool_latency_s[row])
         if row + 1 == chunk.first_turn[self.index + 1]:
@@ -78,7 +87,7 @@ class PlayedEpisode:
         return ToolCall(name, lambda: self._after(self._slots.call, latency_s, result))
 
     def observe(self, result: ToolResult) -> Observation:
-        """As many tokens as the next prompt adds."""
+        """Advance to the next turn, and return as many random tokens as the workload adds to its prompt."""
         prompts, row = self.chunk.prompt_tokens, self._row
         count = int(prompts[row + 1] - prompts[row] - self.chunk.output_tokens[row])
         self.turn += 1
@@ -104,17 +113,26 @@ class PlayedEpisode:
 
 
 def _tokens(chain: int, count: int, turn: int = 0) -> list[int]:
-    """A longer count continues a shorter one."""
+    """Return `count` deterministic random token ids. A larger count extends the same sequence."""
     rng = stream(0, f"playback.{chain}", turn)
     return rng.integers(0, _NUM_TOKEN_IDS, count).tolist()
 
 
 class Playback:
-    """The first `num_groups` groups of a workload as tasks, in its order. Raises UserError if it cannot be played.
+    """An environment that replays a simulated workload on real engines, with one task per group.
 
-    A group's rewards are set slightly apart, unless `exact_rewards`, so that the trainer skips no group of a workload
-    without rewards. `is_whole`: the workload has no more groups than these. Starts, tool calls and rewards wait for
-    `slots`, of which those for each node exist `num_nodes` times.
+    Args:
+        num_groups: The minimum number of groups to load, in workload order, if the workload has that many.
+        exact_rewards: Use the workload's rewards unchanged. Otherwise, a group's rewards get small distinct
+            offsets, so that the trainer skips no group of a workload without rewards.
+        slots: The concurrency limits for sandbox starts, tool calls and rewards.
+        num_nodes: The number of nodes, each of which has its own per-node limits.
+
+    Attributes:
+        is_whole: Whether the workload has at most `num_groups` groups.
+
+    Raises:
+        UserError: If the workload cannot be replayed.
     """
 
     turn_rules = TurnRules()
@@ -154,7 +172,11 @@ class Playback:
     def reset(
         self, task: Task, rng: np.random.Generator, sample_index: int = 0, draw: int = 0
     ) -> PlayedEpisode:
-        """One sample of the task's group. draw: how often the group was requeued."""
+        """Create the episode for one sample of the task's group.
+
+        Args:
+            draw: The number of times that the group has been requeued.
+        """
         chunk, first = task.meta["chunk"], task.meta["first"]
         if draw:
             chunk, first = sample_again(self._source, chunk, int(chunk.group_id[first]), draw), 0

@@ -1,7 +1,7 @@
-"""Environments by name: the built-in ones, and anybody's own as `file.py:Class` or `package.module:Class`.
+"""Lookup of environments by built-in name, `file.py:Class` or `package.module:Class`.
 
-A class is found with its config: the dataclass that its constructor declares for `config`. Its fields stand beside
-`kind` in the experiment.
+An environment's config class is the dataclass that annotates its constructor's `config` parameter. The
+config's fields go next to `kind` in the experiment file.
 """
 
 import dataclasses
@@ -23,11 +23,11 @@ from libra.system._usercode.snapshot import identity, is_saved, load_saved
 
 _OWN: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")
-"""Where an experiment names its environment."""
+"""The key path of the environment section in an experiment's config."""
 
 
 class _Classes(UserDict[str, Any]):
-    """Classes by kind. One that is given as `module:Class` is imported when it is first asked for."""
+    """A mapping from kind to environment class that imports `module:Class` entries on first access."""
 
     def __getitem__(self, kind: str) -> type[Any]:
         if isinstance(self.data[kind], str):
@@ -62,7 +62,11 @@ class EnvironmentEntry:
     _document: Document = dataclasses.field(default_factory=Document, compare=False, repr=False)
 
     def make(self) -> Environment:
-        """The environment. Raises UserError where its own code refuses, or has no task."""
+        """Instantiate the environment with its config.
+
+        Raises:
+            UserError: If construction fails, or the environment is invalid or has no tasks.
+        """
         try:
             made: Environment = self.environment(self.config)
             num_tasks = len(made.tasks)
@@ -80,7 +84,7 @@ class EnvironmentEntry:
         return made
 
     def _at_its_setting(self, error: MissingFile) -> UserError:
-        """Return the error at the setting that names its file, if one does."""
+        """Return the missing-file error, attributed to the config key that specifies the file, if any."""
         for name in (field.name for field in dataclasses.fields(self.config)):
             if str(getattr(self.config, name)) == error.place:
                 return UserError(
@@ -90,7 +94,7 @@ class EnvironmentEntry:
 
 
 def _check_attributes(made: Any) -> None:
-    """Raise TypeError now for what would otherwise break a run."""
+    """Raise TypeError if the environment's `turn_rules` or tasks are invalid and would break a run."""
     if not all(hasattr(made.turn_rules, field.name) for field in dataclasses.fields(TurnRules)):
         raise TypeError(f"turn_rules must be a TurnRules, got {made.turn_rules!r:.60}")
     for index, task in enumerate(made.tasks):
@@ -99,9 +103,13 @@ def _check_attributes(made: Any) -> None:
 
 
 def find_environment(settings: Mapping[str, Any], document: Document | None = None) -> EnvironmentEntry:
-    """The environment that `settings` names by its `kind`, with its other keys as its config.
+    """Resolve the environment class given by `settings["kind"]`, and validate the other keys as its config.
 
-    document: the experiment, for file and line of what is refused. Raises UserError.
+    Args:
+        document: The experiment's config tree, which supplies the file and line for errors.
+
+    Raises:
+        UserError: If the environment cannot be found or its config is invalid.
     """
     document = document if document is not None else Document()
     own = dict(settings)
@@ -122,7 +130,10 @@ def find_environment(settings: Mapping[str, Any], document: Document | None = No
 
 
 def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Keys that a block such as `sandbox` leaves out keep this environment's defaults, not those of its class."""
+    """Fill in the keys omitted from nested sections, such as `sandbox`, with this environment's defaults.
+
+    Otherwise, those keys would get the defaults of the section's own class.
+    """
     filled = dict(given)
     for field in dataclasses.fields(config):
         if isinstance(given.get(field.name), dict) and callable(field.default_factory):
@@ -133,7 +144,10 @@ def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, 
 
 
 def _with_files(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
-    """The config with its file names as found from here; see rule 7 of `executor.tasks.environments.base`."""
+    """Return the config with its file paths resolved relative to the YAML files that set them.
+
+    See rule 7 of `executor.tasks.environments.base.Environment`.
+    """
     files: dict[str, Any] = {
         field.name: str(document.folder_of((*place, field.name)) / name)
         for field in dataclasses.fields(config)
@@ -156,7 +170,7 @@ def _import(kind: str) -> type[Any]:
 
 @cache
 def loaded_digest(environment: type[Any]) -> str:
-    """Return the digest of the user's class as it was loaded, before any episode has changed its data."""
+    """Return the digest of a user's environment class, cached before any episode can change its data."""
     return identity(environment)[0]
 
 
@@ -165,7 +179,7 @@ def _config_class(environment: type[Any], kind: str) -> type[Any]:
         raise UserError(f"{kind}: an environment needs a method reset(self, task, rng)")
     try:
         config = config_class(environment)
-    except Exception as error:  # text annotations are code
+    except Exception as error:  # String annotations are evaluated, and may raise anything.
         raise UserError(f"{kind}: its constructor's annotations cannot be read ({error})") from error
     if config is None:
         raise UserError(f"{kind}: the constructor must be (self, config: <a frozen dataclass>)")

@@ -1,6 +1,7 @@
-"""Builds an environment's tasks from dataset rows, finding the prompt and answer columns by given or common names.
+"""Conversion of dataset rows into tasks, with columns found by configured or common names.
 
-User data and synthetic rows take the same path, and duplicate questions are removed, except for evaluation.
+User data and synthetic rows follow the same code path. Duplicate questions are removed, except for
+evaluation.
 """
 
 import dataclasses
@@ -18,20 +19,20 @@ from libra.system.tables.names import find_name, folded
 from libra.workloads.formats.trace import SOURCE_COLUMNS
 
 GROUND_TRUTH: Final = "reward_model.ground_truth"
-"""Where verl keeps the answer."""
+"""The column in which verl's datasets store the reference answer."""
 _TEMPLATE_OPTIONS: Final = "chat_template_kwargs"
 _KEYS: Final = {"role": "role", "from": "role", "content": "content", "value": "content"}
 _ROLES: Final = {role: role for role in ("system", "developer", "user", "assistant", "tool")} | {
     "human": "user",
     "gpt": "assistant",
 }
-"""With ShareGPT's names."""
+"""The standard chat role for each role name, including ShareGPT's names."""
 _CHAT_TEXT: Final = re.compile(r"""\s*\[\s*\{\s*["'](?:role["']\s*:\s*["'](?:system|user)|content["']\s*:)""")
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnsConfig:
-    """Names of the data's columns. A dot leads into a nested column, as in `extra_info.question`."""
+    """The names of the dataset's columns. A dot selects a nested column, as in `extra_info.question`."""
 
     prompt: str = ""
     """Column with the text or chat messages; empty tries the usual names."""
@@ -43,20 +44,30 @@ class ColumnsConfig:
     """Column with tool descriptions for the chat template; null ignores it."""
 
     def answer_column(self, row: Row, usual: Sequence[str]) -> str:
-        """Return the name of the row's answer column."""
+        """Return the configured answer column, or else the first of the `usual` names that the row has."""
         return self.answer or _first_present(row, usual)
 
     def required_answer_column(self, row: Row, usual: Sequence[str]) -> str:
-        """As `answer_column`, but raise BadRow with the key to set if the row has none of the usual ones."""
+        """Return the configured answer column, or else the first of the `usual` names that the row has.
+
+        Raises:
+            BadRow: If none is configured or found. The error says which key to set.
+        """
         column = self.answer_column(row, usual)
         if not self.answer:
             _require(row, column, "answer")
         return column
 
     def read_prompt(self, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
-        """Return a task without an answer. Its text is what the user says. Raises BadRow.
+        """Read a row's prompt into a task without an answer, whose `text` contains the user's messages.
 
-        chat: the chat template is applied. Without it, tools and tool calls cannot reach the model.
+        Args:
+            usual: The column names to try if none is configured.
+            chat: Whether the chat template is applied. Without it, tools and tool calls cannot reach the
+                model.
+
+        Raises:
+            BadRow: If the prompt is missing or unusable.
         """
         column = self.prompt or _first_present(row, usual)
         if not self.prompt:
@@ -93,13 +104,16 @@ def _require(row: Row, column: str, key: str) -> None:
 
 
 def _first_present(row: Row, names: Sequence[str]) -> str:
-    """Without a value in any, return one that the row has as an empty cell, so that the error names it."""
+    """Return the first of the column names for which the row has a value.
+
+    If there is none, prefer a column that exists but is empty, so that the later error mentions it.
+    """
     present = (name for name in names if row.has(name))
     return next(present, "") or next((name for name in names if find_name(name, row.values)), names[0])
 
 
 def _chat_in(row: Row, column: str) -> tuple[Message, ...]:
-    """Return the column's messages, or none if it holds other text."""
+    """Parse a column as chat messages, or return an empty tuple if it contains ordinary text."""
     value = row.nested(column)
     if isinstance(value, dict):
         value = [value] if _has_speaker(value) else value.get("messages")
@@ -134,7 +148,7 @@ def _message(value: Any, place: str) -> Message:
         and content.isascii()
         and content.strip()
     ):
-        return Message(role, content)  # The usual case, which needs none of the checks below.
+        return Message(role, content)  # Fast path, which needs none of the checks below.
     fields = Row({_KEYS.get(folded(key), str(key)): each for key, each in value.items() if each is not None})
     try:
         role = fields.text("role").strip().lower()
@@ -154,7 +168,7 @@ def _message(value: Any, place: str) -> Message:
 
 
 def _objects(row: Row, column: str) -> tuple[dict[str, Any], ...]:
-    """Return a column's list of objects. The list and each item may be stored as text."""
+    """Parse a column as a list of JSON objects. The list and each item may be stored as strings."""
     value = row.nested(column)
     if isinstance(value, str) and value.strip() in ("", "[]", "null"):
         return ()
@@ -166,7 +180,7 @@ def _objects(row: Row, column: str) -> tuple[dict[str, Any], ...]:
 
 def _tools_in(row: Row, column: str | None) -> tuple[dict[str, Any], ...]:
     if column and column != "tools":
-        row.value(column)  # A column that the user named must exist.
+        row.value(column)  # A column that the user configured must exist.
     try:
         return _objects(row, column) if column and row.has(column) else ()
     except BadRow as error:
@@ -183,14 +197,23 @@ def _refuse_what_is_lost(row: Row, text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class TaskData:
-    """tasks: numbered from 0. summary: what was read, for `check`. with_repeats: not numbered; see `Loaded`."""
+    """The tasks loaded from a dataset.
+
+    Attributes:
+        tasks: The deduplicated tasks, numbered from 0.
+        summary: A description of what was read, for `check` to print.
+        with_repeats: The unnumbered tasks including duplicates, or empty if there are none. See `Loaded`.
+    """
 
     tasks: tuple[Task, ...]
     summary: str
     with_repeats: tuple[Task, ...] = ()
 
     def every_row(self) -> list[Task]:
-        """Return a task for each usable row. Equal rows share one, and those of one question share its number."""
+        """Return a task for each usable row, including duplicates.
+
+        Identical rows share a task, and rows with the same question share a `prompt_id`.
+        """
         by_prompt = {_prompt(task): task for task in self.tasks}
         found: list[Task] = []
         for row in self.with_repeats:
@@ -203,10 +226,13 @@ class TaskData:
 def load_tasks(
     path: str, made_up: Iterable[dict[str, Any]], task_of: Callable[[Row], Task], *, skip_bad_rows: bool
 ) -> TaskData:
-    """Tasks of the data set at `path`, of the rows in `made_up` where that is empty.
+    """Load and number the tasks from the dataset at `path`, or from the `made_up` rows if `path` is empty.
 
-    task_of: as `make` of `executor.tasks.datasets.loading.collect`; the task's number is filled in here. Raises
-    UserError.
+    Args:
+        task_of: Converts a row to a task, like `make` in `executor.tasks.datasets.loading.collect`.
+
+    Raises:
+        UserError: If the dataset cannot be loaded.
     """
     if path:
         data = load(path, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)

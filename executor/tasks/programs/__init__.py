@@ -1,1 +1,1 @@
-"""Programs that models write: tasks with test cases, and what the programs answer."""
+"""Programming tasks with test cases, and the judging of model-written programs."""

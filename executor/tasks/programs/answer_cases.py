@@ -1,15 +1,15 @@
-"""Runs a program on test cases and says what it answers: reads JSON, writes a line of JSON for each case.
+"""A sandbox script that runs a program on test inputs and prints one JSON result line per case.
 
-Input: `code`, `function` (empty: the program reads standard input and prints), `given` (of each case a text, or a
-list of arguments), `case_limit_s`. Output: `{"answer": ...}`, `{"error": "..."}` or `{"late": true}`. Guarantees that
-each case has a process of its own, so none sees what another left. It is not told what is right: that never comes
-near the program.
+The input is a JSON object with `code`, `function` (empty for a program that uses stdin and stdout), `given`
+(a text or argument list per case) and `case_limit_s`. Each result is `{"answer": ...}`, `{"error": "..."}` or
+`{"late": true}`. Each case runs in its own process, so cases cannot see each other's state. The script never
+receives the expected outputs, so the program cannot find them.
 
-A program runs as under `python main.py`, and ends as an interpreter does: after its threads and `atexit` handlers,
-with its files flushed. A function also finds the names that LeetCode's starter code takes for granted, such as
-`List`.
+A program runs as under `python main.py`, with a normal interpreter shutdown: threads are joined, `atexit`
+handlers run and files are flushed. A function also gets the names that LeetCode's starter code assumes, such
+as `List`.
 
-Standard library only and run by path, in the sandbox.
+The script is run by path and uses only the standard library.
 """
 
 import builtins
@@ -26,25 +26,25 @@ from types import ModuleType
 from typing import IO, Any, NoReturn
 
 READY = "[ready]\n"
-"""Precedes the answers. Without it, the fault is not the program's."""
+"""The marker printed before the results. If it is missing, the failure is not the tested program's fault."""
 MAX_ANSWER_BYTES = 1 << 24
 _MAX_ERROR_CHARACTERS = 2000
 _FILE = "main.py"
 _STAR_IMPORTS = "string operator copy random math itertools functools heapq bisect typing collections"
-"""Of two names that are the same, the later module's holds: `Counter` is that of `collections`."""
+"""The modules star-imported for a tested function. Later ones win, so `Counter` comes from `collections`."""
 _IMPORTS = "sys re json datetime"
 _FUNCTION_RECURSION_LIMIT = 50_000
 _THIS = sys.modules[__name__]
-"""Keeps this module alive when the program takes its place as `__main__`."""
+"""A reference that keeps this module alive when the tested program replaces it as `__main__`."""
 
 
 def main() -> int:
-    """The exit code."""
+    """Read the job from stdin, print the result of each test case and return the exit code."""
     sys.set_int_max_str_digits(0)  # Contest judges have no such limit.
     job = json.load(sys.stdin)
-    with open(_FILE, "w", encoding="utf-8", errors="replace") as file:  # tracebacks quote it
+    with open(_FILE, "w", encoding="utf-8", errors="replace") as file:  # Tracebacks quote this file.
         file.write(job["code"])
-    site.setquit()  # `exit` and `quit`, which -S leaves out
+    site.setquit()  # Define `exit` and `quit`, which -S omits.
     supplied = _supplied_names() if job["function"] else {}
     sys.stdout.write(READY)
     sys.stdout.flush()
@@ -55,7 +55,7 @@ def main() -> int:
 
 
 def _supplied_names() -> dict[str, Any]:
-    """None of them replaces a built-in, as `math.pow` would."""
+    """Return the names to pre-import for a tested function, except any that shadow a built-in, like `pow`."""
     names: dict[str, Any] = {}
     for module in map(importlib.import_module, _STAR_IMPORTS.split()):
         public = getattr(module, "__all__", [name for name in dir(module) if name[0] != "_"])
@@ -96,7 +96,10 @@ def _answer(job: dict[str, Any], given: Any, supplied: dict[str, Any]) -> dict[s
 
 
 def _play(job: dict[str, Any], given: Any, returned: IO[bytes]) -> NoReturn:
-    """In the child: the program. It leaves by SystemExit, so that the interpreter shuts down as usual."""
+    """Run the program on one test case in the forked child process.
+
+    Unless the program raises, exit by SystemExit so that the interpreter shuts down normally.
+    """
     signal.setitimer(signal.ITIMER_REAL, job["case_limit_s"])
     sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115 - open until the end
     sys.argv[:] = [_FILE]
@@ -112,7 +115,7 @@ def _play(job: dict[str, Any], given: Any, returned: IO[bytes]) -> NoReturn:
     except SystemExit:
         raise
     except BaseException as error:
-        here = error.__traceback__ and error.__traceback__.tb_next  # without this file's own line
+        here = error.__traceback__ and error.__traceback__.tb_next  # Omit this file's frame.
         text = "".join(traceback.format_exception(type(error), error, here))
         os.write(2, text.encode("utf-8", "replace"))
         os._exit(1)
@@ -120,7 +123,7 @@ def _play(job: dict[str, Any], given: Any, returned: IO[bytes]) -> NoReturn:
 
 
 def _function(names: dict[str, Any], name: str) -> Any:
-    """The method of a class `Solution`, or a function of that name."""
+    """Return the method `name` of a new `Solution` instance, or else the top-level function `name`."""
     if "Solution" in names and (name not in names or hasattr(names["Solution"], name)):
         return getattr(names["Solution"](), name)
     if name in names:

@@ -1,8 +1,8 @@
-"""Whether a program answers as it should.
+"""Judging of a model-written program against test cases.
 
-Guarantees that answers are compared here, outside the sandbox: a program can only pass by giving the right ones.
-Printed texts are equal whatever the blanks between their words, and returned texts must be equal exactly. Numbers
-with a fraction may differ by a millionth.
+Outputs are compared outside the sandbox, so a program can pass only by producing the right ones. Whitespace
+between words is ignored in printed text, but returned strings must match exactly. Floating-point numbers have
+a tolerance of 1e-6.
 """
 
 import json
@@ -22,14 +22,17 @@ _TOLERANCE: Final = 1e-6
 _MAX_OUTPUT_BYTES: Final = 1 << 25
 _MAX_SHOWN: Final = 300
 _MAX_DIGITS: Final = 100_000
-"""Of an integer that a function gets or returns. Reading one takes time that grows with the square of its digits."""
+"""The maximum digits in a tested function's integer argument or result. Parsing time is quadratic in them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """given: standard input, or a list of arguments. expected: what is printed, or the result as JSON has it.
+    """One test case of a programming task.
 
-    may_be_wrapped: the data set may have put the result in a list of one.
+    Attributes:
+        given: The stdin text, or a list of arguments.
+        expected: The expected stdout, or the return value as decoded JSON.
+        may_be_wrapped: Whether the dataset may have wrapped the return value in a one-element list.
     """
 
     given: Any
@@ -39,7 +42,13 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """right: of each case. remark: what is wrong with the first that is not. late: that one ran out of time."""
+    """The result of running a program on its test cases.
+
+    Attributes:
+        right: Whether each case passed.
+        remark: A description of the first failure.
+        late: Whether the first failure was a timeout.
+    """
 
     right: tuple[bool, ...]
     remark: str = ""
@@ -47,13 +56,13 @@ class Verdict:
 
     @property
     def share(self) -> float:
-        """Of cases that are right."""
+        """The fraction of test cases that passed."""
         return sum(self.right) / len(self.right)
 
 
 @contextmanager
 def long_integers() -> Iterator[None]:
-    """Let JSON hold integers of more than Python's 4,300 digits."""
+    """Temporarily raise Python's 4,300-digit limit, so that JSON can contain longer integers."""
     before = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(before and max(before, _MAX_DIGITS))
     try:
@@ -72,10 +81,15 @@ async def judge(
     time_limit_s: float,
     packages: bool = False,
 ) -> tuple[Verdict, ToolResult]:
-    """Run the program on the cases; with what the run itself was, for its latency.
+    """Run a program on test cases, and return the verdict and the sandbox result, which has the latency.
 
-    function: empty where the program reads and prints. time_limit_s: of all cases together. packages: let it import
-    installed ones. Raises EnvironmentFailed if the sandbox did not come as far as the program.
+    Args:
+        function: The function to call, or "" if the program uses stdin and stdout.
+        time_limit_s: The time limit for all cases together.
+        packages: Whether the program may import installed packages.
+
+    Raises:
+        EnvironmentFailed: If the sandbox fails before running the program.
     """
     job = {
         "code": code,
@@ -117,7 +131,11 @@ def _is_right(answer: Any, case: Case, function: str) -> bool:
 
 
 def same(answer: Any, expected: Any) -> bool:
-    """Compare two texts as printed output, and anything else as a result that may be wrapped in a list of one."""
+    """Return whether a program's output matches the expected output.
+
+    Two strings are compared word by word, as printed output. Other values are compared as return values, and
+    `expected` may be wrapped in a one-element list.
+    """
     if isinstance(expected, str) and isinstance(answer, str):
         said, meant = answer.split(), expected.split()
         return len(said) == len(meant) and all(map(_same_word, said, meant))
@@ -152,7 +170,7 @@ def _same_word(said: str, meant: str) -> bool:
 def _close(a: float, b: float) -> bool:
     try:
         return math.isclose(a, b, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE)
-    except OverflowError:  # a whole number that no float can hold
+    except OverflowError:  # An integer is too large for a float.
         return False
 
 

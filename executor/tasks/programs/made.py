@@ -1,7 +1,7 @@
-"""Programming tasks made here: `functions` of a few lines, and `characters`, which a random model solves at times.
+"""Built-in programming tasks: short `functions`, and one-character answers (`characters`).
 
-Guarantees that the expected answers are those of the functions below, so each task has a known solution
-(`solutions`).
+Even a random model sometimes solves a `characters` task. The expected outputs of `functions` tasks come from
+the functions below, so each has a known solution (`solutions`).
 """
 
 import inspect
@@ -101,11 +101,11 @@ _FUNCTIONS: Final[tuple[tuple[Callable[..., Any], tuple[tuple[Any, ...], ...]], 
     (to_binary, ((5,), (0,), (255,))),
     (flatten, (([1, [2, [3]]],), ([],), ([[], [4]],))),
 )
-"""Each with arguments; the first case is the example that an agent sees."""
+"""Each task's reference function and test arguments. The first case is the example shown to the agent."""
 
 
 def made_tasks(kind: MadeKind, number: int, seed: int) -> tuple[ProgramTask, ...]:
-    """`number` tasks; `functions` has ten different ones, and begins again after them."""
+    """Generate `number` synthetic programming tasks. The `functions` kind cycles through ten distinct ones."""
     rng = stream(seed, "programs.made")
     if kind == "characters":
         return tuple(_character_task(int(rng.integers(10))) for _ in range(number))
@@ -114,7 +114,7 @@ def made_tasks(kind: MadeKind, number: int, seed: int) -> tuple[ProgramTask, ...
 
 
 def solutions() -> dict[str, str]:
-    """Source of a right program, by the name of its function."""
+    """Return the source code of each task's reference solution, by function name."""
     return {function.__name__: inspect.getsource(function) for function, _ in _FUNCTIONS}
 
 
@@ -126,6 +126,6 @@ def _function_task(function: Callable[..., Any], arguments: tuple[tuple[Any, ...
 
 
 def _character_task(digit: int) -> ProgramTask:
-    """The answer is one character, which ends the starter code."""
+    """Return a task that is solved by appending a single digit to the starter code."""
     cases = (Case([], digit),)
     return ProgramTask(f"f()={digit}", cases, cases, "f", "def f():\n    return ")

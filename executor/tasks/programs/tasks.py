@@ -1,9 +1,9 @@
-"""Programming tasks with test cases, from files in one of two public column layouts.
+"""Parsing of programming tasks with test cases from two public dataset formats.
 
-- `question` and `test_cases` or `input_output` (`inputs`, `outputs`, and `fn_name` for a function), perhaps
-  `starter_code`;
-- LiveCodeBench's: `question_content`, `starter_code`, `public_test_cases`, `private_test_cases`, `metadata`. Private
-  ones may be compressed; what is in there is read as a text and nothing else.
+- `question`, optional `starter_code`, and `test_cases` or `input_output` (with `inputs`, `outputs` and, for a
+  function, `fn_name`).
+- LiveCodeBench's `question_content`, `starter_code`, `public_test_cases`, `private_test_cases` and
+  `metadata`. Private tests may be compressed, and their content is only ever loaded as text.
 """
 
 import base64
@@ -20,10 +20,13 @@ from executor.tasks.programs.judge import Case
 
 @dataclass(frozen=True, slots=True)
 class ProgramTask:
-    """function: what to define; empty where the program reads standard input and prints.
+    """A programming problem with its test cases.
 
-    examples: what an agent may try its program on. hidden: what decides; never empty. solution: a right
-    program, if the data has one.
+    Attributes:
+        hidden: The test cases that determine the reward. Never empty.
+        examples: The test cases on which the agent may try its program.
+        function: The function to define, or "" if the program uses stdin and stdout.
+        solution: A reference program, if the dataset has one.
     """
 
     question: str
@@ -35,7 +38,7 @@ class ProgramTask:
 
 
 def read_task(row: Row) -> ProgramTask:
-    """The task of a row. Raises BadRow."""
+    """Parse a dataset row into a programming task. Raises BadRow if the row is invalid."""
     starter = row.text("starter_code", may_be_empty=True) if row.has("starter_code") else ""
     if row.has("question_content"):
         return _read_live(row, starter)
@@ -76,7 +79,7 @@ def _live_cases(tests: Any, column: str, function: str) -> tuple[Case, ...]:
         one = _mapping(test, column)
         try:
             given, expected = one["input"], one["output"]
-            if function:  # an argument a line, as JSON
+            if function:  # Each line is one argument, in JSON.
                 given = [json.loads(line) for line in given.split("\n") if line.strip()]
                 expected = json.loads(expected)
         except (KeyError, ValueError, AttributeError) as error:
@@ -94,21 +97,21 @@ def _case(given: Any, expected: Any, function: str, column: str, is_wrapped: boo
 
 
 def _lines(value: Any) -> str:
-    """Return text as it is, and join a list of lines, each of which may be a list of words."""
+    """Convert a test's input or output to text, joining a list of lines, each of which may be a list of words."""
     if not isinstance(value, list):
         return "" if value is None else str(value)
     return "\n".join(" ".join(map(str, line)) if isinstance(line, list) else str(line) for line in value)
 
 
 class _TextOnly(pickle.Unpickler):
-    """Texts need no class, and anything else might run code."""
+    """An unpickler that rejects all classes, since strings need none and a class could run arbitrary code."""
 
     def find_class(self, module_name: str, global_name: str, /) -> Any:
         raise pickle.UnpicklingError(f"it holds a {module_name}.{global_name}")
 
 
 def _unpacked(value: Any) -> Any:
-    """Private tests are JSON, or that as a pickled text, compressed, in base64."""
+    """Decode LiveCodeBench's private tests: plain JSON, or JSON that is pickled, compressed and in base64."""
     if not isinstance(value, str):
         return value
     try:

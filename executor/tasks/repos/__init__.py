@@ -1,1 +1,1 @@
-"""Repositories to repair: tasks, the places where they lie and commands run, hidden tests and what comes of them."""
+"""Repository repair tasks, the workspaces in which their commands run, and grading by hidden tests."""

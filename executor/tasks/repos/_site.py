@@ -1,4 +1,4 @@
-"""Makes the places of episodes on this machine: folders in the sandbox, or containers."""
+"""Creation of episodes' repository workspaces on this machine, as sandboxed folders or containers."""
 
 import asyncio
 import weakref
@@ -11,7 +11,11 @@ from executor.tasks.tools.workspace import Workspaces
 
 
 class Site:
-    """runtime: None for the backend `local`. It can be used again after `close`."""
+    """A factory for episodes' repository workspaces (`Place`) on this machine, reusable after `close`.
+
+    Attributes:
+        runtime: The container runtime, or None for the `local` backend.
+    """
 
     def __init__(self, backend: str, container: ContainerCommands, sandbox: SandboxConfig) -> None:
         self.runtime = None if backend == "local" else ContainerRuntime(backend, container, sandbox)
@@ -20,11 +24,15 @@ class Site:
         self._places: weakref.WeakSet[Place] = weakref.WeakSet()
 
     async def isolation(self) -> str:
-        """Return what contains the commands. Raises UserError if the runtime does not work."""
+        """Return a description of the container runtime or sandbox that isolates commands.
+
+        Raises:
+            UserError: If the runtime does not work.
+        """
         return await (self.runtime.preflight() if self.runtime else self._sandbox.isolation())
 
     def place(self, image: str, repository: Files | None, tests: Files | None) -> Place:
-        """Return a place that is still to be opened. The arguments are those of a `RepairTask`."""
+        """Create an unopened repository workspace from these fields of a `RepairTask`."""
         if self.runtime is not None:
             place: Place = ContainerPlace(self.runtime, image)
         else:
@@ -35,7 +43,7 @@ class Site:
         return place
 
     async def close(self) -> None:
-        """Remove all places."""
+        """Remove all repository workspaces, and shut down the container runtime."""
         for place in list(self._places):
             await asyncio.to_thread(place.close)
         await asyncio.to_thread(self._workspaces.close)

@@ -1,10 +1,12 @@
-"""The repository of one episode in a container of its own, by the command line of docker, apptainer or another one.
+"""Per-episode repository containers, managed through the CLI of Docker, Apptainer or another runtime.
 
-Guarantees that a container gets no folder, variable or network of the host that the job does not name, and ends with
-its episode; that what a command leaves running is killed after it; and that a runtime which is absent or does not
-answer is refused before the run, in one line. Images are those of R2E-Gym: the repository in /testbed, its hidden
-tests in /r2e_tests and /testbed/run_tests.sh, which are taken out before the agent's first command and only come back
-to be run.
+A container gets only the host folders, variables and network access that the job specifies, and ends with its
+episode. Processes that a command leaves running are killed afterwards. A missing or unresponsive runtime
+gives a one-line error before the run.
+
+Images follow R2E-Gym's layout, with the repository in /testbed and the hidden tests in /r2e_tests and
+/testbed/run_tests.sh. The tests are removed before the agent's first command, and restored only while they
+run.
 """
 
 import asyncio
@@ -28,12 +30,12 @@ from typing import Final
 
 from executor.tasks.repos._images.names import is_path, source_of
 from executor.tasks.repos._runtime import scripts
-from executor.tasks.repos._runtime.commands import BUILT_IN as BUILT_IN  # released under this module
+from executor.tasks.repos._runtime.commands import BUILT_IN as BUILT_IN  # Re-exported for compatibility.
 from executor.tasks.repos._runtime.commands import CGROUP_LIMITS, flags_of, folders_of
-from executor.tasks.repos._runtime.commands import ContainerCommands as ContainerCommands  # released here
+from executor.tasks.repos._runtime.commands import ContainerCommands as ContainerCommands  # Likewise.
 from executor.tasks.repos._runtime.removal import Removals, then_remove_logs
 from executor.tasks.repos._runtime.replies import NETWORK_FIX, lacks_network_namespaces, reason_of
-from executor.tasks.repos._runtime.scripts import WORKDIR as WORKDIR  # released under this module
+from executor.tasks.repos._runtime.scripts import WORKDIR as WORKDIR  # Re-exported for compatibility.
 from executor.tasks.repos._runtime.variables import Variables
 from executor.tasks.repos.files import Files
 from executor.tasks.repos.places import STARTED, TESTS_OUTPUT_BYTES, UNBUFFERED
@@ -48,7 +50,7 @@ from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
 _LIFETIME_S: Final = 86_400
-"""After which a container ends by itself, where the driver and its reaper were both killed."""
+"""The time after which a container exits by itself, in case the driver and its reaper were both killed."""
 _START_S: Final = 600.0
 _FETCH_S: Final = 1800.0
 _MAX_FETCHES: Final = 4
@@ -61,7 +63,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 
 class ContainerRuntime:
-    """One of `BUILT_IN`, with what the user wants otherwise."""
+    """A wrapper for a container runtime's CLI, using the `BUILT_IN` commands with the user's overrides."""
 
     def __init__(self, backend: str, own: ContainerCommands, sandbox: SandboxConfig) -> None:
         known = BUILT_IN[backend]
@@ -76,7 +78,7 @@ class ContainerRuntime:
         )
         self.has_own_start = bool(own.start)
         self.variables = Variables.of(own)
-        # A cgroup of its own would move a container out of the job, where Slurm neither limits nor kills it.
+        # A separate cgroup would put the container outside the Slurm job's limits and cleanup.
         self.stays_in_slurm_cgroup = backend == "apptainer" and not own.start and "SLURM_JOB_ID" in os.environ
         if self.stays_in_slurm_cgroup:
             self._stop_using_cgroups()
@@ -87,7 +89,7 @@ class ContainerRuntime:
         self._workspaces = Workspaces()
         self._scratch: Workspace | None = None
         self.places = Slots(slots_of(sandbox.max_concurrent))
-        # Apptainer's commands may be outside any cgroup, beside the trainer.
+        # Apptainer's commands may run next to the trainer without any cgroup limit.
         limit_kib = sandbox.memory_limit_bytes // 1024
         self.limits = f"ulimit -d {limit_kib} 2>/dev/null; " if backend == "apptainer" else ""
         self.limits += scripts.RAISE_OOM_SCORE
@@ -98,7 +100,11 @@ class ContainerRuntime:
         self._fetched: set[str] = set()
 
     async def preflight(self) -> str:
-        """What the runtime says of itself. Raises UserError where it is absent or does not answer."""
+        """Check that the container runtime works, and return its name and the output of its probe command.
+
+        Raises:
+            UserError: If the runtime is missing or unresponsive, or a host folder to mount does not exist.
+        """
         program = self.commands.probe[0]
         if shutil.which(program) is None:
             raise UserError(
@@ -120,7 +126,7 @@ class ContainerRuntime:
         return f"{self.backend} {answer.payload.strip()}"
 
     def filled(self, template: Sequence[str], name: str, image: str, scratch: str = "") -> list[str]:
-        """A command line for one container."""
+        """Fill in a command template's placeholders for one container, and return the command line."""
         if self.backend == "apptainer":
             image = source_of(image)
         config = self.config
@@ -134,7 +140,10 @@ class ContainerRuntime:
         return line
 
     def new_scratch(self, name: str) -> str:
-        """Make the folder for a container's changes, if its start needs one. A later run removes one that is left."""
+        """Create a container's overlay folder and return its path, or "" if the start command needs none.
+
+        A later run removes any leftover folder.
+        """
         if not any("{scratch}" in part for part in self.commands.start):
             return ""
         self._scratch = self._scratch or self._workspaces.new()
@@ -144,7 +153,7 @@ class ContainerRuntime:
         return str(scratch)
 
     def fetch_ahead(self, image: str) -> None:
-        """Begin to download an image, once. Outside an event loop nothing happens."""
+        """Start downloading an image in the background, at most once. Do nothing outside an event loop."""
         if self.commands.fetch == BUILT_IN["apptainer"].fetch and is_path(image):
             return
         if self.commands.fetch and image not in self._fetched and image not in self._fetches:
@@ -152,7 +161,7 @@ class ContainerRuntime:
                 self._fetches[image] = asyncio.get_running_loop().create_task(self._fetch(image))
 
     async def _fetch(self, image: str) -> None:
-        """If this fails, the first start tries again and reports the error."""
+        """Download an image, ignoring failure, since the first container start retries and reports the error."""
         async with self._downloads:
             with contextlib.suppress(OSError):
                 result = await self.tell(self.filled(self.commands.fetch, "", image), b"", _FETCH_S)
@@ -160,7 +169,7 @@ class ContainerRuntime:
                     self._fetched.add(image)
 
     async def close(self) -> None:
-        """End the downloads, and wait until the containers that were closed are gone."""
+        """Cancel image downloads, and wait until all closed containers have been removed."""
         fetches, self._fetches = self._fetches.values(), {}
         for fetch in fetches:
             fetch.cancel()
@@ -170,14 +179,14 @@ class ContainerRuntime:
         await asyncio.to_thread(self._workspaces.close)
 
     async def fetch(self, image: str) -> None:
-        """Wait for the download of an image. The first start reports one that failed."""
+        """Download an image and wait for it. A failure is reported only by the first container start."""
         self.fetch_ahead(image)
         if (fetch := self._fetches.get(image)) and not fetch.done():
             with queued():
                 await asyncio.wait({fetch})
 
     async def start(self, name: str, image: str, scratch: str) -> ToolResult:
-        """Start a container. If its image was not fetched ahead, the first start does that while the others wait."""
+        """Start a container. If the image was not prefetched, the first start pulls it while the others wait."""
         await self.fetch(image)
         if image not in self._fetched:
             async with self._first_start[image]:
@@ -189,7 +198,10 @@ class ContainerRuntime:
         return await self._start(name, image, scratch)
 
     async def _start(self, name: str, image: str, scratch: str) -> ToolResult:
-        """Try twice. Apptainer's second try is without cgroups if it complains of them, as on many clusters."""
+        """Run the container start command, and retry once if it fails.
+
+        If Apptainer reports a cgroup error, as on many clusters, the retry is without cgroups.
+        """
 
         async def start(template: Sequence[str], variables: Variables) -> ToolResult:
             argv = self.filled(template, name, image, scratch)
@@ -214,7 +226,7 @@ class ContainerRuntime:
         return result
 
     def _stop_using_cgroups(self) -> None:
-        """Apptainer creates a cgroup even without limits, whenever it has a D-Bus address."""
+        """Drop Apptainer's cgroup flags and its D-Bus address, with which it creates a cgroup even without limits."""
         self.commands = replace(self.commands, start=_START_WITHOUT_CGROUPS)
         self.variables = self.variables.without_dbus()
 
@@ -228,14 +240,18 @@ class ContainerRuntime:
         with_stderr: bool = True,
         variables: Variables | None = None,
     ) -> ToolResult:
-        """Run the runtime's own program, with `variables` in place of the job's if they are given."""
+        """Run a container runtime CLI command on the host. If given, `variables` replaces the job's variables."""
         limits = OutputLimits(shown_bytes, max(shown_bytes, self.config.flood_limit_bytes))
         environment = (variables or self.variables).for_runtime(os.environ)
         return await run_program(argv, stdin, "/", limit_s, limits, environment, with_stderr=with_stderr)
 
 
 class ContainerPlace:
-    """See `executor.tasks.repos.places.Place`. has_started: its container has, whatever `open` found in it."""
+    """An episode's repository workspace in its own container, implementing `executor.tasks.repos.places.Place`.
+
+    Attributes:
+        has_started: Whether the container started, even if `open` then found a problem in it.
+    """
 
     def __init__(self, runtime: ContainerRuntime, image: str) -> None:
         self._runtime = runtime
@@ -256,7 +272,7 @@ class ContainerPlace:
         return self._runtime.filled(template, self.name, self._image, self._scratch)
 
     async def open(self) -> str:
-        """See `Place`."""
+        """Start the container and take out its hidden tests and git history. Return an error message or ""."""
         self._is_starting.set()
         started = await self._runtime.start(self.name, self._image, self._scratch)
         if started.status is not ToolStatus.TIMEOUT:
@@ -274,14 +290,18 @@ class ContainerPlace:
         return "" if _top_names(self._tests) else f"{self._image}: has no hidden tests that can be taken out"
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
-        """See `Place`."""
+        """Run a shell command in the container's repository folder."""
         config = self._runtime.config
         return await self.execute(
             UNBUFFERED + command, stdin, time_limit_s or config.time_limit_s, config.output_limit_bytes
         )
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """See `Place`: in the repository itself, as what is installed in the image points there."""
+        """Copy in the hidden tests, run `command` and remove the tests again.
+
+        The tests run in the repository itself, because the image's installed packages point there. If `tests`
+        is None, the image's own tests are used.
+        """
         archive = self._tests if tests is None else await asyncio.to_thread(tests.archive)
         try:
             return await self.execute(
@@ -292,7 +312,11 @@ class ContainerPlace:
             await self.execute(f"rm -rf -- {names}", b"", time_limit_s, 4096)
 
     async def execute(self, command: str, stdin: bytes, limit_s: float, shown_bytes: int) -> ToolResult:
-        """Run a command. The payload omits the runtime's own notices. Raises EnvironmentFailed if it never ran."""
+        """Run a shell command in the container, and return its output without the runtime's own messages.
+
+        Raises:
+            EnvironmentFailed: If the command never started.
+        """
         runtime, clock = self._runtime, asyncio.get_running_loop().time
         shell = [*self._line(runtime.commands.call), "/bin/sh", "-c"]
         stdin = scripts.exports_line(runtime.variables.for_agent(os.environ)) + stdin
@@ -306,14 +330,14 @@ class ContainerPlace:
             )
             if (
                 result.exit_code is None or result.exit_code > 128
-            ):  # The client is dead, but not what it started.
+            ):  # The CLI client is dead, but the processes that it started are still running.
                 await runtime.tell([*shell, scripts.KILL_REST, "sh", own], b"", _PROBE_S)
             before, started, payload = result.payload.partition(f"{STARTED}\n")
             if not started and result.status is not ToolStatus.SUCCESS:
                 said = reason_of(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or reason_of(result)
                 if (
                     self._tests and "/bin/sh" in said
-                ):  # It ran when the tests were taken out, so the agent broke it.
+                ):  # The shell worked when the tests were taken out, so the agent broke it.
                     return ToolResult(ToolStatus.FAILURE, said, clock() - called_s, waited_s=waited_s)
                 raise EnvironmentFailed(f"the container of {self._image} runs no command: {said}")
         return replace(
@@ -321,7 +345,7 @@ class ContainerPlace:
         )
 
     def close(self) -> None:
-        """See `Place`."""
+        """Start removing the container. Repeated calls are harmless."""
         self._end()
 
 

@@ -1,4 +1,4 @@
-"""A set of files, kept as texts or in a folder: a repository, or its hidden tests."""
+"""A set of files in memory or in a folder, such as a repository or its hidden tests."""
 
 import io
 import shutil
@@ -10,13 +10,18 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Files:
-    """texts: contents by path. folder: instead, all that lies in there."""
+    """A set of files, given either as in-memory text or as a folder on disk.
+
+    Attributes:
+        texts: The file contents, by path.
+        folder: A folder whose entire contents are used instead.
+    """
 
     texts: Mapping[str, str] = field(default_factory=dict)
     folder: Path | None = None
 
     def copy_to(self, target: Path) -> None:
-        """Write them below `target`, which may exist. Raises OSError."""
+        """Write the files into `target`, which may already exist. Raises OSError on failure."""
         if self.folder is not None:
             shutil.copytree(self.folder, target, symlinks=True, dirs_exist_ok=True)
             return
@@ -26,7 +31,7 @@ class Files:
             file.write_text(text, encoding="utf-8")
 
     def archive(self) -> bytes:
-        """A gzipped tar of them. Raises OSError."""
+        """Return the files as a gzipped tar archive. Raises OSError on failure."""
         kept = io.BytesIO()
         with tarfile.open(fileobj=kept, mode="w:gz", compresslevel=1) as archive:
             if self.folder is not None:

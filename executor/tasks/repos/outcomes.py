@@ -1,6 +1,7 @@
-"""What tests say of themselves: the outcome of each, read from what pytest or unittest prints.
+"""Parsing of per-test outcomes from the output of pytest or unittest.
 
-Names are those of R2E-Gym's `expected_output_json`: what follows the file, joined by dots (`TestQueue.test_order`).
+Tests are named as in R2E-Gym's `expected_output_json`: the parts after the file name, joined by dots
+(`TestQueue.test_order`).
 """
 
 import json
@@ -16,13 +17,20 @@ _WORDS: Final = {"ok": "PASSED", "FAIL": "FAILED", "ERROR": "ERROR"}
 
 
 class _PytestOutcomes(dict[str, str]):
-    """Each test's outcome by the first word of its line. as_published: as R2E-Gym's own parser reads those lines."""
+    """The outcome of each test, taken from the first word of its line in pytest's summary.
+
+    Attributes:
+        as_published: The outcomes as R2E-Gym's own parser reads the same lines.
+    """
 
     as_published: Mapping[str, str]
 
 
 def read_outcomes(output: str) -> dict[str, str]:
-    """PASSED, FAILED or ERROR by name: of pytest's short summary (`-rA`), else of unittest's lines (`-v`)."""
+    """Parse test output into a mapping from test name to PASSED, FAILED or ERROR.
+
+    Use pytest's short summary (`-rA`) if present, and otherwise unittest's verbose lines (`-v`).
+    """
     text = _COLOUR.sub("", output).replace("\r", "")
     _, summary, listed = text.rpartition("short test summary info")
     if summary:
@@ -30,14 +38,18 @@ def read_outcomes(output: str) -> dict[str, str]:
         outcomes.as_published = _as_published(listed)
         return outcomes
     return {
-        # Python before 3.11 names the class only, later ones the test, too.
+        # Before Python 3.11, the parentheses give only the class. Later versions add the test name.
         f"{match[2].removesuffix(f'.{match[1]}').rpartition('.')[2]}.{match[1]}": _WORDS[match[3]]
         for match in _UNITTEST.finditer(text)
     }
 
 
 def read_expected(text: str) -> dict[str, str]:
-    """An `expected_output_json`. Raises ValueError where it is none, or names no test."""
+    """Parse R2E-Gym's `expected_output_json` into a mapping from test name to expected outcome.
+
+    Raises:
+        ValueError: If the text is not such a mapping, or lists no test.
+    """
     try:
         found = json.loads(text)
     except ValueError as error:
@@ -51,7 +63,11 @@ def read_expected(text: str) -> dict[str, str]:
 
 
 def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial: bool) -> float:
-    """1 where every test ended as expected and there is no other, else 0; partial: the share that did."""
+    """Return the reward for a test run: 1 if the outcomes match `expected` exactly, and otherwise 0.
+
+    Args:
+        partial: Return the fraction of expected outcomes that match instead.
+    """
     readings = [outcomes, outcomes.as_published] if isinstance(outcomes, _PytestOutcomes) else [outcomes]
     if not partial:
         return float(any(dict(reading) == dict(expected) for reading in readings))
@@ -60,9 +76,10 @@ def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial:
 
 
 def _as_published(summary: str) -> dict[str, str]:
-    """R2E-Gym's expected outcomes have the first of PASSED, FAILED and ERROR that stands anywhere in a line.
+    """Parse pytest's summary like R2E-Gym, which takes the first of PASSED, FAILED and ERROR found in a line.
 
-    Here PASSED counts only as the first word, or a failing test could pass by printing it.
+    Unlike in R2E-Gym, PASSED counts only as the first word. Otherwise, a failing test could pass by printing
+    it.
     """
     outcomes: dict[str, str] = {}
     for match in _SUMMARY_LINE.finditer(summary):
@@ -75,5 +92,5 @@ def _as_published(summary: str) -> dict[str, str]:
 
 
 def _name(text: str) -> str:
-    """Without what pytest adds of a failure's message."""
+    """Convert a pytest test id to a dotted name, dropping any failure message."""
     return ".".join(text.split(" - ")[0].strip().split("::"))

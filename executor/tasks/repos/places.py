@@ -1,8 +1,4 @@
-"""Where the repository of one episode lies, and where commands run in it: a folder of this machine, in the sandbox.
-
-Guarantees of a place: a command is over when `run` returns; hidden tests are there only while `test` runs them, and
-never where the agent could read them; nothing is left when the place is closed or nobody holds it any more.
-"""
+"""The interface of an episode's repository workspace, and its implementation as a sandboxed folder."""
 
 import asyncio
 import os
@@ -18,13 +14,16 @@ from executor.tasks.tools.sandbox import Sandbox
 from executor.tasks.tools.workspace import Workspace, remove_tree
 
 TESTS_OUTPUT_BYTES: Final = 1 << 22
-"""Of hidden tests: nobody is shown it, and the summary stands at its end."""
+"""The output limit for hidden tests. It is large because the output is never shown and the summary comes last."""
 UNBUFFERED: Final = "export PYTHONUNBUFFERED=1; "
-"""Precedes an agent's command, so that a program which is killed has sent what it printed. Hidden tests stay
-buffered, because their prints would otherwise break up unittest's lines."""
+"""A prefix for agent commands that disables Python's buffering, so that a killed program's output is not
+lost.
+
+Hidden tests stay buffered, because their prints would otherwise break up unittest's lines.
+"""
 _RUN: Final = UNBUFFERED + 'cd repo && exec /bin/sh -c "$1"'
 STARTED: Final = "[libra:started]"
-"""Printed before a command, which tells a command that failed from one that was never run."""
+"""A marker printed before a command, to distinguish a command that failed from one that never ran."""
 _TEST: Final = (
     f"echo '{STARTED}'; rm -rf graded && cp -a repo graded && cd graded && tar -xz && exec /bin/sh -c \"$1\""
 )
@@ -36,10 +35,14 @@ _VARIABLES: Final = {
 
 
 class Place(Protocol):
-    """See the module."""
+    """A workspace that contains one episode's repository and runs commands in it.
+
+    A command has finished when `run` returns. Hidden tests are present only while `test` runs them, and the
+    agent can never read them. Nothing remains once the workspace is closed or garbage-collected.
+    """
 
     async def open(self) -> str:
-        """Put the repository there. Returns what is wrong, empty where nothing is."""
+        """Set up the repository in the workspace, and return an error message, or "" on success."""
         ...
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
@@ -47,19 +50,27 @@ class Place(Protocol):
         ...
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """Run `command` with the hidden tests beside the repository's files. None: those that came with the place.
+        """Run `command` with the hidden tests added to the repository's files.
 
-        Raises EnvironmentFailed if it could not be run.
+        Args:
+            tests: The hidden tests, or None for those that came with the container image.
+
+        Raises:
+            EnvironmentFailed: If the command could not be run.
         """
         ...
 
     def close(self) -> None:
-        """Remove it; harmless a second time. May take a while."""
+        """Remove the workspace, which may be slow. Repeated calls are harmless."""
         ...
 
 
 class LocalPlace:
-    """A copy of `repository` in a folder of its own. hidden: where its hidden tests lie on this machine."""
+    """An episode's workspace that is a copy of `repository` in its own sandboxed folder.
+
+    Args:
+        hidden: The host folders with the hidden tests, which the sandbox hides.
+    """
 
     def __init__(
         self, sandbox: Sandbox, workspace: Workspace, repository: Files, hidden: Sequence[Path] = ()
@@ -70,25 +81,26 @@ class LocalPlace:
         self._hidden = hidden
 
     async def open(self) -> str:
-        """See `Place`."""
+        """Copy the repository into the workspace, and return an error message, or "" on success."""
         copy = asyncio.ensure_future(
             asyncio.to_thread(self._repository.copy_to, self._workspace.path / "repo")
         )
         try:
             await asyncio.shield(copy)
-        except asyncio.CancelledError:  # The thread would go on, and make the folder again after its removal.
+        # Wait for the thread, which would otherwise recreate the folder after its removal.
+        except asyncio.CancelledError:
             await asyncio.gather(copy, return_exceptions=True)
             raise
-        except OSError as error:  # shutil's own kind holds a list
+        except OSError as error:  # `shutil.Error` contains a list and has no `strerror`.
             return f"the repository cannot be copied: {error.strerror or error}"
         return ""
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
-        """See `Place`."""
+        """Run a shell command in the repository's folder, inside the sandbox."""
         return await self._run(_RUN, command, stdin, time_limit_s, None)
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """See `Place`: they run in a copy, so the agent may go on in its own."""
+        """Run the hidden tests in a temporary copy of the repository, so the agent can continue in the original."""
         assert tests is not None
         archive = await asyncio.to_thread(tests.archive)
         try:
@@ -110,8 +122,9 @@ class LocalPlace:
         output_limit_bytes: int | None,
     ) -> ToolResult:
         try:
-            self._workspace.path.chmod(0o700)  # An agent could lock the hidden tests out of its folder.
-        except FileNotFoundError:  # Without a mount namespace, it can even delete that folder.
+            # The agent could block the hidden tests by changing the folder's permissions.
+            self._workspace.path.chmod(0o700)
+        except FileNotFoundError:  # Without a mount namespace, the agent can even delete the folder.
             raise EnvironmentFailed(f"{self._workspace.path}: the episode's folder is gone") from None
         return await self._sandbox.run(
             ("/bin/sh", "-c", script, "sh", command),
@@ -124,5 +137,5 @@ class LocalPlace:
         )
 
     def close(self) -> None:
-        """See `Place`."""
+        """Remove the workspace's folder."""
         self._workspace.close()

@@ -1,7 +1,6 @@
-"""Small modules with one planted bug each: what the generated repositories are made of.
+"""Small modules with one planted bug each, from which synthetic repair tasks are generated.
 
-Guarantees, which a test proves by running them: hidden tests fail with `wrong` in the place of `right`, and pass
-without.
+A test verifies that each module's hidden tests pass as written, and fail once `wrong` replaces `right`.
 """
 
 from dataclasses import dataclass
@@ -10,9 +9,13 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
-    """name: of the module. source: the module as it should be. hidden: bodies of its hidden tests, by name.
+    """A correct module, a text replacement (`right` to `wrong`) that plants a bug, and the module's tests.
 
-    visible: the body of the one test that the agent sees, which passes with the bug, too.
+    Attributes:
+        name: The module's name.
+        source: The correct source code.
+        visible: The body of the one test that the agent sees, which passes even with the bug.
+        hidden: The bodies of the hidden tests, by name.
     """
 
     name: str

@@ -1,8 +1,8 @@
-"""Tasks of repository repair: what is wrong, the repository, the hidden tests, and how they must end.
+"""Repository repair tasks, each with an issue, a repository, hidden tests and expected outcomes.
 
-Read from the public columns of R2E-Gym (`docker_image`, `problem_statement`, `expected_output_json`), whose
-repository and tests are in the image; or with the columns `repo_path` and `tests_path` beside them, folders of this
-machine.
+Tasks are read from R2E-Gym's public columns (`docker_image`, `problem_statement`, `expected_output_json`),
+with the repository and tests in the image. Alternatively, the additional columns `repo_path` and `tests_path`
+give local folders.
 """
 
 import re
@@ -23,10 +23,16 @@ LOCAL_TESTS: Final = "python3 -m unittest"
 
 @dataclass(frozen=True, slots=True)
 class RepairTask:
-    """issue: what the agent is told. expected: outcome by hidden test. image: empty for one that needs no container.
+    """A task in which the agent must fix an issue in a repository, graded by hidden tests.
 
-    repository, tests: None where they are in the image. test_command: what the tool `test` runs; hidden_test_command:
-    what gives the reward.
+    Attributes:
+        issue: The problem statement shown to the agent.
+        expected: The expected outcome of each hidden test.
+        image: The container image, or "" if no container is needed.
+        repository: The repository's files, or None if they are in the image.
+        tests: The hidden tests, or None if they are in the image.
+        test_command: The command that the `test` tool runs.
+        hidden_test_command: The command that determines the reward.
     """
 
     issue: str
@@ -39,13 +45,13 @@ class RepairTask:
 
 
 def load_tasks(path: str, *, in_container: bool, skip_bad_rows: bool) -> Loaded[RepairTask]:
-    """The data set at `path`. Raises UserError."""
+    """Load the repair tasks from the dataset at `path`. Raises UserError if it is unusable."""
     folder = Path(path) if Path(path).is_dir() else Path(path).parent
     return load(path, lambda row: read_task(row, folder, in_container), skip_bad_rows=skip_bad_rows)
 
 
 def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
-    """The task of a row. folder: what its paths are relative to. Raises BadRow."""
+    """Parse a dataset row into a repair task, with paths relative to `folder`. Raises BadRow if invalid."""
     issue = row.text("problem_statement")
     tagged = _ISSUE.search(issue)
     try:

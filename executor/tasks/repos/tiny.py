@@ -1,8 +1,9 @@
-"""Tiny repositories, to try repair without a download: `python -m executor.tasks.repos.tiny FOLDER`.
+"""A generator of tiny buggy repositories, for trying repair tasks without a download.
 
-Writes a data set in the layout that `r2e_gym` reads (`tasks.jsonl`, and a folder for each repository and its tests).
-Two kinds: `programs`, each a module with one planted bug, and `digits`, a setting with the wrong digit, which even a
-random model mends now and then. The same seed makes the same repositories.
+`python -m executor.tasks.repos.tiny FOLDER` writes a dataset for `r2e_gym`: `tasks.jsonl`, and a folder for
+each repository and its tests. A `programs` task is a module with one planted bug. A `digits` task is a
+setting with a wrong digit, which even a random model sometimes fixes. The same seed gives the same
+repositories.
 """
 
 import argparse
@@ -26,7 +27,7 @@ SETTINGS: Final = ("limit", "width", "depth", "batch", "tries", "pages", "ports"
 
 
 def tiny_tasks(kind: TinyKind, number: int, seed: int) -> tuple[RepairTask, ...]:
-    """`number` tasks; `programs` has as many different ones as `BUGS`, and begins again after them."""
+    """Generate `number` synthetic repair tasks. The `programs` kind cycles through the entries of `BUGS`."""
     rng = stream(seed, "repos.tiny")
     return tuple(islice(_programs(rng) if kind == "programs" else _digits(rng), number))
 
@@ -38,7 +39,7 @@ def _programs(rng: np.random.Generator) -> Iterator[RepairTask]:
 
 
 def program_task(bug: PlantedBug) -> RepairTask:
-    """The repository with the bug in it."""
+    """Build a repair task whose repository contains the planted bug."""
     texts = {
         f"{bug.name}.py": bug.source.replace(bug.right, bug.wrong),
         f"test_{bug.name}.py": _tests(bug.name, "TestSeen", {"test_simple": bug.visible}),
@@ -71,7 +72,10 @@ def _tests(module: str, name: str, bodies: dict[str, str]) -> str:
 
 
 def write_data_set(folder: Path, tasks: tuple[RepairTask, ...]) -> Path:
-    """Write the tasks below `folder`; returns the file to name in an experiment. Raises OSError."""
+    """Write the tasks into `folder`, and return the dataset file to use in an experiment.
+
+    Raises OSError if writing fails.
+    """
     rows: list[str] = []
     for i, task in enumerate(tasks):
         assert task.repository is not None
@@ -92,7 +96,7 @@ def write_data_set(folder: Path, tasks: tuple[RepairTask, ...]) -> Path:
 
 
 def main(argv: list[str] | None = None) -> int:
-    """The command line."""
+    """Write the dataset that the command-line arguments describe, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m executor.tasks.repos.tiny", description="Write tiny broken repositories."
     )

@@ -1,1 +1,1 @@
-"""A folder of images: finding a row's image in it, filling it, and trying each row's true fix."""
+"""A local folder of container images: lookup, building, and validation of each task's reference fix."""

@@ -1,4 +1,4 @@
-"""Builds one entry of a folder of images with Apptainer, from a registry or from an archive of `docker save`."""
+"""Building of local Apptainer images from a registry or a `docker save` archive."""
 
 import asyncio
 import contextlib
@@ -17,17 +17,17 @@ from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
 PARTIAL: Final = ".partial"
-"""The folder, inside that of the images, in which entries are built."""
+"""The subfolder of the image folder that contains builds in progress."""
 _BUILD_S: Final = 7200.0
 _ARCHIVES: Final = (".tar", ".tar.gz", ".tgz")
 
 
 async def build(runtime: ContainerRuntime, source: str, entry: Path) -> str:
-    """Make the entry appear whole or not at all. Return the runtime's reason for a failure, or ""."""
+    """Build an Apptainer image from `source` and move it to `entry` atomically. Return an error message or ""."""
     (entry.parent / PARTIAL).mkdir(exist_ok=True)
     work = Path(tempfile.mkdtemp(dir=entry.parent / PARTIAL))
     draft, is_sif = work / "image", entry.name.endswith(SIF)
-    # The cache would hold each image a second time, in the home folder. A login node's /tmp is often small.
+    # The cache would duplicate each image in the home folder. A login node's /tmp is often small.
     options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
     options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
     try:
@@ -42,14 +42,14 @@ async def build(runtime: ContainerRuntime, source: str, entry: Path) -> str:
 
 
 def _flush(image: Path) -> None:
-    """Write the image to the disk, so that a crash of the machine leaves no entry with empty files."""
+    """Fsync the image's files, so that a machine crash cannot leave an image with empty files."""
     for path in _files(image):
         with contextlib.suppress(OSError), path.open("rb") as file:
             os.fsync(file.fileno())
 
 
 def size_bytes(image: Path) -> int:
-    """Return the size of a SIF file, or that of an unpacked image's files."""
+    """Return the size of a SIF file, or the total size of an unpacked image's files."""
     return sum(path.stat().st_size for path in _files(image))
 
 
@@ -61,7 +61,14 @@ def _files(image: Path) -> list[Path]:
 
 
 def archives_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
-    """Return the archives by `plain_name` of their tags, and a warning for each unreadable one. Raises UserError."""
+    """Index a folder's `docker save` archives by the `plain_name` of their image tags.
+
+    Returns:
+        The index, and a warning for each unreadable archive.
+
+    Raises:
+        UserError: If the folder has no archives.
+    """
     files = sorted(path for path in folder.glob("*") if path.name.endswith(_ARCHIVES))
     if not files:
         raise UserError(f"--archives: {folder} holds no .tar file; name a folder of files from `docker save`")
@@ -84,6 +91,9 @@ def archives_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
 
 
 def plain_name(image: str) -> str:
-    """Return an image's name without the parts that Docker and podman add or leave out."""
+    """Normalize an image name by removing the default prefixes and the `:latest` tag, which are optional.
+
+    Docker and podman may add or omit these parts.
+    """
     name = image.removeprefix("docker://").removeprefix("docker.io/").removeprefix("library/")
     return name.removesuffix(":latest")

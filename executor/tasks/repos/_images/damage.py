@@ -1,4 +1,4 @@
-"""Tells without starting it whether an image on a disk is missing or looks damaged."""
+"""Detection of a missing or damaged container image on disk, without starting it."""
 
 import os
 import struct
@@ -6,12 +6,15 @@ from pathlib import Path
 from typing import Final
 
 _SIF_HEADER: Final = struct.Struct("<32x10s70xqq")
-"""The magic word, and the offset and size of the data (github.com/apptainer/sif, pkg/sif/sif.go)."""
+"""The SIF header's magic string, data offset and data size (github.com/apptainer/sif, pkg/sif/sif.go)."""
 _SIF_MAGIC: Final = b"SIF_MAGIC\0"
 
 
 def looks_damaged(image: Path) -> bool:
-    """Whether it is neither a whole SIF file nor a folder with a shell and a repository. The runtime decides."""
+    """Return whether an image is neither a complete SIF file nor a folder with a shell and a repository.
+
+    This is only a heuristic, and the container runtime has the final say.
+    """
     if image.is_dir():
         has_shell = any(os.path.lexists(image / shell) for shell in ("bin/sh", "usr/bin/sh"))
         return not (has_shell and os.path.lexists(image / "testbed"))

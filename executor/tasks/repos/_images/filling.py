@@ -1,4 +1,7 @@
-"""Fills a folder of images for a data set, and tries each row's true fix. What is done already is not done again."""
+"""Building of a dataset's container images, and validation of each row's reference fix.
+
+Work that is already done is skipped.
+"""
 
 import asyncio
 import shutil
@@ -28,7 +31,12 @@ _GB: Final = 1e9
 
 
 class DataRow(NamedTuple):
-    """place: its file and line. data_path: what its image's path is relative to."""
+    """A dataset row, parsed into a repair task and its reference fix.
+
+    Attributes:
+        place: The row's file and line.
+        data_path: The dataset path, against which a relative image path is resolved.
+    """
 
     place: str
     data_path: Path
@@ -38,7 +46,12 @@ class DataRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """archives: build from the archives in this folder, and from no registry. again: retry the unsolvable rows."""
+    """The options for building a dataset's images and validating its reference fixes.
+
+    Attributes:
+        archives: A folder of `docker save` archives to build from, instead of any registry.
+        again: Whether to retry the rows whose reference fix failed before.
+    """
 
     tests_time_limit_s: float
     is_unpacked: bool = False
@@ -48,7 +61,10 @@ class Options:
 
 
 def read_data(paths: Iterable[Path], *, skip_bad_rows: bool) -> list[DataRow]:
-    """Return the rows of these files and folders, held-out files included. Raises UserError."""
+    """Read the rows of these dataset files and folders, including held-out files.
+
+    Raises UserError if a dataset is unusable.
+    """
     found: dict[str, DataRow] = {}
     for path in paths:
 
@@ -62,7 +78,12 @@ def read_data(paths: Iterable[Path], *, skip_bad_rows: bool) -> list[DataRow]:
 
 @dataclass
 class Filling:
-    """One pass over a data set. say: receives the progress. failures: why an image is missing or did not start."""
+    """One pass over a dataset that builds its missing images and validates each row's reference fix.
+
+    Attributes:
+        say: Receives progress messages.
+        failures: The reason why each failed image is missing or did not start.
+    """
 
     folder: ImageFolder
     runtime: ContainerRuntime
@@ -74,7 +95,10 @@ class Filling:
     _sizes: list[int] = field(default_factory=list[int])
 
     async def run(self) -> None:
-        """Raises UserError and OSError."""
+        """Lock the image folder, build the missing images and validate the reference fixes.
+
+        Raises UserError or OSError if the runtime or a folder is unusable.
+        """
         await self.runtime.preflight()
         if self.options.archives is not None:
             self._archives, warnings = archives_in(self.options.archives)
@@ -93,7 +117,7 @@ class Filling:
             lock.let_go()
 
     def summary(self) -> Iterator[str]:
-        """Yield each row that cannot earn 1 and each image that failed, and then the counts."""
+        """Yield report lines: the rows that cannot earn reward 1, the failed images, and then the totals."""
         problems = [self.folder.problem_of(row.task) for row in self.rows]
         for row, problem in zip(self.rows, problems, strict=True):
             if problem:
@@ -136,7 +160,7 @@ class Filling:
             await asyncio.wait(workers)
 
     async def _fill(self, image: str, rows: Sequence[DataRow]) -> str:
-        """Return what became of an image and its rows."""
+        """Build an image if necessary, validate its rows' reference fixes and return a status message."""
         path, how = located(image, rows[0].data_path, self.folder), "there already"
         try:
             if path is None:
@@ -167,7 +191,13 @@ class Filling:
         return str(entry)
 
     async def _try(self, row: DataRow, path: str) -> None:
-        """Raises EnvironmentFailed if no container starts, since that says nothing about the row."""
+        """Test a row's reference fix in a container and record the result, skipping rows already tested.
+
+        The `again` option retries failed rows.
+
+        Raises:
+            EnvironmentFailed: If no container starts, since that says nothing about the row.
+        """
         known = self.folder.problem_of(row.task)
         if known == "" or (known and not self.options.again):
             return

@@ -1,7 +1,7 @@
-"""A folder of images: a SIF file or an unpacked image for each name, and what became of each row's true fix.
+"""A folder of Apptainer images (SIF files or unpacked), with the test results of reference fixes.
 
-An entry appears by a rename, so none is ever half-written. `true_fixes.jsonl` only grows, and the last line about a
-row counts.
+An image is added by renaming, so none is ever half-written. `true_fixes.jsonl` is append-only, and the last
+line for a dataset row wins.
 """
 
 import hashlib
@@ -20,26 +20,34 @@ _VERSION: Final = 1
 
 
 class ImageFolder:
-    """The folder at `path`, which need not exist yet. Tasks are given with the image names of their rows."""
+    """A folder of Apptainer images that also records whether each task's reference fix passes.
+
+    `path` need not exist yet. Tasks must have the original image names from their dataset rows.
+    """
 
     def __init__(self, path: str | Path) -> None:
         self.path = Path(os.path.abspath(path))
 
     def entry(self, image: str, *, is_unpacked: bool) -> Path:
-        """Return where the image belongs."""
+        """Return the path at which an image is stored in the folder, whether or not it exists."""
         return self.path / (entry_name(image) + ("" if is_unpacked else SIF))
 
     def find(self, image: str) -> Path | None:
-        """Return the image's folder, which starts on any machine, or else its SIF file, if it has one."""
+        """Return the path of a stored image, or None. Prefer the unpacked form, which starts on any machine."""
         entries = (self.entry(image, is_unpacked=True), self.entry(image, is_unpacked=False))
         return next((entry for entry in entries if entry.exists()), None)
 
     def problem_of(self, task: RepairTask) -> str | None:
-        """Return why the task's true fix did not earn 1, "" if it did, and None if it was not tried."""
+        """Return why the task's reference fix did not earn reward 1, "" if it did, or None if it is untested."""
         return self._problems.get(_key(task))
 
     def record(self, task: RepairTask, place: str, problem: str) -> None:
-        """Store what became of a true fix. place: that of its row. Raises OSError."""
+        """Append the result of testing a task's reference fix. Raises OSError if the write fails.
+
+        Args:
+            place: The file and line of the task's row.
+            problem: Why the fix failed, or "" if it passed.
+        """
         line = {
             VERSION_KEY: _VERSION,
             "key": _key(task),
@@ -50,12 +58,15 @@ class ImageFolder:
         self._problems[_key(task)] = problem
         with (self.path / FIXES_FILE).open("a+b") as file:
             if file.seek(0, os.SEEK_END) and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n":
-                file.write(b"\n")  # An interruption has cut the last line.
+                file.write(b"\n")  # An interrupted write truncated the last line.
             file.write(json.dumps(line).encode() + b"\n")
 
     @cached_property
     def _problems(self) -> dict[str, str]:
-        """Raises UserError for a newer format. A line that cannot be read leaves its row untried."""
+        """The recorded failure reason of each reference fix ("" if it passed), by task key.
+
+        Unreadable lines are skipped, so their rows count as untested. A newer file format raises UserError.
+        """
         path, problems = self.path / FIXES_FILE, dict[str, str]()
         for text in path.read_bytes().splitlines() if path.exists() else ():
             try:
@@ -71,6 +82,6 @@ class ImageFolder:
 
 
 def _key(task: RepairTask) -> str:
-    """Covers what decides a row's reward, so that a row that was corrected is tried again."""
+    """Hash the fields that determine a task's reward, so that a corrected dataset row is tested again."""
     deciding = [task.image, task.issue, task.expected, task.hidden_test_command]
     return hashlib.sha256(json.dumps(deciding, sort_keys=True).encode()).hexdigest()[:32]

@@ -1,4 +1,4 @@
-"""Loads a data set's tasks for Apptainer, each with the path of its image where it has one."""
+"""Loading of repair tasks for Apptainer, with image names resolved to local paths if possible."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -14,13 +14,16 @@ FILL_COMMAND: Final = "python -m executor images JOB"
 
 
 def data_folder(data_path: str | Path) -> Path:
-    """Return the folder that the paths in a data set are relative to."""
+    """Return the folder against which a dataset's relative paths are resolved."""
     path = Path(data_path)
     return path if path.is_dir() else path.parent
 
 
 def located(image: str, data_path: str | Path, images: ImageFolder | None) -> str | None:
-    """Return what Apptainer starts for a row's image, or None if `images` lacks it. A path needs no entry."""
+    """Resolve a dataset row's image to the path or name for Apptainer to start.
+
+    Return None if the `images` folder lacks the image, unless the image is itself a path.
+    """
     if images is not None and (entry := images.find(image)):
         return str(entry)
     own = beside(image, data_folder(data_path))
@@ -30,7 +33,14 @@ def located(image: str, data_path: str | Path, images: ImageFolder | None) -> st
 def load_with_images(
     data_path: str, images_path: str, *, skip_bad_rows: bool, skip_unsolvable: bool
 ) -> tuple[Loaded[RepairTask], list[str]]:
-    """Return the tasks, and notes on their true fixes. images_path: may be empty. Raises UserError."""
+    """Load repair tasks with their images resolved, plus notes on failing or untested reference fixes.
+
+    Args:
+        images_path: The folder of prebuilt images, or "" for none.
+
+    Raises:
+        UserError: If the dataset is unusable.
+    """
     images = ImageFolder(images_path) if images_path else None
     problems: list[str | None] = []
 

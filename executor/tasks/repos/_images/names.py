@@ -1,4 +1,4 @@
-"""What the image name of a data set's row stands for: a path, an archive, a registry's image, or a folder's entry."""
+"""Interpretation of image names as paths, archives, registry images or entries of an image folder."""
 
 import os
 import re
@@ -12,21 +12,24 @@ _REGISTRY: Final = "docker://"
 
 
 def is_path(image: str) -> bool:
-    """Whether Apptainer reads the image where it lies. No registry has a name of these forms."""
+    """Return whether an image name is a local path, which Apptainer reads in place.
+
+    No registry name has any of the forms that count as a path.
+    """
     if _TRANSPORT.match(image):
         return False
     return image.startswith(("/", "./", "../")) or image.endswith(SIF) or os.path.exists(image)
 
 
 def source_of(image: str) -> str:
-    """Return the image as Apptainer's commands take it. They run in another folder."""
+    """Convert an image name to a URI or an absolute path for Apptainer, which runs in another directory."""
     if is_path(image):
         return os.path.abspath(image)
     return image if _TRANSPORT.match(image) else _REGISTRY + image
 
 
 def beside(image: str, data_folder: Path) -> str:
-    """Return the absolute path of an image that lies beside the data or in the working folder, or else its name."""
+    """Return the absolute path of an image in the dataset's folder or the working directory, or else its name."""
     if _TRANSPORT.match(image):
         return image
     if (data_folder / image).exists() or (is_path(image) and not os.path.exists(image)):
@@ -35,9 +38,9 @@ def beside(image: str, data_folder: Path) -> str:
 
 
 def entry_name(image: str) -> str:
-    """Return an image's name in a folder of images, without `SIF`: `org/repo:tag` becomes `org+repo=tag`.
+    """Escape an image name for use as a file name, without the suffix: `org/repo:tag` becomes `org+repo=tag`.
 
-    Apptainer would take a colon for a transport's, and cannot mount a path with a comma.
+    Apptainer would read a colon as a transport separator, and cannot mount a path with a comma.
     """
     escaped = quote(image.removeprefix(_REGISTRY), safe="/:@")
     return escaped.replace("/", "+").replace(":", "=")

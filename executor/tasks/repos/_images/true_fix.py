@@ -1,4 +1,4 @@
-"""Reads a row's true fix, and tries whether it earns 1 in the row's image."""
+"""Parsing of a dataset row's reference fix, and a check that it earns reward 1 in the row's image."""
 
 import shlex
 from collections.abc import Iterator
@@ -16,14 +16,17 @@ COLUMNS: Final = ("parsed_commit_content", "patch")
 
 
 class Edit(NamedTuple):
-    """A shell command that makes a part of a fix, and its input."""
+    """A shell command, with its stdin, that applies one part of a fix."""
 
     command: str
     stdin: str = ""
 
 
 def read_fix(row: Row) -> tuple[Edit, ...]:
-    """Return the edits of R2E-Gym's parsed commit or of a unified diff, if the row has one. Raises BadRow."""
+    """Return the edits that apply a row's reference fix, or an empty tuple if it has none.
+
+    The fix is R2E-Gym's parsed commit or a unified diff. Raises BadRow if it is malformed.
+    """
     commit, patch = COLUMNS
     if row.has(commit) and row.value(commit):
         try:
@@ -36,7 +39,11 @@ def read_fix(row: Row) -> tuple[Edit, ...]:
 
 
 def _edits_of(commit: Any) -> Iterator[Edit]:
-    """Each changed file has its whole new text, unless it is binary. Writing into a file keeps its mode."""
+    """Yield a command that rewrites or deletes each file changed by an R2E-Gym commit.
+
+    The commit has the full new text of each file except binary ones, which are not rewritten. Writing in
+    place preserves a file's mode.
+    """
     for change in commit["file_diffs"]:
         name = change["header"]["file"]["path"]
         path, folder = shlex.quote(name), shlex.quote(name.rpartition("/")[0] or ".")
@@ -49,7 +56,11 @@ def _edits_of(commit: Any) -> Iterator[Edit]:
 
 
 async def problem_of_fix(place: Place, task: RepairTask, fix: tuple[Edit, ...], limit_s: float) -> str:
-    """Return why the fix does not earn 1 in an open place, or "". Raises EnvironmentFailed."""
+    """Apply a fix in an open workspace, run the hidden tests and return why they fail, or "" for reward 1.
+
+    Raises:
+        EnvironmentFailed: If a command cannot be run.
+    """
     for edit in fix:
         made = await place.run(edit.command, stdin=edit.stdin.encode(errors="replace"))
         if made.status is not ToolStatus.SUCCESS:

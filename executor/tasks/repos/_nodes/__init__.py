@@ -1,1 +1,1 @@
-"""Episodes' repositories on all nodes of a job: a server on each node, and the driver's pool of them."""
+"""Repository workspaces across all nodes of a job: a server per node, and the driver's pool of servers."""

@@ -1,4 +1,4 @@
-"""The driver's connection to the server of one node."""
+"""The driver's connection to the repository server on one node."""
 
 import asyncio
 import contextlib
@@ -22,11 +22,17 @@ _CLOSE_S: Final = 90.0
 
 
 class ServerEnded(EnvironmentFailed):
-    """The server of a live node has exited, which no command in a sandbox can cause."""
+    """An error raised if a live node's repository server has exited, which no sandboxed command can cause."""
 
 
 class Link:
-    """commands, starts: the node's slots for each. groups: how many places each group has open there."""
+    """The driver's RPC connection to the server that hosts episodes' repositories on one node.
+
+    Attributes:
+        commands: A semaphore that limits concurrent commands on the node.
+        starts: A semaphore that limits concurrent workspace starts on the node.
+        groups: The number of workspaces that each group has open on the node.
+    """
 
     def __init__(self, launcher: Launcher, node: Node, log: Path, connection: Connection) -> None:
         self.node, self._launcher, self._log = node, launcher, log
@@ -43,7 +49,14 @@ class Link:
     async def start(
         cls, launcher: Launcher, node: Node, log: Path, settings: Mapping[str, Any], num_slots: int
     ) -> "Link":
-        """Have the node's agent start a server. num_slots: 0 follows the node's cores. Raises UserError."""
+        """Start a repository server through the node's agent, and return the connection to it.
+
+        Args:
+            num_slots: The node's concurrency limit, or 0 to derive it from the core count.
+
+        Raises:
+            UserError: If the server does not start.
+        """
         address = await asyncio.to_thread(address_seen_from, node)
         async with call_from(address) as call:
             variables = {wire.DRIVER_VARIABLE: call.target, "PYTHONPATH": import_path()}
@@ -68,9 +81,11 @@ class Link:
         return not self._reading.done()
 
     async def ask(self, method: str, limit_s: float, **arguments: Any) -> Any:
-        """Return the server's answer. Cancelling this cancels its work.
+        """Call a method on the server and return its result. Cancelling the call cancels the remote work.
 
-        Raises NodeLost if the node is lost, and EnvironmentFailed for any other fault.
+        Raises:
+            NodeLost: If the node is lost.
+            EnvironmentFailed: For any other failure.
         """
         if not self.is_alive:
             raise await self._why_ended()
@@ -93,13 +108,13 @@ class Link:
         return answer["result"]
 
     def tell(self, method: str, **arguments: Any) -> int:
-        """Send a request whose answer nobody waits for, and return its number."""
+        """Send a request to the server without waiting for the response, and return the request's id."""
         number = next(self._numbers)
         wire.send(self._writer, {"id": number, "method": method, **arguments})
         return number
 
     async def close(self) -> None:
-        """End the server, and wait until it has removed its places."""
+        """Shut down the server, and wait until it has removed its repository workspaces."""
         try:
             with contextlib.suppress(OSError):
                 self._writer.write_eof()

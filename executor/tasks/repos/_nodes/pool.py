@@ -1,10 +1,10 @@
-"""Spreads episodes' places over the nodes of a job.
+"""Distribution of episodes' repository workspaces over the nodes of a job.
 
-The episodes of a group share a node. So they share their image's download and cache, and a lost node costs whole
-groups, which can be sampled again, and nothing of any other.
+A group's episodes share a node, and therefore their image download and cache. Losing a node then loses whole
+groups, which can be resampled, and affects no others.
 
-A node is left out if its server does not start, or if a place fails to open there and then opens on another node. Its
-groups are sampled again like those of a lost node, and it is retried in the background.
+A node is excluded if its server does not start, or if a workspace fails to open there but opens on another
+node. Its groups are resampled like those of a lost node, and the node is retried in the background.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from libra.core.ids import ToolStatus
 _FETCH_S: Final = 7200.0
 _OPEN_S: Final = 3600.0
 _BEYOND_ITS_LIMIT_S: Final = 300.0
-"""A server enforces a command's time limit itself. This much later it counts as hung."""
+"""The time past a command's limit, which the server itself enforces, after which the server counts as hung."""
 _FIRST_RETRY_S: Final = 5.0
 _LONGEST_RETRY_S: Final = 600.0
 _LOG: Final = logging.getLogger(__name__)
@@ -41,22 +41,22 @@ _LOG: Final = logging.getLogger(__name__)
 
 @dataclass(eq=False)
 class Group:
-    """What the episodes of one group hold in common: the node that they run on, once one has."""
+    """The node assignment shared by the episodes of one group. `link` is None until a node is chosen."""
 
     link: Link | None = None
 
 
 class Pool:
-    """The servers on a job's nodes.
+    """A pool of per-node servers that host episodes' repository workspaces.
 
     Args:
-        settings: The arguments of a server's `start`.
-        num_slots: The commands that each node runs at once, or 0 to follow its cores.
-        max_concurrent: The commands that all nodes together run at once, or 0 for no limit.
+        settings: The arguments of a server's `start` request.
+        num_slots: The maximum concurrent commands per node, or 0 to derive it from the core count.
+        max_concurrent: The maximum concurrent commands across all nodes, or 0 for no limit.
 
     Attributes:
-        left_out: The nodes that get no episodes at present, each with the reason.
-        warn: Receives a warning whenever a node is left out.
+        left_out: The nodes that are currently excluded from running episodes, each with the reason.
+        warn: Receives a warning whenever a node is excluded.
     """
 
     def __init__(
@@ -77,17 +77,17 @@ class Pool:
         self._numbers = itertools.count()
 
     def group(self, key: Hashable) -> Group:
-        """Return the same object for equal keys, for as long as anybody holds it."""
+        """Return the shared `Group` for a key, creating it if necessary. The pool keeps only a weak reference."""
         return self._groups.setdefault(key, Group())
 
     def place(self, repair: RepairTask, group: Group) -> "RemotePlace":
-        """Return a place that is still to be opened."""
+        """Create an unopened remote workspace for a repair task."""
         return RemotePlace(self, next(self._numbers), repair, group)
 
     async def link_of(self, group: Group, avoid: Collection[Node] = ()) -> Link | None:
-        """Return the group's node, or else move the group to the node with the fewest groups for its slots.
+        """Return the connection to the group's node, or None if no node outside `avoid` is usable.
 
-        Returns None if every usable node is in `avoid`.
+        A group without a usable node is assigned to the node with the fewest groups per slot.
         """
 
         def is_usable(link: Link | None) -> bool:
@@ -97,30 +97,30 @@ class Pool:
 
         if not is_usable(group.link):
             await self._start_missing()
-        if not is_usable(group.link):  # Another of its episodes may have chosen meanwhile.
+        if not is_usable(group.link):  # Another episode of the group may have chosen a node meanwhile.
             if not (links := list(filter(is_usable, self._links.values()))):
                 return None
             group.link = min(links, key=lambda link: (len(link.groups) + 1) / link.num_slots)
-            # Nodes that tie take turns.
+            # Break ties round robin.
             self._links[group.link.node] = self._links.pop(group.link.node)
         return group.link
 
     def note_opened(self, node: Node, repair: RepairTask, problems: Mapping[Node, str]) -> None:
-        """Record that `node` opened a task's place, and leave out the nodes that had `problems` with it."""
+        """Record that a task's workspace opened on `node`, and exclude the nodes on which it failed (`problems`)."""
         self._last_opened = repair
-        if node not in self.left_out:  # Two nodes that each lack an image must not rule each other out.
+        if node not in self.left_out:  # Two nodes that each lack an image must not exclude each other.
             for other, problem in problems.items():
                 self._leave_out(other, problem)
 
     def _leave_out(self, node: Node, reason: str) -> None:
         if node not in self.left_out and node in self._launcher.nodes:
             self.left_out[node] = reason
-            # In the caller's context, the retries' waits would count as those of its episode.
+            # Use a fresh context, or the retries' waits would be attributed to the caller's episode.
             self._retries[node] = asyncio.create_task(self._retry(node), context=contextvars.Context())
             self.warn(f"warning: {node.name} runs no episode's commands until a later try succeeds: {reason}")
 
     async def close(self) -> None:
-        """End the servers."""
+        """Cancel pending starts and retries, and shut down the servers on all nodes."""
         if tasks := [*self._retries.values(), *filter(None, [self._starting])]:
             for task in tasks:
                 task.cancel()
@@ -129,7 +129,11 @@ class Pool:
         await asyncio.gather(*(link.close() for link in links.values()))
 
     async def _retry(self, node: Node) -> None:
-        """Try a node with a spare place, which delays no episode. The delay keeps growing if a node fails again."""
+        """Probe an excluded node with exponential backoff, and readmit it once it works.
+
+        The probe uses a spare workspace, so it delays no episode. The backoff keeps growing if the node fails
+        again later.
+        """
         while node in self._launcher.nodes:
             delay_s = self._retry_delays_s.get(node, _FIRST_RETRY_S)
             self._retry_delays_s[node] = min(2 * delay_s, _LONGEST_RETRY_S)
@@ -152,7 +156,7 @@ class Pool:
             return False
 
     async def _start_missing(self) -> None:
-        """Start a server on each node that has none. An episode that is dropped meanwhile does not stop that."""
+        """Start a server on each non-excluded node that has none. Cancelling the caller does not abort the starts."""
         if self._starting is None or self._starting.done():
             running = {node for node, link in self._links.items() if link.is_alive}
             missing = [node for node in self._launcher.nodes if node not in {*running, *self.left_out}]
@@ -183,7 +187,10 @@ class Pool:
 
 
 class RemotePlace:
-    """A `Place` on a node. Once it is open, its coroutines raise NodeLost if that node is lost or left out."""
+    """An episode's repository workspace (`Place`) on one of the job's nodes, accessed by RPC.
+
+    Once it is open, its coroutines raise NodeLost if that node is lost or excluded.
+    """
 
     def __init__(self, pool: Pool, number: int, repair: RepairTask, group: Group) -> None:
         self._pool, self._number, self._repair, self._group = pool, number, repair, group
@@ -191,9 +198,11 @@ class RemotePlace:
         self._leave: Callable[[], object] = lambda: None
 
     async def open(self) -> str:
-        """Open the place on the first node that can, and leave out the nodes that could not.
+        """Open the workspace on the first node that succeeds, and exclude the nodes that failed.
 
-        If no node can, the image may be at fault, so none is left out and the first problem is returned.
+        Returns:
+            "" on success. If every node fails, the image may be at fault, so none is excluded and the first
+                error message is returned.
 
         Raises:
             EnvironmentFailed: If no node is usable.
@@ -212,14 +221,14 @@ class RemotePlace:
         return next(iter(problems.values()))
 
     async def open_on(self, link: Link) -> str:
-        """Open the place on one node, and return the problem or "". Raises NodeLost."""
+        """Open the workspace on one node, and return an error message or "". Raises NodeLost if it is lost."""
         self._link, repair = link, self._repair
         link.groups[self._group] += 1
         loop = asyncio.get_running_loop()
         self._leave = weakref.finalize(self, _leave_soon, loop, link, self._group, self._number)
         files = {"repository": wire.plain_files(repair.repository), "tests": wire.plain_files(repair.tests)}
         try:
-            # A start has its own deadline. One that hangs must leave the episode time for another node.
+            # A start has its own deadline, so that a hung start leaves the episode time to try another node.
             with queued():
                 await link.ask("fetch", _FETCH_S, image=repair.image)
                 async with link.starts:
@@ -229,16 +238,16 @@ class RemotePlace:
         return problem and f"{link.node.name}: {problem}"
 
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
-        """See `Place`."""
+        """Run a shell command in the repository's folder on the remote node."""
         limit_s = time_limit_s or self._pool.time_limit_s
         return await self._in_slot("run", limit_s, command=command, stdin=base64.b64encode(stdin).decode())
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
-        """See `Place`."""
+        """Run `command` with the hidden tests on the remote node. If `tests` is None, use the image's own."""
         return await self._in_slot("test", time_limit_s, command=command, tests=wire.plain_files(tests))
 
     def close(self) -> None:
-        """See `Place`. Any thread may call this."""
+        """Ask the node's server to remove the workspace. Any thread may call this."""
         self._leave()
 
     async def _in_slot(self, method: str, time_limit_s: float, **arguments: Any) -> ToolResult:
@@ -247,13 +256,13 @@ class RemotePlace:
         called_s = clock()
         self._raise_if_left_out(link.node)
         try:
-            # In this order, a busy node holds none of the whole job's slots while it waits for its own.
+            # Take the node's slot first, so that waiting for a busy node ties up no job-wide slot.
             async with link.commands, self._pool.commands:
                 waited_s = clock() - called_s
                 arguments |= {"place": self._number, "time_limit_s": time_limit_s}
                 fields = await link.ask(method, time_limit_s + _BEYOND_ITS_LIMIT_S, **arguments)
         except EnvironmentFailed:
-            if link.is_alive:  # Opening a spare place shows whether the whole node has broken.
+            if link.is_alive:  # Open a spare workspace to find out whether the whole node is broken.
                 with contextlib.closing(self._pool.place(self._repair, Group(link))) as spare:
                     await spare.open()
             self._raise_if_left_out(link.node)
@@ -263,7 +272,10 @@ class RemotePlace:
         return ToolResult(status, fields["payload"], latency_s, fields["exit_code"], waited_s)
 
     def _raise_if_left_out(self, node: Node) -> None:
-        """Whatever stops containers from starting, such as a full disk, may also make a right repair fail."""
+        """Raise NodeLost if the node has been excluded, because its results cannot be trusted.
+
+        Whatever stops containers from starting, such as a full disk, may also make a correct fix fail.
+        """
         if reason := self._pool.left_out.get(node):
             raise NodeLost(f"node {node.name} was left out with the episode's repository: {reason}")
 
@@ -275,5 +287,5 @@ def _leave_soon(loop: asyncio.AbstractEventLoop, link: Link, group: Group, place
             del link.groups[group]
         link.tell("close", place=place)
 
-    with contextlib.suppress(RuntimeError):  # The loop has ended, and the server with it.
+    with contextlib.suppress(RuntimeError):  # The event loop has closed, and the server has exited with it.
         loop.call_soon_threadsafe(leave)

@@ -1,6 +1,7 @@
-"""The program that holds episodes' places on one node. It listens on no port, but connects to the driver.
+"""The server process that hosts episodes' repository workspaces on one node.
 
-It removes all its places and ends when that connection ends, or when Slurm ends the job.
+It connects to the driver and listens on no port. When that connection closes or Slurm ends the job, it
+removes all its workspaces and exits.
 """
 
 import asyncio
@@ -21,11 +22,11 @@ from executor.tasks.tools.sandbox import SandboxConfig
 from libra.core.errors import UserError
 
 _UNLIMITED: Final = 1 << 20
-"""The driver holds the slots, because a wait for one must not count against its time limits."""
+"""An effectively infinite concurrency limit. The driver does the queueing, so that it is not counted in timeouts."""
 
 
 class _Server:
-    """Answers requests, each of which names one of the coroutines `_on_...` and its arguments."""
+    """An RPC server that dispatches each request from the driver to its `_on_<method>` coroutine."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
@@ -61,7 +62,7 @@ class _Server:
             answer = {"result": await getattr(self, f"_on_{method}")(**arguments)}
         except (UserError, OSError) as error:
             answer = {"error": str(error)}
-        except Exception as error:  # The driver would wait for its answer.
+        except Exception as error:  # Always respond, or the driver would keep waiting.
             logging.getLogger(__name__).exception("%s failed", method)
             answer = {"error": f"{type(error).__name__}: {error}"}
         wire.send(self._writer, {"id": number, **answer})
@@ -69,7 +70,10 @@ class _Server:
     async def _on_start(
         self, backend: str, container: dict[str, Any], sandbox: dict[str, Any], variables: dict[str, str]
     ) -> int:
-        """Return this node's slots. A variable that the node sets itself, such as TMPDIR, keeps that value."""
+        """Set up the sandbox or container runtime, and return this node's concurrency limit.
+
+        An environment variable that the node already sets, such as TMPDIR, keeps its value.
+        """
         for name, value in variables.items():
             os.environ.setdefault(name, value)
         commands = ContainerCommands(**{key: tuple(words) for key, words in container.items()})
@@ -97,7 +101,7 @@ class _Server:
 
     async def _on_close(self, place: int) -> None:
         if (task := self._last_use.pop(place, None)) is not None:
-            await asyncio.wait([task])  # It is over, or has just been cancelled.
+            await asyncio.wait([task])  # The task has finished, or has just been cancelled.
         if (found := self._places.pop(place, None)) is not None:
             await asyncio.to_thread(found.close)
 

@@ -1,4 +1,4 @@
-"""The messages between the driver and a node's server: JSON objects, each behind its length."""
+"""The wire format between the driver and a node's repository server: length-prefixed JSON objects."""
 
 import asyncio
 import json
@@ -9,12 +9,12 @@ from typing import Any, Final
 from executor.tasks.repos.files import Files
 
 DRIVER_VARIABLE: Final = "_LIBRA_PLACES_DRIVER"
-"""Tells a server the driver's address and port, and the secret with which it connects."""
+"""The environment variable that gives a server the driver's address, port and connection secret."""
 _LENGTH_BYTES: Final = 4
 
 
 def send(writer: asyncio.StreamWriter, message: Mapping[str, Any]) -> None:
-    """Send a message. It is lost if the connection has ended."""
+    """Send a length-prefixed JSON message, or silently drop it if the connection is closed."""
     if not writer.is_closing():
         body = json.dumps(message).encode()
         writer.write(len(body).to_bytes(_LENGTH_BYTES) + body)
@@ -30,14 +30,14 @@ async def receive(reader: asyncio.StreamReader) -> dict[str, Any] | None:
 
 
 def plain_files(files: Files | None) -> dict[str, Any] | None:
-    """Return files for a message. A folder goes by its name, so the nodes must share it."""
+    """Convert `Files` to a JSON-serializable dict. A folder is sent by path, so the nodes must share it."""
     if files is None:
         return None
     return {"texts": dict(files.texts), "folder": files.folder and str(files.folder.absolute())}
 
 
 def files_from(plain: Mapping[str, Any] | None) -> Files | None:
-    """The reverse of `plain_files`."""
+    """Rebuild a `Files` object from the dict that `plain_files` produced."""
     if plain is None:
         return None
     return Files(plain["texts"], Path(plain["folder"]) if plain["folder"] else None)

@@ -1,1 +1,1 @@
-"""Tools that run where the repository lies. Each file is a whole program for the standard library of Python 3.7."""
+"""Agent tools that run in the repository's workspace, as standalone Python 3.7 standard-library scripts."""

@@ -1,4 +1,4 @@
-"""The tool `file_editor`: shows, creates and changes files. It reads its arguments as a JSON object."""
+"""The `file_editor` tool, which views, creates and edits files. It reads JSON arguments from stdin."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _DEFINITION = re.compile(r"\s*(?:class|def|async def)\s")
 
 
 class Refused(Exception):
-    """A call that changes nothing, and why."""
+    """An error that rejects an invalid tool call without changing any file. The message gives the reason."""
 
 
 def view(path: Path, given: dict[str, Any]) -> str:
-    """List a folder, or show a file's lines with their numbers."""
+    """List a folder, or show a file with line numbers."""
     if path.is_dir():
         return "\n".join(_entries(path, _FOLDER_LEVELS))
     lines = _lines(_read(path))
@@ -32,7 +32,7 @@ def view(path: Path, given: dict[str, Any]) -> str:
 
 
 def create(path: Path, given: dict[str, Any]) -> str:
-    """Make a file that is not there yet."""
+    """Create a file with the given `file_text`. The file must not exist yet."""
     text = _needed(given, "file_text")
     if path.exists():
         raise Refused(f"{path} exists already; change it with str_replace")
@@ -42,7 +42,7 @@ def create(path: Path, given: dict[str, Any]) -> str:
 
 
 def str_replace(path: Path, given: dict[str, Any]) -> str:
-    """Replace a passage that stands in the file once."""
+    """Replace `old_str`, which must occur exactly once in the file, with `new_str`."""
     text, old, new = _read(path), _needed(given, "old_str"), given.get("new_str", "")
     count = text.count(old) if old else 0
     if count != 1:
@@ -53,7 +53,7 @@ def str_replace(path: Path, given: dict[str, Any]) -> str:
 
 
 def insert(path: Path, given: dict[str, Any]) -> str:
-    """Add lines after a line, or after 0 for the top."""
+    """Insert `new_str` after line `insert_line`, or at the top of the file if that is 0."""
     text, after, new = _read(path), _needed(given, "insert_line"), _needed(given, "new_str")
     lines = _lines(text)
     if not 0 <= after <= len(lines):
@@ -64,7 +64,7 @@ def insert(path: Path, given: dict[str, Any]) -> str:
 
 
 def undo_edit(path: Path, given: dict[str, Any]) -> str:
-    """Take back the last change that this tool made to the file."""
+    """Undo the last change that this tool made to the file."""
     earlier = _earlier_texts(path)
     if not earlier:
         raise Refused(f"{path} has no change to undo")
@@ -84,11 +84,11 @@ def _needed(given: dict[str, Any], name: str) -> Any:
 
 
 def _read(path: Path) -> str:
-    return path.read_bytes().decode()  # Line ends stay as they are.
+    return path.read_bytes().decode()  # Preserve line endings.
 
 
 def _lines(text: str) -> list[str]:
-    """Unlike `splitlines`, this counts as grep and Python's tracebacks do."""
+    """Split text only at newlines, unlike `splitlines`, so that line numbers match grep and tracebacks."""
     return re.findall(r".*\n|.+", text)
 
 
@@ -126,7 +126,7 @@ def _entries(folder: Path, levels: int) -> list[str]:
 
 
 def _history(path: Path) -> Path:
-    """It lies outside the repository, in the episode's own temporary folder."""
+    """Return the path of a file's undo history, in the episode's temporary folder outside the repository."""
     name = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:32]
     return Path(os.environ.get("TMPDIR", "/tmp"), f".edits-{name}")
 
@@ -142,7 +142,7 @@ def _change(path: Path, before: str | None, after: str) -> None:
 
 
 def main() -> int:
-    """Return the exit code."""
+    """Run the editor command given as JSON on stdin, print its result and return the exit code."""
     given = json.loads(sys.stdin.buffer.read())
     commands = {each.__name__: each for each in (view, create, str_replace, insert, undo_edit)}
     path, code = Path(given["path"]), 1
