@@ -1,4 +1,4 @@
-"""Check a finished run against its experiment, and say where something else was simulated than was asked for."""
+"""Warns when a finished simulation differs from what its config specified."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
@@ -23,18 +23,19 @@ from libra.workloads.table import Chunk, WorkloadSource
 from sim.runner.assembly import both
 
 _MOST: Final = 0.9
-"""A run and its drift agree if each covers this share of the other."""
+"""A run and its workload drift match if each spans at least this fraction of the other."""
 _WITHOUT_HISTORY: Final = (
     *(kind for role, kind in DEFAULT_KINDS.items() if role != "planning"),
     *("kv_aware", "over_provision"),
 )
-"""The built-in policies that keep nothing of a finished prompt's lengths. Any other one may."""
+"""The built-in policies known not to remember finished prompts' lengths. Any other policy might."""
 
 
 class RunCheck:
-    """Notes what a workload delivers to a run, and afterwards compares the two with the experiment.
+    """Observes the workload during a simulation, then warns of differences from the config.
 
-    keeps_prefixes: collect what `prefixes` needs to write the run's file of shared prefixes.
+    Args:
+        keeps_prefixes: Collect data in `prefixes` for the run's shared-prefix file.
     """
 
     def __init__(self, resolved: Resolved, source: WorkloadSource, *, keeps_prefixes: bool) -> None:
@@ -51,26 +52,31 @@ class RunCheck:
             self._sizes = SizeWatch(resolved.experiment)
 
     def observing(self, record: Callable[[Step], None]) -> Callable[[Step], None]:
-        """Return a function that records a step, and notes its sizes if the costs were fitted to a run."""
+        """Wrap the `record` callback to also track workload sizes, if costs were calibrated on a run."""
         return both(record, self._sizes.on_step if self._sizes else None)
 
     def note(self, chunk: Chunk) -> None:
-        """Note the workload's next chunk."""
+        """Record the group sizes and shared prefixes of a workload chunk."""
         self._group_sizes.update(chunk.group_size.tolist())
         self._num_groups += len(set(chunk.group_id.tolist()))
         if self._keeps_prefixes:
             self.prefixes.add(chunk)
 
     def explained(self, problem: str) -> str:
-        """Return why a run did not finish, after the groups that may be the cause."""
+        """Prefix a run's failure message with any group size mismatch that may have caused it."""
         groups = self._groups() if problem and self._resolved.experiment.training else ()
         return "; ".join([*groups, problem])
 
     def differences(self, reason: EndReason, view: ClusterView, batches: Sequence[int]) -> list[str]:
-        """Return a warning for each difference. batches: the trajectories of each train step."""
+        """Return a warning for each way in which the run differed from its config.
+
+        Args:
+            batches: The number of trajectories in each train step.
+        """
         found = [*self._batches(view, batches), *self._groups(), *self._prefixes(), *self._epochs(view)]
         found += self._sizes.warnings() if self._sizes else []
-        if reason in (EndReason.COMPLETED, EndReason.STEPS_DONE):  # any other end is reported as unfinished
+        # Any other ending is reported as unfinished.
+        if reason in (EndReason.COMPLETED, EndReason.STEPS_DONE):
             found += [*self._drift(view, len(batches)), *self._time_span(view)]
         return found
 
@@ -93,7 +99,7 @@ class RunCheck:
         )
 
     def _own_choice_of_batches(self) -> str:
-        """Return the place of the user's `choose_batch`, if there is one."""
+        """Return the source location of a user-defined `choose_batch`, or ""."""
         policy = self._resolved.policies["training"].entry.policy
         return place_of(getattr(policy, "choose_batch", None))
 

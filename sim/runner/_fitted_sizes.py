@@ -1,6 +1,7 @@
-"""Warns of a prediction outside the sizes that the fit of its costs saw.
+"""Warns when a simulation extrapolates beyond the sizes on which its costs were calibrated.
 
-A fit keeps the range of each size. A prediction is judged by its mean.
+Calibration stores the range of each size, such as tokens per step. The simulation's mean is compared with
+that range.
 """
 
 from array import array
@@ -20,21 +21,24 @@ from libra.planner.plan import Plan
 from sim.runner.evaluation.steps import StepSimulator
 
 OUTSIDE: Final = "the costs were fitted to"
-"""How each warning begins."""
+"""The common prefix of the extrapolation warnings."""
 _MARGIN: Final = 1.25
-"""A mean may lie outside the range by this ratio."""
+"""The factor by which a mean may lie outside the calibrated range without a warning."""
 _STEPS_PER_VERSION: Final = 2
-"""A short simulation makes this many steps for each weight version that can be in flight."""
+"""The number of train steps in a short simulation, per weight version that can be in flight."""
 TURN: Final = ("replica_id", "started_s", "finished_s", "prompt_tokens", "output_tokens")
 
 Sizes: TypeAlias = dict[str, tuple[Any, Any]]
-"""The values of each size, and their weights."""
+"""The (values, weights) of each workload size, by name."""
 
 
 class SizeWatch:
-    """Collects the same sizes from a simulation as it runs, which may keep no tables.
+    """Collects turn and batch sizes during a simulation, to compare with the calibrated ranges.
 
-    share: of each batch that is simulated, on as large a share of the replicas.
+    It observes events, because the simulation may record no tables.
+
+    Args:
+        share: The fraction of each batch, and of the replicas, that is simulated.
     """
 
     def __init__(self, experiment: ExperimentConfig, share: float = 1.0) -> None:
@@ -43,7 +47,7 @@ class SizeWatch:
         self._degrees: set[int] = set()
 
     def on_step(self, step: Step) -> None:
-        """Note one step of the controller."""
+        """Record the sizes in one controller step's event."""
         match event := step.event:
             case ev.TurnFinished():
                 self._turns.extend([*(getattr(event, name) for name in TURN), True])
@@ -57,7 +61,7 @@ class SizeWatch:
                 pass
 
     def warnings(self) -> list[str]:
-        """Return what the simulation had that the run behind its costs did not."""
+        """Return warnings for simulated workload and TP sizes that the calibration run did not cover."""
         cost, speculation = self._experiment.cost, self._experiment.heterogeneous_rollout.engine.speculation
         turns, steps = np.reshape(self._turns, (-1, len(TURN) + 1)), np.reshape(self._steps, (-1, 2))
         found = outside(
@@ -75,9 +79,13 @@ class SizeWatch:
 def plan_warnings(
     resolved: Resolved, plan: Plan, sizes: TrajectorySizes, settings: Mapping[str, Any] | None = None
 ) -> list[str]:
-    """Return the warnings for a prediction that simulates no turns, by simulating a few steps of its plan.
+    """Simulate a few steps of a plan, and return warnings for sizes outside the calibrated ranges.
 
-    settings: as for `StepSimulator`. Nothing is simulated unless the costs were fitted to a run.
+    This is for predictions that simulate no turns themselves. Nothing runs unless the costs were calibrated
+    on a run.
+
+    Args:
+        settings: Config overrides, as for `StepSimulator`.
     """
     experiment = resolved.experiment
     if not experiment.cost.fitted_sizes:
@@ -91,7 +99,7 @@ def plan_warnings(
 
 
 def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
-    """Return one warning that names every size outside its range, or none."""
+    """Return one warning listing every size whose mean is outside its range in `seen`, or []."""
     parts: list[str] = []
     for name, (values, weights) in sizes.items():
         least, most = seen.get(name, (0, np.inf))
@@ -106,12 +114,17 @@ def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
 
 
 def sizes_from(turns: Any, steps: Any, draft_tokens: int) -> Sizes:
-    """turns: rows of `TURN` and whether the turn finished. steps: rows of trajectories and tokens."""
+    """Compute weighted samples of each workload size from a run's turns and train steps.
+
+    Args:
+        turns: Rows with the `TURN` columns and whether the turn finished.
+        steps: Rows of trajectory count and token count.
+    """
     replica_id, started_s, ended_s, prompt_tokens, output_tokens, is_finished = turns.T
     changes = np.repeat([1, -1], len(turns))
     times = np.concatenate([started_s, ended_s])
     order = np.lexsort((times, np.tile(replica_id, 2)))
-    running = np.cumsum(changes[order])[:-1]  # back at 0 after each replica's last turn
+    running = np.cumsum(changes[order])[:-1]  # Returns to 0 after each replica's last turn.
     sizes = {
         "trajectories_per_step": (steps[:, 0], np.ones(len(steps))),
         "tokens_per_step": (steps[:, 1], np.ones(len(steps))),

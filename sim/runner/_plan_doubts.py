@@ -1,4 +1,4 @@
-"""Warns when a simulated run that replans has probably not had its best layout."""
+"""Warns when a simulated run with replanning probably missed its best GPU layout."""
 
 from statistics import fmean
 from typing import Final
@@ -9,15 +9,18 @@ from libra.core.step import Step
 _NOTABLE_LOSS: Final = 0.03
 _NOTABLE_ERROR: Final = 0.1
 _LEAST_STEPS: Final = 30
-"""Fewer steps scatter too much to judge the model by."""
+"""The minimum number of train steps for judging the step time model. Fewer are too noisy."""
 _NOTABLE_WAIT: Final = 0.02
-"""A trainer that waits for a smaller fraction of a step sets the pace."""
+"""The trainer is the bottleneck if it waits for less than this fraction of a step."""
 _LEAST_BUSY_STEPS: Final = 10
 _CHECK: Final = "`python -m sim search` compares layouts by simulation"
 
 
 class PlanDoubts:
-    """Follows the planner's searches. Each one stands for the time since the last."""
+    """Monitors the planner's predictions to detect a probably suboptimal GPU layout.
+
+    Each planning result is weighted by the time since the previous one.
+    """
 
     def __init__(self) -> None:
         self._searched_s = self._lost_s = 0.0
@@ -26,10 +29,10 @@ class PlanDoubts:
         self._num_steps = 0
         self._expected_wait = 0.0
         self._steps: list[tuple[float, float]] = []
-        """The training time and the whole time of each step since the layout last changed."""
+        """The training time and total time of each step since the layout last changed."""
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Update the predicted and measured step times from one controller step."""
         match event := step.event:
             case ev.PlanReady():
                 gain = max(0.0, 1 - event.step_s / event.current_step_s)
@@ -50,7 +53,7 @@ class PlanDoubts:
                 pass
 
     def warnings(self) -> list[str]:
-        """Return the doubts, once the run has ended."""
+        """Return warnings that another GPU layout may be faster. Call this after the run ends."""
         found: list[str] = []
         if self._lost_s > _NOTABLE_LOSS * self._ended_s:
             found.append(
@@ -67,7 +70,10 @@ class PlanDoubts:
         return found or self._undersized_trainer()
 
     def _undersized_trainer(self) -> list[str]:
-        """Warn if the planner keeps replicas against a wait for stragglers that never happens."""
+        """Warn if the planner expected the trainer to wait for stragglers, but it hardly waited.
+
+        The planner then keeps too many GPUs for rollout.
+        """
         if len(self._steps) < _LEAST_BUSY_STEPS:
             return []
         train_s, step_s = map(fmean, zip(*self._steps, strict=True))

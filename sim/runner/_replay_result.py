@@ -1,4 +1,4 @@
-"""What the replay of a run and the replay of a fleet have in common. `sim.replay` exports both names."""
+"""Helpers shared by run replay and fleet replay, both exported by `sim.replay`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,7 +9,13 @@ from libra.record.host import WORLD_PACKAGES, code_hash
 
 @dataclass(frozen=True, slots=True)
 class ReplayResult:
-    """num_events, num_actions: compared. difference: empty, or what differs first, with its sequence number."""
+    """The result of replaying a recorded run and comparing the actions with the record.
+
+    Attributes:
+        num_events: The number of events compared.
+        num_actions: The number of actions compared.
+        difference: The first mismatch, with its sequence number, or "".
+    """
 
     num_events: int
     num_actions: int
@@ -17,7 +23,7 @@ class ReplayResult:
 
 
 def version_note(manifest: Mapping[str, Any], changed_roles: Sequence[str] = ()) -> str:
-    """What to append to a difference if other code made the record; empty if this code did."""
+    """Return a hint to append to a replay mismatch if different code made the record, or ""."""
     packages, recorded = WORLD_PACKAGES.get(manifest.get("world", "")), manifest.get("code_hash")
     older = [f"the {role} policy" for role in changed_roles]
     fix = "use that version"

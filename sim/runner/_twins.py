@@ -1,8 +1,8 @@
-"""Judges a simulated run's changes of plan and loans against twin runs without them.
+"""Measures the gain from each plan transition or GPU loan with counterfactual runs (twins).
 
-A twin is the same run, whose planning policy falls silent just before one change. It thus has the earlier changes,
-and none of the later ones. A change gains the difference between the times of two neighbouring twins, so the gains
-add up to the net gain, and every pause is included.
+A twin repeats the run with the planning policy disabled just before one change, so it has only the earlier
+changes. A change's gain is the time difference between two consecutive twins. The gains therefore sum to the
+net gain and include every pause.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -39,14 +39,17 @@ _NOTABLE_LOSS: Final = 0.01
 
 @dataclass(slots=True)
 class Change:
-    """A change of plan, or a loan up to its return. Those with no settled train step between them count as one."""
+    """A plan transition, or a loan of rollout GPUs to the trainer until their return.
+
+    Changes count as one unless a train step ends between them with no change in progress.
+    """
 
     began_s: float
     is_loan: bool = False
 
 
 class ChangeLog:
-    """Follows a run, and notes when its planning policy begins a change."""
+    """Records when a run's planning policy starts each plan transition or GPU loan."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -56,12 +59,12 @@ class ChangeLog:
         self._is_under_way = self._has_lent = False
 
     def begin(self, resolved: Resolved, driver: SimDriver) -> None:
-        """Take the driver, before it runs."""
+        """Attach to the driver before the run starts."""
         self._planner_name = type(resolved.policies_of(driver.controller)["planning"]).__name__
         self._view = driver.view
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Check one controller step for the start or end of a plan transition or GPU loan."""
         is_step_end = isinstance(step.event, ev.TrainStepFinished)
         if not (is_step_end or self._planner_name in step.policies):
             return
@@ -89,7 +92,12 @@ class ChangeLog:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the twins show. entry: for the manifest. gain: the share of the time that was saved, or nan."""
+    """The measured benefit of a run's plan transitions and GPU loans.
+
+    Attributes:
+        entry: The results to store in the manifest.
+        gain: The fraction of run time saved, or NaN.
+    """
 
     entry: dict[str, Any]
     gain: float
@@ -104,9 +112,12 @@ def judge(
     evidence: Sequence[CompletedTrajectory],
     on_progress: Callable[[float], None] | None,
 ) -> Verdict:
-    """Run a twin for each of the first changes. The last twin stands for all that remain.
+    """Measure the time saved by each plan change by rerunning with planning disabled from that point.
 
-    driver: that of the run, which has finished.
+    At most `max_twins` reruns are made, and the last covers all remaining changes.
+
+    Args:
+        driver: The driver of the finished run.
     """
     judged = changes[:max_twins]
     num_steps = driver.view.trainer.version
@@ -139,7 +150,10 @@ def _twin_s(
     evidence: Sequence[CompletedTrajectory],
     on_progress: Callable[[float], None] | None,
 ) -> float:
-    """Return how long the twin takes, or nan if it does not get through as many steps."""
+    """Return the duration of a rerun with planning disabled from `silent_from_s` on.
+
+    Returns NaN if the rerun does not complete `num_steps` steps.
+    """
     chosen = resolved.policies["planning"]
 
     def silenced(*arguments: Any, **asked: Any) -> Policy:
@@ -153,14 +167,14 @@ def _twin_s(
     try:
         reason = driver.run()
     except (PolicyError, InvariantViolation, UserError):
-        # The run itself has finished, and must not fail for a course that it never took.
+        # The main run has finished, and must not fail because of a counterfactual.
         return nan
     has_finished = reason.value in FINISHED and driver.view.trainer.version == num_steps
     return to_seconds(driver.clock.now) if has_finished else nan
 
 
 class _Silenced:
-    """A policy that is no longer asked from some time on."""
+    """A wrapper that stops calling a policy from `silent_from_s` on."""
 
     def __init__(self, policy: Policy, silent_from_s: float) -> None:
         self._policy, self._silent_from_s = policy, silent_from_s

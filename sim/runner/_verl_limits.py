@@ -1,4 +1,4 @@
-"""Refuses under `sim.host: verl` what a verl job cannot do, so that a simulated gain is one that verl can get."""
+"""Rejects settings that verl cannot run under `sim.host: verl`, so simulated gains are achievable."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from libra.core.errors import UserError
 
 
 def check_host(resolved: Resolved) -> None:
-    """Raise UserError if the experiment's host cannot run it."""
+    """Raise UserError if `sim.host` is verl and the config uses a feature that verl lacks."""
     if resolved.private["sim"].host != "verl":
         return
     check_router(resolved.policies["routing"].entry)
@@ -48,8 +48,12 @@ def _beyond_verl(resolved: Resolved) -> Iterator[tuple[str, str]]:
 
 
 def _filters_groups(resolved: Resolved) -> bool:
-    """Whether the job replaces the groups that it filters out, and so never has all of a step's in flight."""
-    from libra._frameworks.hosted_experiment import played_job  # loads the reader of verl
+    """Return whether the verl job replaces filtered-out groups with new ones.
+
+    Such a job never has all of a step's groups in flight at once.
+    """
+    # Imported lazily, because it loads the verl config reader.
+    from libra._frameworks.hosted_experiment import played_job
 
     played = played_job(resolved)
     return played is not None and played[0].job().filters

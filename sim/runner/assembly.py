@@ -1,7 +1,7 @@
 """Builds the driver of a simulated run and opens its trajectory history.
 
-History is written only if the experiment names a path. A relative path lies in the run's directory, so each sweep
-cell has its own. An absolute path is shared by consecutive runs and protected by a lock.
+History is written only if the experiment specifies a path. A relative path is inside the run's directory, so
+each run of a sweep has its own. An absolute path is shared by consecutive runs and protected by a lock.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +21,7 @@ from sim.runner.locks import only_writer
 
 
 def warm_evidence(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:
-    """What the experiment says to begin with. Raises UserError."""
+    """Load the trajectory history configured for a warm start. May raise UserError."""
     paths = resolved.evidence_paths()
     return () if paths is None else paths.warm()
 
@@ -30,20 +30,25 @@ def warm_evidence(resolved: Resolved) -> tuple[CompletedTrajectory, ...]:
 def evidence_of(
     resolved: Resolved, folder: Path | None, say: Say, warm: Sequence[CompletedTrajectory]
 ) -> Iterator[RunEvidence]:
-    """What a run in `folder` is given, `warm` first, and leaves; None: nothing. Raises UserError."""
+    """Open a run's trajectory history, initialized with `warm`. May raise UserError.
+
+    Args:
+        folder: The run's directory, or None to write no history.
+    """
     paths = resolved.evidence_paths()
     stem = None if paths is None or folder is None else paths.stem(folder)
     with ExitStack() as stack:
         if paths is not None and stem is not None and paths.is_shared:
             stack.enter_context(only_writer(stem))
-        # The run's own directory appears when the run is over, so forcing single lines to the disk saves nothing.
+        # The run's directory appears only when the run ends, so syncing each line to disk would preserve
+        # nothing.
         learnt = RunEvidence(warm, stem, say=say, sync_every=0)
         stack.callback(learnt.close)
         yield learnt
 
 
 def both(first: Callable[[Step], None], second: Callable[[Step], None] | None) -> Callable[[Step], None]:
-    """One call for two, or the first itself."""
+    """Return a callback that calls `first` and then `second`, or just `first` if `second` is None."""
     if second is None:
         return first
 
@@ -61,9 +66,12 @@ def make_driver(
     on_progress: Callable[[float], None] | None = None,
     learnt: RunEvidence | None = None,
 ) -> SimDriver:
-    """The experiment's policies in a world, ready to run: they may foresee the episodes that the driver will make.
+    """Build a driver that runs the experiment's policies on the simulated backend `world`.
 
-    learnt: evidence that they begin with, and the keeper of what comes to it.
+    Policies can request oracle access to the episodes that the driver will generate.
+
+    Args:
+        learnt: The trajectory history that the policies start with, which also records new trajectories.
     """
     config: SimConfig = resolved.private["sim"]
     check_host(resolved)

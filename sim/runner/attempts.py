@@ -1,4 +1,4 @@
-"""What the attempts of a real run (`libra.system.attempts`) amount to."""
+"""Combines the records of a real run's attempts, one per restart (`libra.system.attempts`)."""
 
 from pathlib import Path
 
@@ -9,15 +9,18 @@ from libra.core.ids import Place
 from libra.record.reader import Run
 from libra.record.results._attempts import attempts_of as attempts_of
 from libra.record.results._attempts import last_attempt as last_attempt
-from libra.system.attempts import ATTEMPTS as ATTEMPTS  # released under this module
+from libra.system.attempts import ATTEMPTS as ATTEMPTS  # Re-exported for compatibility.
 from libra.system.attempts import RUN_FILE as RUN_FILE
 
 
 def trained_trajectories(directory: Path) -> pd.DataFrame:
-    """Rows of `trajectories` that led to a real run's last weights, over all attempts, with the column `attempt`.
+    """Return the trajectories that produced a real run's final weights, across all restarts.
 
-    An attempt's own table also has the steps after its last checkpoint, which the next one made again; those are left
-    out. Raises UserError.
+    The rows are those of the `trajectories` table, plus an `attempt` column. Steps after an attempt's last
+    checkpoint are omitted, because the next attempt repeated them.
+
+    Raises:
+        UserError: If a record cannot be read.
     """
     parts: list[pd.DataFrame] = []
     resumed_at: int | None = None
@@ -28,7 +31,8 @@ def trained_trajectories(directory: Path) -> pd.DataFrame:
             continue
         rows = run.trajectories.assign(attempt=path.name)
         if resumed_at is not None:
-            # A checkpoint is written before the step's end is recorded, and the driver may have died in between.
+            # A checkpoint is written before the end of its step is recorded, and the driver may have died in
+            # between.
             unfinished = first.event.version + len(run.train_steps) + 1
             rows.loc[rows.place == Place.TRAINING.value, "train_step"] = unfinished
             rows = rows.loc[rows.train_step <= resumed_at]

@@ -1,4 +1,4 @@
-"""Why a run that ended does not count as finished, in one line for a person."""
+"""One-line messages that explain why a simulated run did not finish properly."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -8,14 +8,14 @@ from libra.core.views import ClusterView
 from libra.record.directory import read_json
 
 FINISHED: frozenset[str] = frozenset({EndReason.COMPLETED.value, EndReason.STEPS_DONE.value})
-"""`exit_reason` of runs that came to the end that their experiment asks for."""
+"""The `exit_reason` values of runs that completed normally."""
 
 
 def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_sim_s: float) -> str:
-    """Empty if the run finished and has something to show, else what is wrong and the mend.
+    """Return what went wrong with a run and how to fix it, or "" if it finished with usable results.
 
-    A run that was cut off (`time_limit`) has figures, but of another amount of work than its rivals' runs; one in
-    which everything was dropped has none.
+    A run cut off by `time_limit` has metrics, but for a different amount of work than the runs it is compared
+    with. A run that dropped every trajectory has none.
     """
     if reason is EndReason.STALLED:
         return stall_message(view)
@@ -27,7 +27,8 @@ def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_
             f"the run was cut off at sim.max_sim_s = {max_sim_s:g} s of simulated time with work left{left}: "
             "its figures are of an unfinished run; raise sim.max_sim_s, or make the run smaller"
         )
-    if not view.count(Place.TRAINED):  # without a trainer what finishes goes there at once
+    # Without a trainer, finished trajectories count as trained immediately.
+    if not view.count(Place.TRAINED):
         what = "was trained on" if training else "finished"
         return (
             f"no trajectory {what}: {view.count(Place.DROPPED)} were dropped, so there is nothing to compare; "
@@ -37,7 +38,7 @@ def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_
 
 
 def cells_cut_off(cells: Iterable[Path]) -> list[str]:
-    """Names of those run directories that exist and did not come to their end (`time_limit`)."""
+    """Return the names of the existing run directories whose runs ended early, as on `time_limit`."""
     return [
         path.name
         for path in cells
@@ -47,7 +48,7 @@ def cells_cut_off(cells: Iterable[Path]) -> list[str]:
 
 
 def cut_off_message(names: list[str], num_cells: int) -> str:
-    """What a person is told of a sweep with such cells."""
+    """Return the warning that some of a sweep's simulations hit the simulated time limit."""
     return (
         f"{len(names)} of {num_cells} cells were cut off at sim.max_sim_s and are in no mean "
         f"(the first: {names[0]}); raise sim.max_sim_s"
@@ -55,7 +56,7 @@ def cut_off_message(names: list[str], num_cells: int) -> str:
 
 
 def stall_message(view: ClusterView) -> str:
-    """Where the trajectories of a stalled run stand."""
+    """Return the error message for a deadlocked run, with its trajectory counts by state."""
     places = _places(view) or "no trajectory is live"
     return f"the run stalled: nothing is in flight and no policy schedules the remaining work ({places})"
 

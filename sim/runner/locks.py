@@ -1,4 +1,4 @@
-"""One writer at a time: who makes a run directory holds a lock (`libra.system.locks`)."""
+"""A file lock that allows one writer at a time per run directory (`libra.system.locks`)."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,20 +10,24 @@ from libra.system.locks import take_lock, wait_until_free
 
 
 class BusyError(UserError):
-    """Somebody else holds the lock."""
+    """Another process holds the lock on the run directory."""
 
 
 def lock_file(directory: Path) -> Path:
-    """The file whose holder may make the directory."""
+    """Return the path of the lock file that guards a run directory."""
     return directory.with_name(f".{directory.name}.lock")
 
 
 @contextmanager
 def only_writer(directory: Path) -> Iterator[None]:
-    """Be the only process that makes this run directory; makes its parents. Raises BusyError."""
+    """Hold the exclusive write lock on a run directory, creating its parent directories.
+
+    Raises:
+        BusyError: If another process holds the lock.
+    """
     path = lock_file(directory)
     try:
-        with suppress(FileExistsError):  # a parent that is a file shows below, under its right name
+        with suppress(FileExistsError):  # A parent that is a file fails below, with the right error.
             path.parent.mkdir(parents=True, exist_ok=True)
         lock = take_lock(path)
     except OSError as error:
@@ -36,10 +40,10 @@ def only_writer(directory: Path) -> Iterator[None]:
         yield
     finally:
         with suppress(OSError):
-            path.unlink()  # while it is held, so that nobody else's is removed
+            path.unlink()  # Unlink while holding the lock, so as not to remove another process's.
         lock.let_go()
 
 
 def wait_for_writer(directory: Path) -> None:
-    """Return when nobody makes the run directory any more."""
+    """Block until no process is writing the run directory."""
     wait_until_free(lock_file(directory))

@@ -1,4 +1,4 @@
-"""Which code a simulated run came from: what its manifest says of that."""
+"""Identifies the code version of a simulated run, for its manifest."""
 
 import hashlib
 from collections.abc import Callable, Mapping
@@ -8,13 +8,17 @@ from typing import Any, Final
 from libra.record.host import WORLD_PACKAGES, code_hash, git_state
 
 PACKAGES: Final = WORLD_PACKAGES["sim"]
-"""Whose sources a simulated result depends on."""
+"""The packages whose source code affects simulation results."""
 _IMPORTED_HASH: Final = code_hash(PACKAGES)
 
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """What the caller knows about the code and the host, for the manifest. calibration_id: of costs of its own."""
+    """Caller-supplied metadata about the code and host, for a run's manifest.
+
+    Attributes:
+        calibration_id: Identifies the caller's own cost model, if it supplies one.
+    """
 
     commit: str = ""
     dirty: bool = False
@@ -24,7 +28,10 @@ class Provenance:
 
 
 def provenance(warn: Callable[[str], None] = lambda warning: None) -> Provenance:
-    """Of the code that runs. If its files were edited since the import, it has the hash of neither version."""
+    """Return the git commit and source hash of the running code.
+
+    If the source files changed since import, warn and return a hash that matches neither version.
+    """
     commit, dirty = git_state(PACKAGES)
     digest = code_hash(PACKAGES)
     if digest != _IMPORTED_HASH:

@@ -1,7 +1,7 @@
-"""One simulated run: from a resolved experiment to a run directory.
+"""Runs one simulation, from a resolved config to a run directory.
 
-`simulate` is all that a sweep's worker, the command line and a notebook call; `sim.model.cluster` builds the world
-that it plays in.
+`simulate` is the only entry point for sweep workers, the command line and notebooks. `sim.model.cluster`
+builds the simulated backend.
 """
 
 from collections.abc import Callable, Sequence
@@ -49,7 +49,7 @@ from sim.runner.provenance import Provenance
 
 
 class Watcher(Protocol):
-    """Gets a run's driver before it starts, and then each step."""
+    """An observer that receives a run's driver before it starts, and then every controller step."""
 
     def begin(self, driver: SimDriver) -> None: ...
     def on_step(self, step: Step) -> None: ...
@@ -72,15 +72,23 @@ def simulate(
     watch: Watcher | None = None,
     max_twins: int = 0,
 ) -> tuple[EndReason, dict[str, float]]:
-    """Run the experiment and write `directory`. Returns why it ended and its summary figures.
+    """Simulate an experiment, write its record to `directory`, and return the end reason and metrics.
 
-    `world`: in place of the one that the experiment describes (`build_world`).
-    Raises BusyError while another process makes the directory, UserError for what a person can mend, and PolicyError
-    or InvariantViolation for a policy that fails. `keep_stalled` keeps the record of a run that fails, stalls or
-    drops everything; otherwise nothing stays, and the last two raise UserError. `on_problem` hears why a kept run is
-    unfinished (`sim.runner.endings`); one that was cut off at `sim.max_sim_s` is always kept. `on_note` hears what
-    else a person should know. evidence: for policies that ask, in place of the experiment's; then none is written.
-    max_twins: how many further runs may judge the changes of plan and loans (`sim.runner._twins`); not with `world`.
+    Args:
+        world: A simulated backend to use instead of the one from `build_world`.
+        keep_stalled: Keep the record of a run that fails, stalls or drops every trajectory. If false, nothing
+            is kept, and the last two cases raise UserError. A run cut off at `sim.max_sim_s` is always kept.
+        on_problem: Called with the reason why a kept run is unfinished (`sim.runner.endings`).
+        on_note: Called with other messages for the user.
+        evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
+        max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
+            GPU loans (`sim.runner._twins`). Incompatible with `world`.
+
+    Raises:
+        BusyError: If another process is writing the directory.
+        UserError: For a problem that the user can fix.
+        PolicyError: If a policy fails.
+        InvariantViolation: If a policy breaks an invariant.
     """
     known = provenance or Provenance()
     if max_twins and world is not None:
@@ -150,7 +158,7 @@ def simulate(
 
 
 def _replans(resolved: Resolved) -> bool:
-    """Return whether the built-in planner chooses the run's layouts."""
+    """Return whether the built-in planner chooses GPU layouts during the run."""
     planning = resolved.policies.get("planning")
     is_enabled = resolved.experiment.global_resource_planner.enabled
     return is_enabled and planning is not None and planning.entry.kind == "replan"
@@ -159,7 +167,7 @@ def _replans(resolved: Resolved) -> bool:
 def _add_inputs(
     writer: RunWriter, resolved: Resolved, learnt: RunEvidence, level: Level, on_note: Callable[[str], None]
 ) -> None:
-    """Store what a replay needs besides the tables."""
+    """Store the trajectory history and policy snapshots that a replay needs besides the tables."""
     if learnt.given:
         writer.add_file(GIVEN_FILE, learnt.content())
     if level == "full":
@@ -202,7 +210,7 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return a warning for each policy that says that it never acted, and for its code that is never reached."""
+    """Return warnings for policies that report never acting, and for unreachable policy code."""
     unreached: list[str] = []
     for policy in driver.controller.policies:
         unreached += misspelt_overrides(policy)
@@ -215,13 +223,13 @@ def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
 
 
 def priced_by(resolved: Resolved) -> str:
-    """Where the step times of each TP degree come from, in one line for the manifest."""
+    """Return the source of each TP size's rollout step times, as one line for the manifest."""
     costs = resolved.experiment.rollout_costs()
     return "; ".join(f"tp {tp}: {cost.source}" for tp, cost in sorted(costs.items()))
 
 
 def cost_methods(resolved: Resolved) -> dict[str, str]:
-    """Whether the step times of each TP degree are measured, from a table or analytic."""
+    """Return how each TP size's rollout step times are obtained: measured, tabulated or analytic."""
     return {str(tp): cost.method for tp, cost in sorted(resolved.experiment.rollout_costs().items())}
 
 
@@ -261,7 +269,7 @@ def _run_info(
 
 
 def _workload_folder(resolved: Resolved) -> str:
-    """Where a replay that needs the workload finds its files; empty where there are none."""
+    """Return the base directory of the workload's files, for replays, or "" if it has no files."""
     files = workload_files(resolved.experiment.workload, base_dir=resolved.workload_folder)
     return str(resolved.workload_folder.resolve()) if files else ""
 

@@ -1,4 +1,4 @@
-"""Searches the choices that stand beside a search's winner: work ahead, fewer GPUs, and more slots."""
+"""Searches for alternatives to the winning setup: more staleness, fewer GPUs or more tool slots."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,13 +23,17 @@ from sim.search.space import FAMILIES, Space
 from sim.search.trials import Trial, throughput
 
 KEPT_SHARE: Final = 0.9
-"""Fewer GPUs must keep this share of the throughput."""
+"""The fraction of the throughput that a smaller cluster must retain to be recommended."""
 _PROMISING_SHARE: Final = 0.86
-"""From this share on in a first, short round, a smaller cluster is searched in full."""
+"""A smaller cluster gets a full search if short runs retain this fraction of the throughput."""
 _MOST_MISSES: Final = 2
-"""Smaller clusters are tried until a power of two fails, or so many in a row. Two nodes may beat three."""
+"""Stop shrinking the cluster after this many consecutive sizes fail, or once a power of two fails. One
+failure is not conclusive, because two nodes may beat three.
+"""
 _USUAL_CHOICES: Final = 8
-"""The choices, with the short runs on smaller clusters, take about as many steps as this many races."""
+"""The approximate cost of finding all alternatives, including short runs on smaller clusters, as a multiple
+of one reduced search's steps.
+"""
 _AHEAD: Final = {1: "1 batch ahead", 2: "2 batches ahead"}
 _PLAIN_FILE: Final = "choice_plain.yaml"
 _SLOTS_FILE: Final = "choice_more_slots.yaml"
@@ -40,7 +44,11 @@ CHOICE_FILES: Final = (_PLAIN_FILE, _SLOTS_FILE, *map(_AHEAD_FILE.format, _AHEAD
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A way to run the job. changes: the limits, GPUs or slots in which it differs from the job as given."""
+    """One recommended way to run the job: the winning setup or an alternative.
+
+    Attributes:
+        changes: The staleness, cluster or tool slot settings that differ from the user's job.
+    """
 
     name: str
     file: str
@@ -52,11 +60,13 @@ class Choice:
 
 @dataclass(slots=True)
 class Chooser:
-    """Searches the job again for each choice, with a quarter of the candidates and without the longest round.
+    """Finds alternatives to the winning setup by repeating the search on modified jobs.
+
+    Each search uses a quarter of the candidates and skips the longest round.
 
     Attributes:
-        checked: What ranked the setups of the job itself.
-        notes: Why a choice is missing, and what else limits the job.
+        checked: The trial runner that ranked the original job's setups.
+        notes: Why an alternative is missing, and what else limits the job.
     """
 
     checked: SameData
@@ -68,7 +78,7 @@ class Chooser:
     _spaces: dict[str, Space] = field(default_factory=dict[str, Space])
 
     def choices(self, winner: Choice, standings: Standings[Setup]) -> list[Choice]:
-        """Return the choices beside the winner of these standings."""
+        """Search for and return the alternatives to the winning setup."""
         ranking = sum(each.num_setups * each.num_steps for each in self._rounds(winner.space))
         num_steps = _USUAL_CHOICES * (ranking + len(self.fresh.seeds) * self.fresh.num_steps)
         self.progress.begin("searching the choices", num_steps)
@@ -80,7 +90,10 @@ class Chooser:
         return [each for each in (plain, *ahead, fewer, *others) if each is not None]
 
     def _asynchronous(self, winner: Choice) -> tuple[list[Choice], Sequence[Choice | None]]:
-        """Return the choices with work ahead, and those that start from the fastest choice."""
+        """Return the alternatives that run rollout 1 or 2 batches ahead, and variants of the fastest.
+
+        The variants use fewer GPUs or more tool slots.
+        """
         limits = [each for each in _AHEAD if each != winner.space.given.experiment.batches_ahead]
         found = together(*(partial(self._with_work_ahead, winner, each) for each in limits))
         ahead = [each for each in found if each is not None]
@@ -109,7 +122,11 @@ class Chooser:
             return None
 
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
-        """Go down through the cluster's sizes by short runs, and up again until one holds on the fresh seeds."""
+        """Find the smallest cluster that retains `KEPT_SHARE` of the parent's throughput, or None.
+
+        Short runs screen the sizes downwards. Full searches then go upwards until one passes on held-out
+        seeds.
+        """
         experiment = parent.space.given.experiment
         prefix = f"{parent.name}, " if parent.changes else ""
         sizes = [{**parent.changes, **each} for each in smaller_clusters(experiment)]
@@ -125,7 +142,7 @@ class Chooser:
         for changes in promising:
             try:
                 found = self._best(f"{prefix}fewer GPUs", file, parent, changes)
-            except UserError:  # Its longer runs have failed.
+            except UserError:  # The longer runs failed at this size.
                 continue
             if found.confirmed.rate >= KEPT_SHARE * parent.confirmed.rate:
                 return found
@@ -136,7 +153,7 @@ class Chooser:
         return None
 
     def _shortfall(self, parent: Choice, changes: Mapping[str, Any]) -> str:
-        """Return why short runs on a smaller cluster do not promise enough, or an empty string if they do."""
+        """Screen a smaller cluster with short runs, and return why it fails, or "" if it passes."""
         first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
             space = self._space(changes)
@@ -145,7 +162,7 @@ class Chooser:
             return f"{size}: {error}"
         reference = Trial(str(parent.setup), parent.space.settings(parent.setup), first.num_steps, first.seed)
         whole, best = throughput(self._checked(parent.space).trials.run([reference])), 0.0
-        for batch in (setups[:1], setups[1:]):  # The first is like the parent, and usually suffices.
+        for batch in (setups[:1], setups[1:]):  # The first resembles the parent and usually suffices.
             trials = [
                 Trial(str(setup), space.settings(setup), first.num_steps, first.seed) for setup in batch
             ]
@@ -155,7 +172,10 @@ class Chooser:
         return f"{size}, a first round keeps {100 * best / whole:.0f} % of it"
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
-        """Return the first of these that waits for slots, with enough of them. Otherwise note what tools cost."""
+        """Search again with more tool slots for the first parent that waits for slots.
+
+        If no parent does, add a note on the time spent in tools and return None.
+        """
         if "straggler_slot_wait_share" not in parents[0].confirmed.measurements[0].metrics:
             self.notes.append(
                 "an earlier release ran the winner, and did not record its waits for slots and tools"
@@ -167,7 +187,7 @@ class Chooser:
                 name = f"{parent.name}, more slots" if parent.changes else "more slots"
                 keys = ", ".join(f"{key}={value}" for key, value in slots.settings.items())
                 self.notes.append(f"{slots.reason}{keys and f'; the choice with more slots has {keys}'}")
-                if not keys:  # The limit is a service's own.
+                if not keys:  # The limit belongs to an external service.
                     return None
                 try:
                     return self._best(name, _SLOTS_FILE, parent, {**parent.changes, **slots.settings})
@@ -178,9 +198,12 @@ class Chooser:
         return None
 
     def _best(self, name: str, file: str, parent: Choice, changes: Mapping[str, Any]) -> Choice:
-        """Search the changed job, beginning with setups like the parent's. Raises UserError."""
+        """Return the best setup of the modified job, starting from setups like the parent's.
+
+        Raises UserError if the search or its confirmation fails.
+        """
         space = self._space(changes)
-        is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode has paid for the parent.
+        is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode helped the parent.
         race = Race(
             space, self._rounds(space), self.fresh, self.progress, name, _like(parent, space), is_brief
         )
@@ -207,7 +230,11 @@ class Chooser:
 
 
 def _like(parent: Choice, space: Space) -> list[Setup]:
-    """Return the parent's mechanisms on its own placement, or on other GPUs on the model's best of that kind."""
+    """Return a starting setup with the parent's optimizations, or [] if none is valid.
+
+    The parent's placement is reused. On a different cluster, the cost model's best placement of the same kind
+    (colocated or disaggregated) replaces it.
+    """
     setup, plan = parent.setup, parent.setup.plan
     if space.given.experiment.cluster != parent.space.given.experiment.cluster:
         alike = [each.plan for each in space.first(len(FAMILIES)) if each.colocated == setup.colocated]
@@ -219,7 +246,10 @@ def _like(parent: Choice, space: Space) -> list[Setup]:
 
 
 def _faster_tools(winner: Choice) -> list[str]:
-    """Return a line if steps wait for tools, starts or rewards. No setting changes their time, so it estimates."""
+    """Return a note on the possible gain from faster tools, sandbox starts or rewards, if any.
+
+    The gain is estimated, because no setting controls these times.
+    """
     run = winner.confirmed.record()
     metrics = run_metrics(run)
     if not (cause := own_time_cause(metrics, run)):

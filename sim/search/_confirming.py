@@ -1,4 +1,4 @@
-"""Simulates setups on a search's fresh seeds, beside the experiment as given."""
+"""Simulates candidate setups and the baseline on held-out seeds to confirm a search's result."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -13,7 +13,11 @@ from sim.search.trials import Measurement, Trial, Trials, throughput
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
-    """A setup's trial and its measurement on each fresh seed. source: what ran them."""
+    """One setup's simulation trials and results on held-out seeds.
+
+    Attributes:
+        source: The runner that ran the trials.
+    """
 
     source: Trials
     trials: Sequence[Trial]
@@ -21,7 +25,7 @@ class Confirmed:
 
     @property
     def error(self) -> str:
-        """Why a seed failed, or an empty string."""
+        """The error of the first seed that failed, or an empty string."""
         return next((each.error for each in self.measurements if each.error), "")
 
     @property
@@ -39,18 +43,21 @@ class Confirmed:
         return fmean(each.metrics[metric] for each in self.measurements)
 
     def record(self) -> Run:
-        """Open the run of the first seed."""
+        """Open the run record of the first seed."""
         return Run.open(self.source.folder(self.trials[0]))
 
     def repeated(self, num_steps: int, num_seeds: int) -> "Confirmed":
-        """Simulate the setup on its first seeds with another number of steps. This is kept for released callers."""
+        """Rerun the setup for `num_steps` steps on its first `num_seeds` seeds.
+
+        Kept for compatibility with earlier releases.
+        """
         trials = [replace(each, num_steps=num_steps) for each in self.trials[:num_seeds]]
         return Confirmed(self.source, trials, self.source.run(trials))
 
 
 @dataclass(frozen=True, slots=True)
 class FreshSeeds:
-    """The seeds that no round has used, and the steps of a run on them."""
+    """Held-out seeds that no search round has used, and the train steps to simulate on each."""
 
     seeds: Sequence[int]
     num_steps: int
@@ -58,17 +65,21 @@ class FreshSeeds:
     def run(
         self, source: Trials, label: str, settings: dict[str, Any], *, records: bool = False
     ) -> Confirmed:
-        """Simulate a setup on each seed. records: the first one keeps its tables. Raises UserError."""
+        """Simulate a setup on each held-out seed, raising UserError if the backend fails.
+
+        Args:
+            records: Keep the first seed's full record tables.
+        """
         trials = [Trial(label, settings, self.num_steps, seed) for seed in self.seeds]
         recording = source.recording_all() if records else source
         first, others = together(partial(recording.run, trials[:1]), partial(source.run, trials[1:]))
         return Confirmed(source, trials, [*first, *others])
 
     def again(self, setup: Confirmed) -> Confirmed:
-        """Simulate a setup again with these steps, and keep its first seed's tables."""
+        """Rerun a setup with these seeds and steps, keeping the first seed's full record."""
         first = setup.trials[0]
         return self.run(setup.source, first.label, first.settings, records=True)
 
     def first(self, count: int) -> "FreshSeeds":
-        """Return only the first `count` seeds."""
+        """Return a copy with only the first `count` seeds."""
         return replace(self, seeds=self.seeds[:count])

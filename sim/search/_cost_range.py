@@ -1,4 +1,4 @@
-"""Finds the range of a search's gain, by simulating both setups with other costs and with other workloads."""
+"""Estimates the uncertainty of the winner's gain by varying simulator costs and the workload."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -19,10 +19,10 @@ from sim.search.trials import Trials
 
 @dataclass(frozen=True, slots=True)
 class GainRange:
-    """The range of a gain, which covers that across the costs and the gain on each variant of the workload.
+    """The uncertainty range of a throughput gain, across cost model errors and workload variants.
 
     Attributes:
-        variants: The gain in percent on each variant, or None if that variant cannot run.
+        variants: The gain in percent on each workload variant, or None if that variant cannot run.
     """
 
     costs: CostRange
@@ -34,31 +34,31 @@ class GainRange:
 
     @property
     def low_percent(self) -> float:
-        """The lower end of the gain."""
+        """The lowest gain in the range, in percent."""
         return min([self.costs.low_percent, *self._gains.values()])
 
     @property
     def high_percent(self) -> float:
-        """The upper end of the gain."""
+        """The highest gain in the range, in percent."""
         return max([self.costs.high_percent, *self._gains.values()])
 
     @property
     def margin_percent(self) -> float:
-        """The size that the gain needs for its range to leave out 0."""
+        """The gain in percent that must be exceeded for the range to exclude 0."""
         return 100 * expm1(self.costs.log_gain - log(1 + self.low_percent / 100))
 
     def content(self) -> dict[str, Any]:
-        """Return the range as `search.json` has it."""
+        """Serialize the range for `search.json`."""
         ends = {"low_percent": self.low_percent, "high_percent": self.high_percent}
         return self.costs.content() | ends | {"workloads": dict(self.variants)}
 
     def across_workloads(self) -> str:
-        """Return a sentence with the gain on each variant of the workload, or an empty string if there is none."""
+        """Return a sentence listing the gain on each workload variant, or "" if there are none."""
         gains = [f"{gain:+z.1f} % with {name}" for name, gain in self._gains.items()]
         return f"The workload is assumed, and the gain is {listed(gains)}." if gains else ""
 
     def brief(self) -> str:
-        """Return the range, what it covers, and the workload that leaves the least gain."""
+        """Summarize the range, what was varied, and the workload variant with the lowest gain."""
         text = (
             f"the gain is {self.low_percent:+z.1f} to {self.high_percent:+z.1f} % across the uncertain costs"
         )
@@ -72,11 +72,13 @@ class GainRange:
 
 
 def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSeeds) -> GainRange | None:
-    """Return the range of the arm's gain, or None if a run with a raised cost fails.
+    """Estimate the range of `arm`'s gain over `baseline` under varied costs and workloads.
+
+    Returns None if a run with a raised cost fails.
 
     Args:
-        trials: What runs the further simulations. They may have merged turns, since only their ratios count.
-        few: Their seeds and steps. An effect on the gain shows in fewer of both than the gain needs.
+        trials: The runner for the extra simulations. It may merge turns, since only ratios matter.
+        few: Their seeds and steps. Detecting a change in the gain takes fewer than measuring the gain.
     """
     ratio, jobs = arm.rate / baseline.rate, [_job(each) for each in (baseline, arm)]
     notable = notable_in_any(
@@ -84,7 +86,7 @@ def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSe
         for job, each in zip(jobs, (baseline, arm), strict=True)
     )
     variants = workload_variants(jobs[0].experiment)
-    # With work ahead, a small change reorders the batches, so one seed is too noisy.
+    # With asynchronous rollout, a small change reorders the batches, so one seed is too noisy.
     seeds = few if jobs[0].experiment.batches_ahead else few.first(1)
 
     def log_ratio(name: str, settings: Mapping[str, Any]) -> float | None:
@@ -92,7 +94,7 @@ def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSe
             first, second = together(
                 *(partial(_varied, each, trials, seeds, name, settings) for each in (baseline, arm))
             )
-        except UserError:  # For example, a drift's doubled lengths do not fit into the context.
+        except UserError:  # For example, a drift's doubled lengths exceed the context limit.
             return None
         return None if first.error or second.error else log(second.rate / first.rate)
 
@@ -109,7 +111,10 @@ def gain_range(baseline: Confirmed, arm: Confirmed, trials: Trials, few: FreshSe
 
 
 def range_of_gain(baseline: Confirmed, arm: Confirmed, num_steps: int, num_seeds: int) -> CostRange | None:
-    """Return the range across the costs alone, or None if a run fails. This is kept for released callers."""
+    """Return the range of `arm`'s gain under varied costs only, or None if a run fails.
+
+    Kept for compatibility with earlier releases.
+    """
     if baseline.error or arm.error:
         return None
     few = FreshSeeds([trial.seed for trial in arm.trials[:num_seeds]], num_steps)
@@ -131,7 +136,7 @@ def _varied(
 
 
 def _effects(setup: Confirmed, trials: Trials, few: FreshSeeds, notable: Collection[str]) -> list[Effect]:
-    """Return the effect of each cost on one setup, or none at all if a run fails."""
+    """Measure how raising each uncertain cost changes throughput. Return [] if any run fails."""
     moves = moves_of(_job(setup).experiment, notable)
     changes = {"": {}} | {f"{cost.name} raised": settings for cost, settings in moves}
     unmoved, *moved = together(*(partial(_varied, setup, trials, few, *each) for each in changes.items()))

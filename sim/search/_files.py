@@ -1,4 +1,4 @@
-"""Writes a search's experiment files and `search.json`, and never over a file of the user."""
+"""Writes a search's experiment files and `search.json` without overwriting the user's files."""
 
 import json
 from collections.abc import Collection
@@ -33,7 +33,11 @@ _DIGESTS: Final = ".written.json"
 
 
 def check_outputs(directory: Path, experiment: Path, names: Collection[str]) -> None:
-    """Refuse to replace the input, or a file that no search wrote. names: of the experiment files."""
+    """Raise UserError if the search would overwrite its input or a file that no search wrote.
+
+    Args:
+        names: The experiment files that the search will write.
+    """
     if directory.exists() and not directory.is_dir():
         raise UserError("is not a folder", place=directory, fix=ANOTHER_OUT)
     if experiment.resolve() in [(directory / name).resolve() for name in names]:
@@ -52,7 +56,7 @@ def _set_aside(path: Path) -> Path:
 
 
 def _write_beside_earlier(path: Path, text: str) -> None:
-    """The user may have edited the file that is there, so one that differs is kept under a free name."""
+    """Write a file, first renaming any differing version, which the user may have edited."""
     if path.exists() and path.read_bytes() != text.encode():
         say([f"note: the earlier {path.name} differs from the new one, and is kept as {_set_aside(path)}"])
     write_whole(path, text)
@@ -63,17 +67,17 @@ def _write_beside_earlier(path: Path, text: str) -> None:
 def _digests(directory: Path) -> dict[str, Any]:
     try:
         return {**json.loads((directory / _DIGESTS).read_bytes())}
-    except (OSError, ValueError, TypeError):  # Every file then counts as edited, and so is kept.
+    except (OSError, ValueError, TypeError):  # Every file then counts as edited and is kept.
         return {}
 
 
 def remove_earlier(directory: Path, names: Collection[str], experiment: Path) -> None:
-    """Remove an earlier search's report, and those of the named experiment files that it wrote.
+    """Delete a previous search's report and the experiment files in `names` that it wrote.
 
-    A file that may have been edited since is kept under a free name.
+    A file that may have been edited since is renamed instead.
 
     Args:
-        experiment: The input of the new search, which stays.
+        experiment: The new search's input, which is never deleted.
     """
     remove(report_files(directory), directory)
     digests = _digests(directory)
@@ -86,7 +90,7 @@ def remove_earlier(directory: Path, names: Collection[str], experiment: Path) ->
 
 
 def write_setup(file: Path, space: Space, setup: Setup) -> None:
-    """Write the experiment with this setup."""
+    """Write an experiment config file with the setup applied."""
     directory = file.parent
     original = space.document.copy()
     if not began_in_file_order(directory / TRIALS):
@@ -111,10 +115,10 @@ def write_result(
     confirmation: dict[str, Any],
     winner: Setup | None = None,
 ) -> None:
-    """Write the ranking and the confirmation.
+    """Write `search.json` with the setup ranking and the results on held-out seeds.
 
     Args:
-        winner: The setup that leads the ranking. It has no rounds if it is the experiment as given.
+        winner: The setup to list first. It has no round results if it is the user's original setup.
     """
     leaders = [] if winner is None else [winner]
     rows = [

@@ -1,4 +1,4 @@
-"""The experiment as given, as a candidate of its own search."""
+"""Represents the user's original setup as a candidate in the search."""
 
 from collections.abc import Collection
 from typing import Any, Final
@@ -24,7 +24,10 @@ AS_GIVEN: Final = "as given"
 
 
 class GivenSetup(Setup):
-    """The experiment's own setup. Its fields only describe it, so it keeps settings that no other setup can have."""
+    """The user's original setup, as a search candidate.
+
+    Its fields are only descriptive, so it keeps settings that no other candidate can express.
+    """
 
     __slots__ = ()
 
@@ -33,7 +36,7 @@ class GivenSetup(Setup):
 
 
 def given_setup(given: Resolved) -> GivenSetup:
-    """Describe an experiment's own placement, concurrency, mechanisms and sync mode."""
+    """Build a setup from the user's own placement, concurrency, optimizations and weight sync mode."""
     experiment, rollout = given.experiment, given.experiment.heterogeneous_rollout
     sizes, dedicated = rollout.tp_list(), experiment.dedicated_replicas
     lent = tuple(size for number, size in enumerate(sizes) if dedicated and number not in dedicated)
@@ -50,10 +53,10 @@ def given_setup(given: Resolved) -> GivenSetup:
 
 
 def given_settings(given: Resolved) -> dict[str, Any]:
-    """Return settings that spell out the experiment's own setup, as those of every other setup do."""
+    """Return config overrides that state the user's original setup explicitly, as for any candidate."""
     experiment, planner = given.experiment, given.experiment.global_resource_planner
     if planner.enabled and planner.initial_allocation_strategy != "configured":
-        return same_trajectories(given)  # The run chooses its first placement itself.
+        return same_trajectories(given)  # The run chooses its initial placement itself.
     settings = plan_settings(given_setup(given).plan)
     del settings["trainer.micro_batch_tokens"]
     instances = "heterogeneous_rollout.instances"
@@ -63,7 +66,7 @@ def given_settings(given: Resolved) -> dict[str, Any]:
 
 
 def is_static(given: Resolved, keep: Collection[str]) -> bool:
-    """Return whether the experiment uses no mechanism that a static search would switch off."""
+    """Return whether the experiment avoids all optimizations that a static search would disable."""
     kept = {KEEPABLE[name] for name in kept_settings(given, keep)}
     return _mechanisms(given) <= kept and not given.experiment.global_resource_planner.enabled
 
@@ -73,6 +76,6 @@ def _mechanisms(given: Resolved) -> frozenset[Mechanism]:
     found = {each for each in MECHANISMS if each.key and value_at(tree, each.key)}
     found |= {each for each in (KV_AWARE, COST_ROUTER) if each.name in kinds}
     found |= {LENDING} if given.experiment.dedicated_replicas else set()
-    if "share_prompts" in kept_settings(given, ()):  # No other setup names a default either.
+    if "share_prompts" in kept_settings(given, ()):  # The other setups do not list this default either.
         found.discard(KEEPABLE["share_prompts"])
     return frozenset(found)

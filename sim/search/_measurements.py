@@ -1,4 +1,7 @@
-"""A trial and its result. They stand apart from `trials`, whose sweeps a search in memory need not load."""
+"""A simulation trial and its result.
+
+These are separate from `trials` so that an in-memory search need not import the sweep code.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +13,12 @@ from libra.core.errors import UserError
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One simulation. label: the setup in words. settings: key paths and values."""
+    """One simulation of a candidate setup.
+
+    Attributes:
+        label: A readable description of the setup.
+        settings: Config overrides, by dotted key.
+    """
 
     label: str
     settings: dict[str, Any]
@@ -19,13 +27,18 @@ class Trial:
 
     @property
     def name(self) -> str:
-        """The folder of its cell."""
+        """The name of the trial's output directory."""
         return f"setup={hash_tree(self.settings)[:12]},steps={self.num_steps},seed={self.seed}"
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """The metrics of a trial, or why it has none. warnings: of its manifest. cause: `error` with its parts."""
+    """The metrics of a simulation trial, or the error that it failed with.
+
+    Attributes:
+        warnings: The warnings in the run's manifest.
+        cause: The structured form of `error`.
+    """
 
     metrics: dict[str, float]
     error: str = ""
@@ -34,7 +47,7 @@ class Measurement:
 
 
 def throughput(measurements: Sequence[Measurement]) -> float:
-    """Trained tokens per second over all these runs; 0 if one of them failed."""
+    """Return the trained tokens per second over all the runs, or 0 if any failed."""
     if any(each.error for each in measurements):
         return 0.0
     tokens = sum(each.metrics["trained_output_tokens"] for each in measurements)

@@ -1,4 +1,4 @@
-"""What a search says beforehand about its workload, its baseline and its costs."""
+"""Notes on the workload, baseline and cost model, printed before a search starts."""
 
 from functools import partial
 
@@ -14,12 +14,19 @@ from sim.sweeps.opening import check_worlds
 
 
 def has_no_split(space: Space) -> bool:
-    """Whether the experiment names no split, so that the winner is compared with one that Libra chose."""
+    """Return whether the user left the train/rollout GPU split to Libra's planner.
+
+    The search's baseline is then a setup that Libra chose.
+    """
     return space.given.document.origin(("train_gpus",)) == PLANNED
 
 
 def search_notes(space: Space) -> list[str]:
-    """What the search and its comparison rest on. Raises UserError for a workload that cannot be played."""
+    """Return notes on the assumptions behind the search and its baseline.
+
+    Raises:
+        UserError: If the workload cannot be simulated.
+    """
     given, experiment = space.given, space.given.experiment
     notes = [f"workload: {note}" for note in check_worlds([given])]
     defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
@@ -30,7 +37,10 @@ def search_notes(space: Space) -> list[str]:
 
 
 def _mixed_sources(space: Space) -> list[str]:
-    """A note if some TP sizes are calibrated and others are not, because each setup is priced by itself."""
+    """Return a note if the TP sizes' step times have different sources, such as calibrated and not.
+
+    Each setup is modelled independently, so this can bias the ranking.
+    """
     experiment = space.given.experiment
     degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
     priced = partial(

@@ -1,4 +1,8 @@
-"""A search's report. Its first screen has the job, the answer, its cause and doubt, the choices and the command."""
+"""Builds a search's HTML report.
+
+The top of the page shows the job, the winner, its main cause and caveat, the alternatives and the launch
+command.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -37,9 +41,13 @@ def sections(
     runs: Mapping[str, Run],
     files: dict[str, bytes],
 ) -> list[str]:
-    """Return the parts of the page, and add its figures to `files`. found: the confirmation."""
+    """Return the report's HTML sections, and add its plots to `files`.
+
+    Args:
+        found: The `confirmation` entry of `search.json`.
+    """
     unit, (head, *rows) = ranking
-    # Earlier releases stored no choices.
+    # Earlier releases stored no alternatives.
     first = list(_first_screen(found, directory, files)) if "choices" in found else []
     return [
         *first,
@@ -81,6 +89,6 @@ def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, by
 
 
 def _doubt(found: Mapping[str, Any]) -> str:
-    """Return the doubts about the gain. An assumed workload comes first."""
+    """Return the caveats about the winner's gain, starting with any about an assumed workload."""
     other = _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", "")
     return f"{found.get('across_workloads', '')} {other}".strip()

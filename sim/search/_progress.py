@@ -1,4 +1,4 @@
-"""Shows a search's stage and leader, on a progress bar or as lines in a log, and says which setups drop out."""
+"""Reports a search's stage, leading setup and dropped setups, on a progress bar or in a log."""
 
 import sys
 from collections.abc import Sequence
@@ -13,12 +13,12 @@ _LOG_PERIOD_S: Final = 60.0
 
 
 class Progress:
-    """Counts the simulated train steps of one stage.
+    """A progress display that counts the simulated train steps of the current search stage.
 
-    If the bar is disabled, as it is in a log, each stage prints a line, and then another once a minute.
+    If the bar is disabled, as in a log, a line is printed at the start of each stage and then once a minute.
 
     Attributes:
-        dropouts: A line for each setup that failed or was left out. Only the first of each kind is printed.
+        dropouts: A line for each setup that failed or was excluded. Only the first of each kind is printed.
     """
 
     def __init__(self, bar: Any) -> None:
@@ -29,11 +29,11 @@ class Progress:
         self.dropouts: list[str] = []
 
     def begin(self, stage: str, num_steps: int, *, is_logged: bool = True) -> None:
-        """Start counting anew.
+        """Start a new stage and reset the step count.
 
         Args:
-            num_steps: The stage's simulated steps, as far as they are known.
-            is_logged: Whether a log gets a line now.
+            num_steps: The estimated number of simulated steps in the stage.
+            is_logged: Whether to log a line immediately.
         """
         self._stage, self._leader, self._num_steps, self._num_done = stage, "", num_steps, 0
         self._bar.n, self._bar.total = 0, num_steps
@@ -42,7 +42,7 @@ class Progress:
             self._log(stage)
 
     def show_round(self, rounds: Sequence[Round], number: int, standings: Standings[Setup]) -> None:
-        """Name the round that is about to continue, counted from 0, and the leader so far."""
+        """Display the current round (`number` counts from 0) and the best setup so far."""
         self._stage = f"round {number + 1} of {len(rounds)}"
         self._bar.set_description_str(self._stage, refresh=False)
         if ranking := standings.ranking():
@@ -50,7 +50,7 @@ class Progress:
             self._bar.set_postfix_str(self._leader, refresh=False)
 
     def on_trial(self, trial: Trial, error: str) -> None:
-        """Count a trial that has ended."""
+        """Advance the progress by a finished trial, and record its error, if any."""
         if error:
             self._drop("failed", trial, error)
         self._num_done += trial.num_steps
@@ -61,7 +61,7 @@ class Progress:
             self._log("; ".join(filter(None, (f"{self._stage}, {count}", self._leader))))
 
     def on_barred(self, trial: Trial, reason: str) -> None:
-        """Note why a setup that ran is left out."""
+        """Record why a simulated setup was excluded from the ranking."""
         self._drop("left out", trial, reason)
 
     def say(self, line: str) -> None:
@@ -69,7 +69,7 @@ class Progress:
         self.print_lines([line])
 
     def print_lines(self, lines: Sequence[str], file: Any = None) -> None:
-        """Print lines above the bar at once, by default to standard error."""
+        """Print lines above the bar and flush, by default to standard error."""
         file = file or sys.stderr
         for line in lines:
             self._bar.write(line, file=file)
@@ -89,7 +89,7 @@ class Progress:
 
 
 def duration(seconds: float) -> str:
-    """Return a time such as `40 s`, `12 min` or `2.5 h`."""
+    """Format a duration, such as `40 s`, `12 min` or `2.5 h`."""
     if seconds < 100:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"

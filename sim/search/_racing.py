@@ -1,4 +1,7 @@
-"""Ranks the setups of one job, on merged turns where that is safe, and confirms the leader on whole turns."""
+"""Ranks a job's candidate setups with fast simulations, then confirms the best with exact ones.
+
+The fast simulations merge each trajectory's turns, if that is safe.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -19,19 +22,21 @@ from sim.search.trials import Trial, Trials, throughput
 
 MERGED_TURNS: Final = 2
 _MOST_OVERSTATED: Final = 1.05
-"""If merged turns overstate a leader's throughput by more than this factor, they hide a cost such as evictions."""
+"""If merging turns inflates the best setup's throughput by more than this factor, it hides a cost such as
+cache evictions.
+"""
 _CLOSE_RATIO: Final = 0.92
-"""With work ahead, one short run cannot rank two placements whose throughputs are closer than this."""
+"""With asynchronous rollout, one short run cannot rank two placements whose throughput ratio is above this."""
 _PLAYOFF_SEEDS: Final = 3
 _UNUSED_SEED: Final = 2_000
-"""This far above the job's seed, the play-off meets neither a round nor a fresh seed."""
+"""The offset from the job's seed for tie-break runs, which avoids the rounds' seeds and the held-out seeds."""
 
 
 def merged_turns_of(space: Space) -> int:
-    """Return the turns of a trajectory in runs that only rank setups, or 0 to keep all turns.
+    """Return how many turns to merge each trajectory into for faster ranking runs, or 0 for no merging.
 
-    Merging saves little on few turns. It is wrong if anything counts or watches single tool calls: a rate limit,
-    injected faults, or a policy of the user's.
+    Merging saves little on few turns. It is incorrect if anything counts or observes individual tool calls: a
+    rate limit, injected faults or a user-defined policy.
     """
     given = space.given
     slots, faults = episode_slots(given.experiment.workload), given.private["sim"].faults.slow_tool
@@ -44,18 +49,21 @@ def merged_turns_of(space: Space) -> int:
 
 
 def ranking_trials(space: Space, trials: Trials, first: Round) -> Trials:
-    """Return the trials that rank this job's setups. A folder that began with whole turns continues with them."""
+    """Return the trial runner for ranking, which merges turns for speed if that is safe.
+
+    A resumed search that started without merging continues without it.
+    """
     (setup,), merging = space.first(1), replace(trials, merged_turns=merged_turns_of(space))
     trial = Trial(str(setup), space.settings(setup), first.num_steps, first.seed)
     return trials if trials.folder(trial).exists() and not merging.folder(trial).exists() else merging
 
 
 class Raced(NamedTuple):
-    """The outcome of a race.
+    """The result of ranking setups and confirming the best one.
 
     Attributes:
-        confirmed: The leader of `standings` on the fresh seeds, with whole turns.
-        checked: What ran the rounds.
+        confirmed: The best setup's results on held-out seeds, without merged turns.
+        checked: The trial runner that ran the rounds.
     """
 
     standings: Standings[Setup]
@@ -65,12 +73,12 @@ class Raced(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """The rounds of one job, and the confirmation of their leader.
+    """A successive-halving search over one job's setups, plus confirmation of the best one.
 
     Attributes:
-        name: The name of the choice that the race is for, or an empty string for the search's winner.
-        also: Setups to begin with, beside the step model's.
-        is_brief: See `sim.search.halving.search`.
+        name: The name of the alternative being searched, or "" for the main search.
+        also: Initial setups, in addition to the step time model's.
+        is_brief: Skip the final checks of the winner, as in `sim.search.halving.search`.
     """
 
     space: Space
@@ -82,7 +90,7 @@ class Race:
     is_brief: bool = False
 
     def run(self, checked: SameData) -> Raced:
-        """Run the race, and repeat it with whole turns if merged ones mislead it.
+        """Rank the setups and confirm the best, repeating without merged turns if they inflated its score.
 
         Raises:
             UserError: If every setup fails.
@@ -118,7 +126,7 @@ class Race:
         return standings
 
     def _play_off(self, checked: SameData, standings: Standings[Setup]) -> None:
-        """Let further seeds decide between the leader and a close runner-up with the other kind of placement."""
+        """Use extra seeds to break a near tie between the best colocated and disaggregated setups."""
         leader, *others = standings.ranking()
         runner_up = next((each for each in others if each.colocated != leader.colocated), None)
         if runner_up is None or len(standings.measured[runner_up]) < len(self.rounds):

@@ -1,4 +1,4 @@
-"""Describes a search's winner and judges its gain, as `search.json` keeps both."""
+"""Describes a search's winning setup and evaluates its gain, for `search.json`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -49,10 +49,10 @@ def described_winner(
     best: Sequence[Measurement],
     notes: Sequence[str],
 ) -> dict[str, Any]:
-    """Return the winner's job, duration and warnings, and what its figures rest on.
+    """Return the winning setup's job description, duration, warnings and modelling assumptions.
 
     Args:
-        notes: What the search has printed at its start, which no warning repeats.
+        notes: The notes already printed, which are omitted from the warnings.
     """
     experiment, statement = space.given.experiment, _job_lines(space, winner)
     is_given = isinstance(winner, GivenSetup)
@@ -78,12 +78,12 @@ def described_winner(
 
 
 def baseline_name(space: Space) -> str:
-    """Return what the output calls the setup that the winner is compared with."""
+    """Return the display name of the baseline that the winner is compared with."""
     return "the planner's setup" if has_no_split(space) else "the experiment as given"
 
 
 def _job_lines(space: Space, winner: Setup) -> list[str]:
-    """State the winner's job. What the search set is Libra's choice, like what the experiment left open."""
+    """Describe the winner's job, marking searched and unspecified values as chosen by Libra."""
     resolved = space.resolved(winner)
     marks = findings_of(resolved, None).marks
     searched = [PLACEMENT]
@@ -94,7 +94,7 @@ def _job_lines(space: Space, winner: Setup) -> list[str]:
 
 
 def _policies(space: Space, winner: Setup) -> str:
-    """Name the winner's trainer, router and admission policy, which a setup's description leaves out."""
+    """Describe the winner's trainer layout, router and admission policy, which its label omits."""
     resolved = space.resolved(winner)
     router = resolved.policies["routing"].entry.kind
     if router == "load_balance":
@@ -104,7 +104,7 @@ def _policies(space: Space, winner: Setup) -> str:
 
 
 def _tie(standings: Standings[Setup]) -> str:
-    """Name the best other setup of the last round if the winner is hardly faster, or return an empty string."""
+    """Return a sentence on the last round's runner-up if it nearly ties the winner, or else ""."""
     winner, *others = standings.distinct()
     if not others or len(standings.measured[others[0]]) < len(standings.measured[winner]):
         return ""
@@ -124,10 +124,10 @@ def rates_of(standings: Standings, setup: Setup) -> list[float]:
 def ranking_table(
     setups: Sequence[tuple[object, Sequence[float]]], *, relative: bool = False
 ) -> list[list[str]]:
-    """Return the table of these setups, each with its throughput by round.
+    """Return table rows with each setup's throughput in each round.
 
     Args:
-        relative: Show percentages of each round's best, because merged turns give no exact throughputs.
+        relative: Show percentages of each round's best, because throughputs with merged turns are inexact.
     """
     best = [max((rates[n] for _, rates in setups if len(rates) > n), default=0.0) for n in range(3)]
     rows = [["setup", "round 1", "round 2", "round 3"]]
@@ -148,14 +148,14 @@ def confirm(
     margin: float = 0.0,
     copies: str = "",
 ) -> dict[str, Any]:
-    """Return how the winner compares with the experiment as given.
+    """Compare the winner's throughput with the baseline's, and return the gain and a verdict.
 
-    The key `gain` has the comparison without its verdict, which depends on `margin`.
+    The key `gain` holds the comparison without the verdict, which depends on `margin`.
 
     Args:
-        baseline: What to call that experiment.
-        margin: The gain in percent that the range of the gain could account for.
-        copies: The warning, if every seed gave the same run. The seeds then count as one.
+        baseline: The baseline's display name.
+        margin: The gain in percent that model uncertainty could explain.
+        copies: A warning, if every seed produced the same run. The seeds then count as one.
     """
     rates = np.array([throughput([each]) for each in best])
     done = int(min(each.metrics["num_train_steps"] for each in best))
@@ -199,7 +199,7 @@ def _without_gain(text: str) -> dict[str, str]:
 
 
 def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: Sequence[str]) -> list[str]:
-    """Return the winner's warnings that no note has given, and whether the baseline lies outside the fitted costs."""
+    """Return the winner's warnings not already in `notes`, and any on extrapolated baseline costs."""
     of_baseline = [f"as given: {line}" for line in given[0].warnings if line.startswith(OUTSIDE)]
     of_winner = warnings_of_seeds([each.warnings for each in best])
     return [*of_baseline, *(f"the winner: {line}" for line in of_winner if line not in notes)]
@@ -212,7 +212,7 @@ def _costs(space: Space, winner: Setup) -> str:
 
 
 def ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
-    """Return `ranking_table` as text with a title. This is kept for released callers."""
+    """Format `ranking_table` as text with a title. Kept for compatibility with earlier releases."""
     title = f"trained tokens/s of the best of {num_tried} setups"
     return [title, *columns_of_text(ranking_table(setups), left=1, max_cell=120)]
 
@@ -228,7 +228,10 @@ def report(
     trainable: str = "",
     across: CostRange | None = None,
 ) -> dict[str, Any]:
-    """Print the winner and its verdict, and return them for `search.json`. This is kept for released callers."""
+    """Print the winner and its verdict, and return them for `search.json`.
+
+    Kept for compatibility with earlier releases.
+    """
     winner = standings.distinct()[0]
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""

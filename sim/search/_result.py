@@ -1,4 +1,4 @@
-"""A finished search: its winner, its ranking, and its report."""
+"""The result of a finished search: the winning setup, the ranking and the report."""
 
 from collections.abc import Sequence
 from html import escape
@@ -32,15 +32,23 @@ TRIALS: Final = "trials"
 
 
 class SearchResult:
-    """A finished search. winner: its setup in words. job: its experiment file.
+    """The result of a search for an experiment's fastest setup, loaded from its directory.
 
-    `sim.run`, `sim.sweep` and `executor.run` take the result itself as that experiment.
-    ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
-    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict`, its
-    `cause`, and its `cost_range`. changes: what each change earns, step by step from the experiment as given.
-    choices: that experiment, the winner and the setups beside it, each with its figures and the path of its `file`.
-    Printing the result gives the short answer, and `details` the rest. If the search was interrupted after it had
-    found its winner, `confirmation` has `is_interrupted`, and may lack the verdict, the changes and the choices.
+    `sim.run`, `sim.sweep` and `executor.run` accept the result in place of the winner's experiment file.
+    Printing it gives a summary, and `details` gives the rest.
+
+    If the search was interrupted after finding its winner, `confirmation` contains `is_interrupted`, and the
+    verdict, changes and choices may be missing.
+
+    Attributes:
+        winner: A description of the winning setup.
+        job: The path of the winner's experiment file.
+        ranking: One row per setup, winner first, with its settings and its throughput in each round.
+        confirmation: The throughputs of the winner and the original experiment on held-out seeds, with the
+            `verdict`, its `cause` and its `cost_range`.
+        changes: The gain from each change, applied cumulatively to the original experiment.
+        choices: The original experiment, the winner and the alternatives, each with its metrics and `file`
+            path.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -60,7 +68,7 @@ class SearchResult:
                 self._runs[name] = Run.open(self.directory / TRIALS / CELLS / cell)
 
     def details(self) -> str:
-        """Return all that the short answer leaves out, such as every setup with its throughput in each round."""
+        """Return the details that the printed summary omits, such as each setup's throughput by round."""
         unit, table = self._ranking()
         lines = [f"{len(self.ranking)} setups; {unit}", *columns_of_text(table, left=1, max_cell=120), ""]
         return "\n".join(
@@ -70,7 +78,10 @@ class SearchResult:
     def plot_steps(
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
     ) -> Figure:
-        """The experiment as given and the winner on one fresh seed, as `SweepResult.plot_steps` draws them."""
+        """Plot timelines of the baseline and the winner on one held-out seed.
+
+        The plot is the same as that of `SweepResult.plot_steps`.
+        """
         if not self._runs:
             raise UserError(
                 f"{self.directory}: has only the summaries of its runs; search again, in a new folder"
@@ -78,7 +89,7 @@ class SearchResult:
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
     def plot_choices(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """The throughput of each choice with its uncertainty, and its GPU-hours."""
+        """Plot the throughput, its uncertainty and the GPU-hours of the winner and each alternative."""
         if "choices" not in self.confirmation:
             raise UserError(
                 f"{self.directory}: was searched by an earlier release, and has no choices; search again"
@@ -95,13 +106,13 @@ class SearchResult:
         return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
     def _ranking(self) -> tuple[str, list[list[str]]]:
-        """Return the unit of the ranking's table, and the table."""
+        """Return the ranking table's unit label and its rows."""
         is_merged = bool(self.confirmation.get("merged_turns"))
         unit = "throughput with merged turns, in % of each round's best" if is_merged else "trained tokens/s"
         return unit, ranking_table(list(self.ranking["tokens_per_s"].items()), relative=is_merged)
 
     def _particulars(self) -> list[str]:
-        """Return the paragraphs on the winner. The files of earlier releases have only some of them."""
+        """Return the paragraphs that describe the winner. Results from earlier releases lack some."""
         found = self.confirmation
         winner = [
             f"winner: {self.winner}",
@@ -118,7 +129,7 @@ class SearchResult:
         return [*warning_lines(found), *winner, *texts, *found.get("dropouts", ())]
 
     def __fspath__(self) -> str:
-        """The result stands for the winner's experiment, wherever a call takes one."""
+        """Return the path of the winner's experiment file, so that the result works as a path."""
         return str(self.job)
 
     def __str__(self) -> str:
@@ -128,7 +139,7 @@ class SearchResult:
             "changes",
             "choices",
             "launch",
-        }:  # An earlier release stored no short answer.
+        }:  # Earlier releases stored no summary.
             return "\n".join([*wrapped(self._particulars()), *detailed_lines(found, self.directory)])
         return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
 

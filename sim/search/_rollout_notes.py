@@ -1,4 +1,4 @@
-"""What a search says beforehand about the drafts and the FP8 that it will try."""
+"""Notes on speculative decoding and FP8, printed before a search tries them."""
 
 from libra.config._findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
 from libra.config.resolve import Resolved
@@ -7,7 +7,11 @@ from sim.search.setups import SPECULATION, kept_settings
 
 
 def rollout_notes(given: Resolved, *, may_speculate: bool = True) -> list[str]:
-    """Return what its results rest on, and what the executor would refuse of them. Raises UserError."""
+    """Return caveats on speculative decoding and FP8, including what the executor would reject.
+
+    Raises:
+        UserError: If the search would try MTP on a model without an MTP head.
+    """
     speculation = given.experiment.heterogeneous_rollout.engine.speculation
     if speculation.enabled or not may_speculate or SPECULATION.name in kept_settings(given, ()):
         return rollout_warnings(given)

@@ -1,4 +1,4 @@
-"""Keeps a search from winning with a setup that does less of the work than the experiment as given."""
+"""Prevents a setup from winning a search by doing less work than the baseline."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -15,9 +15,13 @@ _REFUSED: Final = "num_refused_prompts"
 
 @dataclass(frozen=True, slots=True)
 class SameData:
-    """Runs trials, and fails those that refuse more trajectories, or train on other data.
+    """A trial runner that disqualifies setups that do not train on the baseline's data.
 
-    given: the label and settings of the experiment. given_trials: what runs it, if `trials` are of a changed job.
+    A trial fails if it rejects more trajectories as too long, or its training data is more biased.
+
+    Attributes:
+        given: The baseline's label and settings.
+        given_trials: The runner for the baseline, if `trials` runs a modified job.
     """
 
     trials: Trials
@@ -27,7 +31,7 @@ class SameData:
     given_trials: Trials | None = None
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """See `Trials.run`."""
+        """Simulate the trials, and mark as failed those that do not train on the baseline's data."""
         return [self._checked(*pair) for pair in zip(trials, self.trials.run(trials), strict=True)]
 
     def _checked(self, trial: Trial, found: Measurement) -> Measurement:

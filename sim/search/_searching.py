@@ -1,4 +1,4 @@
-"""Finds the fastest setup of an experiment and the choices beside it, confirms them, and writes them."""
+"""Runs a whole search: finds, confirms and writes the fastest setup and its alternatives."""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -40,7 +40,7 @@ _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
 @dataclass(frozen=True, slots=True)
 class SearchOptions:
-    """The options of the command, by their names."""
+    """The command-line options of `sim search`."""
 
     out: Path | None
     candidates: int
@@ -56,7 +56,7 @@ class SearchOptions:
 
 
 def space_of(document: Document, args: SearchOptions) -> Space:
-    """Check the options, and return the setups that they leave to search. Raises UserError."""
+    """Build the search space for these options, raising UserError if they are invalid."""
     document.tree.pop("sweep", None)
     _check_numbers(args)
     if merged := value_at(document, _MERGED_TURNS):
@@ -69,7 +69,7 @@ def space_of(document: Document, args: SearchOptions) -> Space:
 
 
 def begun_search(document: Document, args: SearchOptions) -> Begun:
-    """Return how the search that these options resume completed its experiment."""
+    """Load the config defaults that the search being resumed was started with, if any."""
     return (
         Begun() if args.fresh else Begun.read(_folder_of(document, args) / TRIALS, _without_sweep(document))
     )
@@ -78,7 +78,11 @@ def begun_search(document: Document, args: SearchOptions) -> Begun:
 def prepared_search(
     document: Document, args: SearchOptions, on_notes: Callable[[Iterable[str]], None] = say
 ) -> tuple[Document, Space]:
-    """Return the experiment by which the search's folder is known, and the setups of its job. Raises UserError."""
+    """Fill in the experiment's unspecified settings and build its search space.
+
+    Returns the original config, which identifies the search's directory, and the space. Raises UserError for
+    invalid input.
+    """
     begun = begun_search(document, args)
     original = begun.identified(_without_sweep(document), frees_trainer=True)
     completed = original.copy()
@@ -105,14 +109,18 @@ def run_search(
     backend: Callable[[Inputs], Backend],
     on_notes: Callable[[Iterable[str]], None] = say,
 ) -> SearchResult:
-    """Search, confirm, print and write. original: the experiment as it was given. Raises UserError."""
+    """Run the search, confirm the winner, and print and write the results. May raise UserError.
+
+    Args:
+        original: The user's config, before Libra filled in unspecified settings.
+    """
     experiment, directory = space.given.experiment, _folder_of(original, args)
     source, files = Path(original.source), (TRAINABLE_FILE, *CHOICE_FILES)
     check_outputs(directory, source, (BEST_FILE, *(files if args.choices else files[:1])))
     num_steps = args.steps or default_steps(space)
     rounds = rounds_of(args.candidates, num_steps, ceil(experiment.batches_ahead), experiment.seed)
     fresh = FreshSeeds(fresh_seeds(rounds, args.seeds), num_steps)
-    notes = search_notes(space)  # every mistake shows before anything is written
+    notes = search_notes(space)  # Surface all input errors before writing anything.
     space.first(1)
     backend(Inputs.of([space.given]))
     move_to_files(original.copy(), directory, by_hash=True)
@@ -121,7 +129,7 @@ def run_search(
 
     def on_trial(trial: Trial, error: str) -> None:
         nonlocal replaces
-        if replaces and not error:  # From now on, the earlier search's trials are not put back.
+        if replaces and not error:  # From here on, the previous search's trials will not be restored.
             remove_earlier(directory, files, source)
             replaces = False
         progress.on_trial(trial, error)

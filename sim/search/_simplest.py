@@ -1,4 +1,4 @@
-"""Prefers the simplest of the setups that tie with a search's leader."""
+"""Breaks ties for the best setup of a search in favour of the simplest one."""
 
 from collections.abc import Sequence
 from typing import Final, Protocol
@@ -9,13 +9,15 @@ from sim.search.setups import Setup
 from sim.search.space import Space
 
 TIE: Final = 0.99
-"""A setup ties from this share of the leader's throughput on. No mechanism is priced more exactly than that."""
+"""A setup ties with the best one if it reaches this fraction of its throughput. No optimization is modelled
+more accurately than that.
+"""
 _HOPELESS: Final = 0.94
-"""A setup that is this far behind in a round of middle length does not get a longer one."""
+"""A setup below this fraction of the best throughput after a medium-length round gets no longer round."""
 
 
 class Runner(Protocol):
-    """Simulates trials."""
+    """The interface of a simulation trial runner."""
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]: ...
 
@@ -23,7 +25,11 @@ class Runner(Protocol):
 def prefer_simplest(
     space: Space, trials: Runner, standings: Standings[Setup], rounds: Sequence[Round]
 ) -> None:
-    """Try the best setup without mechanisms, and the simplest tie without each of its own. That tie then leads."""
+    """Rank first the simplest setup that ties with the fastest one.
+
+    To find more ties, also simulate the best setup without optimizations, and the simplest tied setup with
+    each of its optimizations disabled in turn.
+    """
     leader = standings.ranking()[0]
 
     def ties(setup: Setup) -> bool:
@@ -33,7 +39,7 @@ def prefer_simplest(
                 standings.measured[leader][: len(own)]
             ):
                 return False
-            due = rounds[len(own) : max(2, len(own) + 1)]  # No setup is hopeless after only one round.
+            due = rounds[len(own) : max(2, len(own) + 1)]  # Never discard a setup after only one round.
             own += trials.run(
                 [Trial(str(setup), space.settings(setup), each.num_steps, each.seed) for each in due]
             )
@@ -55,17 +61,18 @@ def prefer_simplest(
 
 
 def best_plain(space: Space, standings: Standings[Setup]) -> Setup | None:
-    """Return the best setup that has none of the searched mechanisms, if one was tried."""
+    """Return the best tried setup that uses none of the searched optimizations, or None."""
     plain = [each for each in standings.ranking() if each.mechanisms.isdisjoint(space.mechanisms)]
     if not plain:
         return None
-    # The first may rank higher only because it ran in more rounds, so two are compared on the rounds that both ran.
+    # The first may rank higher only because it ran more rounds, so compare the top two on their common
+    # rounds.
     shared = min(len(standings.measured[each]) for each in plain[:2])
     return max(plain[:2], key=lambda each: throughput(standings.measured[each][:shared]))
 
 
 def _complexity(space: Space, setup: Setup) -> tuple[int, bool]:
-    """Return the number of mechanisms, and whether the user would have to change the placement."""
+    """Return a sort key: the number of optimizations, then whether the user's placement changes."""
     given = space.given.experiment
     placement = given.train_gpus, sorted(given.heterogeneous_rollout.tp_list())
     return len(setup.mechanisms), (setup.plan.train_gpus, sorted(setup.rollout_tp)) != placement

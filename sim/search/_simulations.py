@@ -1,4 +1,4 @@
-"""Runs the cells of a search in batches, and each distinct job only once."""
+"""Runs a search's simulations in batches, deduplicating equivalent jobs."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -12,17 +12,17 @@ from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
 
 _MERGED_SPEEDUP: Final = 5
-"""About how much faster a run is with merged turns. It only orders a batch."""
+"""The approximate speedup from merging turns, used only to order a batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """A cell that a search needs.
+    """A request to run one simulation (a sweep cell) for a search.
 
     Attributes:
-        resolved: The cell's experiment.
-        keeps_tables: Whether its record needs its tables, and not only its summary.
-        on_end: Called with the cell's error, or an empty string, once its result is known.
+        resolved: The resolved config.
+        keeps_tables: Whether to record full tables as well as the summary.
+        on_end: Called with the error, or an empty string, once the result is known.
     """
 
     cell: Cell
@@ -32,7 +32,7 @@ class Wanted:
 
 
 class Simulations:
-    """The cells in one folder. A cell whose job another cell has already run shares that cell's result."""
+    """Runs and tracks the simulations in one directory. Equivalent jobs share a single result."""
 
     def __init__(self, output: Output, inputs: Inputs, backend: Callable[[Inputs], Backend]) -> None:
         self._output, self._inputs, self._backend = output, inputs, backend
@@ -41,7 +41,7 @@ class Simulations:
         self._errors: dict[str, str] = {}
 
     def run(self, wanted: Sequence[Wanted]) -> None:
-        """Simulate what is missing, in one batch with the cells that other parts of the search want.
+        """Run the unfinished simulations, batched with those from other parts of the search.
 
         Raises:
             UserError: If the backend itself fails.
@@ -49,15 +49,15 @@ class Simulations:
         in_next_batch(self._run_batch, wanted)
 
     def has_ended(self, name: str) -> bool:
-        """Return whether the named cell's result is known."""
+        """Return whether the named simulation has finished or failed."""
         return self.owner_of(name) in self._errors
 
     def owner_of(self, name: str) -> str:
-        """Return the name of the cell that holds the named cell's result."""
+        """Return the name under which a simulation's result is stored, which differs for a duplicate."""
         return self._owners.get(name, name)
 
     def error_of(self, name: str) -> str:
-        """Return why the named cell failed, or an empty string."""
+        """Return the named simulation's error message, or an empty string."""
         return self._errors[self.owner_of(name)]
 
     def _run_batch(self, wanted: Sequence[Wanted]) -> None:
@@ -76,7 +76,7 @@ class Simulations:
                 on_result(CellResult(name, self._errors.get(name, "")))
         if not waiting:
             return
-        # The longest go first, so that no worker starts one while the others run out of work.
+        # Run the longest first, so that no worker starts a long one while the others go idle.
         missing = sorted((each[0] for each in waiting.values()), key=_cost, reverse=True)
         full = frozenset(name for name, asked in waiting.items() if any(each.keeps_tables for each in asked))
         now = Inputs.of([each.resolved for each in missing])
@@ -93,10 +93,10 @@ class Simulations:
 
 
 def _job_of(resolved: Resolved) -> str:
-    """Return a hash that is equal for experiments that differ only in settings without an effect on a simulation."""
+    """Hash a config for deduplication, ignoring differences that cannot affect the simulation."""
     experiment, tree = resolved.experiment, resolved.tree()
     if experiment.colocate and not experiment.dedicated_replicas and experiment.cost.sync.mode == "host":
-        tree["cost"]["sync"]["mode"] = "direct"  # Both are the same handover in GPU memory.
+        tree["cost"]["sync"]["mode"] = "direct"  # Both hand weights over in GPU memory.
     if type(router := resolved.policies["routing"].config) is LoadBalanceConfig:
         limit = min(router.max_queue_length, experiment.max_concurrent_rollouts)
         tree["heterogeneous_rollout"]["scheduling"]["max_queue_length"] = limit

@@ -1,4 +1,7 @@
-"""The stages of a search. Each writes and prints its result before the next begins, so an interrupt loses none."""
+"""The stages of a search.
+
+Each stage writes and prints its result before the next starts, so an interrupt loses no finished stage.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -37,12 +40,12 @@ _NO_RANGE: Final = "its interval covers only seeds, because a run with a raised 
 
 @dataclass(slots=True)
 class Found:
-    """What the stages have found so far.
+    """The results that a search's stages have accumulated so far.
 
     Attributes:
-        given: The experiment as given, on the fresh seeds.
-        content: The `confirmation` of `search.json`.
-        across: The range of the winner's gain, if it has one.
+        given: The baseline's results on held-out seeds.
+        content: The `confirmation` entry of `search.json`.
+        across: The uncertainty range of the winner's gain, if any.
     """
 
     raced: Raced
@@ -54,7 +57,7 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Stages:
-    """One search. Its methods are called in the order in which they stand, and raise UserError."""
+    """The stages of one search, as methods to call in definition order. Each may raise UserError."""
 
     directory: Path
     space: Space
@@ -64,11 +67,11 @@ class Stages:
     progress: Progress
 
     def find_winner(self, ranking: Trials, notes: Sequence[str], *, allows_other_data: bool) -> Found:
-        """Rank the setups and confirm the leader, which wins unless the experiment as given is as fast.
+        """Rank the setups and confirm the best, which wins unless the user's original setup is as fast.
 
         Args:
-            ranking: What runs the rounds.
-            notes: What the search has printed at its start.
+            ranking: The trial runner for the ranking rounds.
+            notes: The notes already printed.
         """
         space, whole, as_given = (
             self.space,
@@ -105,7 +108,10 @@ class Stages:
         return found
 
     def explain(self, found: Found) -> None:
-        """Find the causes and the range of the winner's gain, and the best setup that the executor can train."""
+        """Analyze the causes and uncertainty of the winner's gain, and find the best trainable setup.
+
+        A setup is trainable if the real executor supports it.
+        """
         space, given, (setup, best) = self.space, found.given, (found.winner.setup, found.winner.confirmed)
         rough, ranking = (
             found.raced.checked.trials,
@@ -133,10 +139,10 @@ class Stages:
         self.progress.print_lines(reason_lines(found.content), file=sys.stdout)
 
     def choose(self, found: Found, steady: FreshSeeds) -> None:
-        """Search the choices beside the winner, and write their files.
+        """Search for alternatives to the winning setup, and write their experiment files.
 
         Args:
-            steady: The seeds and steps of the choices, on which the winner and its baseline run again.
+            steady: The seeds and steps for the alternatives. The winner and the baseline are rerun on them.
         """
         given, winner, fresh = found.given, found.winner, self.fresh
         if steady != fresh:
@@ -153,13 +159,14 @@ class Stages:
         found.content |= {"choice_seeds": fresh.seeds, "choice_steps": fresh.num_steps}
 
     def finish(self, found: Found) -> None:
-        """Mark the result as complete, and print the choices and the launch command."""
+        """Mark the result as complete, and print the alternatives and the launch command."""
         self._write(found, is_interrupted=False)
         self.progress.print_lines(closing_lines(found.content, self.directory), file=sys.stdout)
 
     def _winner(self, raced: Raced, given: Confirmed) -> Choice:
         setup, best = raced.standings.ranking()[0], raced.confirmed
-        # A static search asks for a baseline without mechanisms, which an experiment with them cannot be.
+        # A static search must return a setup without optimizations, so an experiment that has some cannot
+        # win.
         may_win = not given.error and (not self.scope.static or is_static(self.space.given, self.scope.keep))
         if may_win and (best.error or best.rate <= (1 + NEGLIGIBLE_PERCENT / 100) * given.rate):
             setup, best = given_setup(self.space.given), given
@@ -168,7 +175,7 @@ class Stages:
         return Choice("winner", BEST_FILE, self.space, setup, best)
 
     def _compared(self, found: Found) -> dict[str, Any]:
-        """Return the winner's comparison with the experiment as given, judged by the range if that is known."""
+        """Compare the winner with the baseline, allowing for the gain's uncertainty range if known."""
         given, best, baseline = found.given, found.winner.confirmed, baseline_name(self.space)
         pairs = [(a.metrics, b.metrics) for a, b in zip(given.measurements, best.measurements, strict=True)]
         copies = copies_warning(self.space.given.tree()["workload"]) if seeds_are_copies(pairs) else ""
@@ -194,7 +201,7 @@ class Stages:
 
 
 def _unbeaten(found: Found, baseline: str) -> str:
-    """Return the line which says that the experiment as given has won."""
+    """Return the message that no candidate beat the user's original setup."""
     standings, leader, _ = found.raced
     change = 100 * (leader.rate / found.given.rate - 1)
     nearest = "failed on a fresh seed" if leader.error else f"has {change:+z.1f} %"

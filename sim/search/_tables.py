@@ -1,4 +1,4 @@
-"""Words a search's changes and choices, from the rows that `search.json` keeps."""
+"""Formats the config changes and alternative setups in `search.json` as tables and text."""
 
 from collections.abc import Mapping, Sequence
 from math import prod
@@ -25,7 +25,7 @@ LEGEND: Final = (
 
 
 def changes_table(changes: Sequence[Row]) -> Table:
-    """Return the table of the changes, with its head."""
+    """Return a table, with a header row, of the gain from each config change."""
     table = [["change", "gain", "tokens/s"]]
     for row in changes:
         name = row["change"] + " (Libra's default)" * row["lifts_default"]
@@ -34,7 +34,7 @@ def changes_table(changes: Sequence[Row]) -> Table:
 
 
 def causes_line(changes: Sequence[Row]) -> str:
-    """Return the largest changes with their gains, or an empty string if there is none."""
+    """Return a line listing the config changes with the largest effects, or "" if there are none."""
     ranked = sorted(changes, key=lambda row: -abs(row["gain_percent"]))
     parts = [f"{name} {gain}" for name, gain, *_ in changes_table(ranked[:_MOST_CAUSES])[1:]]
     if others := ranked[_MOST_CAUSES:]:
@@ -43,7 +43,10 @@ def causes_line(changes: Sequence[Row]) -> str:
 
 
 def main_cause(changes: Sequence[Row]) -> str:
-    """Return a sentence on Libra's defaults if they held the baseline back, or else on the largest change."""
+    """Return a sentence on the main cause of the winner's gain, or "" if there is none.
+
+    The cause is Libra's defaults if they limited the baseline, or else the change with the largest gain.
+    """
     lifted = [row for row in changes if row["lifts_default"] and row["gain_percent"] >= MARGIN_PERCENT]
     if lifted:
         others = [row for row in changes if row not in lifted]
@@ -60,7 +63,7 @@ def main_cause(changes: Sequence[Row]) -> str:
 
 
 def best_choices(choices: Sequence[Row]) -> str:
-    """Return a sentence each on the fastest and the cheapest choice, unless that is the winner."""
+    """Describe the fastest and the cheapest alternative setup, omitting either if it is the winner."""
     winner, *others = (row for row in choices if "file" in row)
     fastest = max([winner, *others], key=lambda row: row["tokens_per_s"])
     cheapest = min([winner, *others], key=lambda row: row["gpu_hours"])
@@ -81,7 +84,7 @@ def best_choices(choices: Sequence[Row]) -> str:
 
 
 def choices_table(choices: Sequence[Row]) -> Table:
-    """Return the figures of the choices, with their head."""
+    """Return a table, with a header row, of the metrics of the baseline, winner and alternatives."""
     table = [
         ["choice", "GPUs", "sandboxes", "tokens/s", "gain", "interval", "range", "age", "hours", "GPU-hours"]
     ]
@@ -98,7 +101,7 @@ def choices_table(choices: Sequence[Row]) -> Table:
 
 
 def short_choices_table(choices: Sequence[Row]) -> Table:
-    """Return the main figures of the choices and their files, with their head."""
+    """Return a compact `choices_table`, with fewer metrics and each setup's file name."""
     table = choices_table(choices)
     kept = [number for number, name in enumerate(table[0]) if name not in ("interval", "range", "hours")]
     files = ["file", *(row.get("file", "") for row in choices)]
@@ -106,18 +109,21 @@ def short_choices_table(choices: Sequence[Row]) -> Table:
 
 
 def files_table(choices: Sequence[Row]) -> Table:
-    """Return the file and the setup of each choice that has a file, with their head."""
+    """Return a table, with a header row, of each recommended setup and its experiment file."""
     rows = [[row["choice"], row["file"], row["setup"]] for row in choices if "file" in row]
     return [["choice", "file", "setup"], *rows]
 
 
 def launch_line(launch: Mapping[str, str], directory: Path) -> str:
-    """Return the sentence with the command, for a search in this folder."""
+    """Return the sentence with the launch command, with the file's path in `directory` filled in."""
     return launch["sentence"].replace("{}", quote(str(directory / launch["file"])))
 
 
 def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
-    """Return the changes, the choices and the command as text. Earlier releases stored none of them."""
+    """Format the config changes, alternative setups and launch command as lines of text.
+
+    Results from earlier releases contain none of these.
+    """
     lines: list[str] = []
     if len(changes := confirmation.get("changes", ())) > 1:
         lines += ["", CHANGES_TITLE, *columns_of_text(changes_table(changes), left=1, max_cell=80)]
@@ -134,7 +140,7 @@ def detailed_lines(confirmation: Row, directory: Path) -> list[str]:
 
 
 closing_lines: Final = detailed_lines
-"""The released name of `detailed_lines`."""
+"""An alias of `detailed_lines`, kept for compatibility with earlier releases."""
 
 
 def _without_empty_columns(table: Table) -> Table:
@@ -155,5 +161,5 @@ def _percent(value: float, digits: int) -> str:
 
 
 def _ends(row: Row, low: str, high: str) -> str:
-    """The interval of very few seeds can reach below -100 %, which no throughput does."""
+    """Format a gain interval, clamped at -100 %, which an interval from very few seeds can exceed."""
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""

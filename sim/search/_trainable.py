@@ -1,4 +1,4 @@
-"""Finds the best setup of a search that the executor can train, for a winner that it cannot."""
+"""Finds the best setup that the real executor supports, if it does not support the winner."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -23,9 +23,10 @@ TRAINABLE_FILE: Final = "trainable.yaml"
 def first_trainable(
     space: Space, ranking: Sequence[Setup], trials: Trials, fresh: FreshSeeds
 ) -> tuple[Setup | None, str]:
-    """Return the best setup that can be trained, if there is one, and a sentence on it.
+    """Return the best setup that the real executor can train, or None, and a sentence about it.
 
-    Both are empty if that setup is the winner, which leads `ranking`, or if the job has another framework's profile.
+    Returns `(None, "")` if the winner, `ranking[0]`, is itself trainable, or if the job uses another
+    framework's cost profile.
     """
     obstacle = _obstacle(space, ranking[0])
     if obstacle is None or obstacle.key == PROFILE:
@@ -37,7 +38,7 @@ def first_trainable(
         if not confirmed.error:
             best = f"{TRAINABLE_FILE}, with {confirmed.rate:,.0f} tokens/s: {setup}"
             return setup, f"the best that the executor can train is {best}"
-    # Another sync mode is no way out, so the reason is what remains with it.
+    # Changing the sync mode did not help, so report the obstacle that remains after that change.
     obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"
 
@@ -45,14 +46,15 @@ def first_trainable(
 def best_trainable(
     space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
 ) -> tuple[Setup | None, str]:
-    """Call `first_trainable` on the ranking of `standings`. This is kept for released callers."""
+    """Call `first_trainable` on the ranking. Kept for compatibility with earlier releases."""
     return first_trainable(space, standings.ranking(), trials, FreshSeeds(seeds, num_steps))
 
 
 def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:
-    """Return how to train the winner or the best setup that can be trained, or else how to simulate the winner.
+    """Return launch instructions: train the best trainable setup, or else simulate the winner.
 
-    `file` is a name in the search's folder, which may move, and `{}` in the `sentence` stands for its path.
+    `file` is relative to the search's directory, which may move. `{}` in `sentence` is a placeholder for its
+    path.
     """
     given, simulating = space.given, "To simulate the winner, run `libra run {}`."
     training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"
@@ -69,13 +71,16 @@ def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str,
 
 
 def _with_real_syncs(ranking: Sequence[Setup]) -> Iterator[Setup]:
-    """Yield the setups in their order, with direct sync in place of host sync, which hardly changes that order."""
+    """Yield the setups with host weight sync replaced by direct, which barely affects their ranking."""
     for setup in ranking:
         yield replace(setup, sync="direct") if setup.sync == "host" else setup
 
 
 def _obstacle(space: Space, setup: Setup) -> UserError | None:
-    """Return why the executor would refuse the setup with its own trainer, once it has a model and tasks."""
+    """Return the error with which the executor would reject the setup, or None.
+
+    This assumes Libra's own trainer, and that a model and tasks will be provided.
+    """
     settings = space.settings(setup) | {IMPLEMENTATION: "libra"}
     try:
         resolved = resolve(with_settings(space.document, settings), {"sim": SimConfig})

@@ -1,4 +1,4 @@
-"""A search's job with other limits, GPUs or slots, and the setups that it then has."""
+"""Search spaces for variants of a job with different staleness limits, GPUs or tool slots."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ _OPEN_UNLESS_GIVEN: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What a search may vary, as the arguments of `Space`."""
+    """The options that limit what a search may vary, passed on to `Space`."""
 
     keep: Collection[str]
     static: bool
@@ -40,7 +40,10 @@ class Scope:
 
 
 class VariedSpace(Space):
-    """The setups of a job with some changes. These are among each setup's settings, and so name its trials."""
+    """The search space of a job with config overrides applied.
+
+    The overrides are part of each setup's settings, so they also determine its trials' names.
+    """
 
     def __init__(self, document: Document, changes: Mapping[str, Any], scope: Scope) -> None:
         self.changes = dict(changes)
@@ -49,12 +52,15 @@ class VariedSpace(Space):
         )
 
     def settings(self, setup: Setup) -> dict[str, Any]:
-        """Key paths and values that make the experiment this setup."""
+        """Return the config overrides for a setup, including this space's own changes."""
         return self.changes | super().settings(setup)
 
 
 def _changed(given: Document, changes: Mapping[str, Any], scope: Scope) -> Document:
-    """On other GPUs, the job needs any placement that fits, which the planner gives it. Raises UserError."""
+    """Return a copy of the config with `changes` applied. May raise UserError.
+
+    If the cluster size changes, the planner chooses a new placement that fits.
+    """
     document = given.copy()
     apply_overrides(document, changes, "the search")
     if _NODES not in changes:
@@ -68,14 +74,17 @@ def _changed(given: Document, changes: Mapping[str, Any], scope: Scope) -> Docum
 
 
 def with_batches_ahead(experiment: ExperimentConfig, ahead: int) -> dict[str, Any]:
-    """Return the limits for so many batches ahead. An age limit that the job gives apart from them is not lowered."""
+    """Return config overrides that let rollout run `ahead` batches ahead of training.
+
+    A separately configured limit on sample age is never lowered.
+    """
     if experiment.max_batches_ahead is None:
         return {AGE: ahead}
     return {AHEAD: ahead, AGE: max(ahead, experiment.max_head_offpolicyness)}
 
 
 def smaller_clusters(experiment: ExperimentConfig) -> list[dict[str, Any]]:
-    """Return the settings of smaller clusters, the largest first: whole nodes, and then parts of one."""
+    """Return config overrides for smaller clusters, largest first: whole nodes, then parts of a node."""
     num_nodes, per_node = experiment.cluster.num_nodes, experiment.cluster.gpus_per_node
     eighths = {ceil(num_nodes * part / 8) for part in range(1, 8)}
     halves = {num_nodes >> times for times in range(1, num_nodes.bit_length())}
@@ -85,5 +94,5 @@ def smaller_clusters(experiment: ExperimentConfig) -> list[dict[str, Any]]:
 
 
 def num_gpus_of(changes: Mapping[str, Any]) -> int:
-    """Return the size of one of those clusters."""
+    """Return the total GPU count in a set of cluster size overrides."""
     return changes[_NODES] * changes[_PER_NODE]

@@ -1,4 +1,4 @@
-"""Where a search's lengths come from, and how to vary them if they are a preset's."""
+"""Describes a search's workload source, and varies a preset workload for sensitivity analysis."""
 
 from dataclasses import asdict
 from typing import Any, Final
@@ -11,7 +11,7 @@ _FACTORS: Final = {"halved": 0.5, "doubled": 2.0}
 
 
 def _played(experiment: ExperimentConfig) -> tuple[Any, str]:
-    """Return the workload that the simulator plays, and its key."""
+    """Return the config of the simulated workload, and its config key."""
     workload = experiment.workload
     return (
         (workload.simulated, "workload.simulated")
@@ -21,7 +21,7 @@ def _played(experiment: ExperimentConfig) -> tuple[Any, str]:
 
 
 def workload_source(experiment: ExperimentConfig) -> str:
-    """Return a sentence that names the preset or the file from which the lengths come."""
+    """Return a sentence naming the preset or file that provides the trajectory lengths."""
     workload, key = _played(experiment)
     if isinstance(workload, PresetWorkload):
         return f"assumed from the preset {workload.preset}; give your own rollouts in {key}"
@@ -29,7 +29,7 @@ def workload_source(experiment: ExperimentConfig) -> str:
 
 
 def workload_variants(experiment: ExperimentConfig) -> dict[str, dict[str, Any]]:
-    """Return the settings that halve and double a preset's lengths, tool times and start times, each by its name.
+    """Return named overrides that halve or double a preset's lengths, tool times or start times.
 
     A recorded workload has no variants.
     """

@@ -1,8 +1,11 @@
-"""Successive halving: many setups run a few train steps, and the best of them run more, on a new seed each round.
+"""Successive halving over candidate setups.
 
-All setups of a round train on the same trajectories. Half of the first round comes from the step model. The other
-half is chosen in waves among the neighbours of the leaders, by the gain that the same change brought before. Waves
-do not depend on the number of workers, so every backend finds the same winner.
+Many setups run a few train steps, and the best run more, on a new seed each round. All setups in a round
+train on the same trajectories.
+
+The step time model proposes half of the first round. The other half is chosen in waves among the best setups'
+neighbours, by the gain that the same change brought earlier. Waves do not depend on the number of workers, so
+every backend finds the same winner.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -19,14 +22,17 @@ DEFAULT_STEPS: Final = 30
 _FEWEST_STEPS: Final = 6
 _NUM_WAVES: Final = 3
 _UNTRIED_GAIN: Final = 1.03
-"""The factor on throughput that is expected of a change that has not been tried."""
+"""The throughput multiplier assumed for a change that has not been tried yet."""
 _WAVE_GAIN: Final = 1.01
-"""After a wave that raised the best throughput by less than this factor, only untried changes are left to try."""
+"""If a batch of candidates improves the best throughput by less than this factor, the next batch has only
+untried changes.
+"""
 _SYNC_GAIN: Final = 1.01
-"""Another sync mode of the winner advances while it has this factor on the winner's throughput."""
+"""The winner with another weight sync mode advances only while it is faster by this factor."""
 _NEAR_LEADER: Final = 0.85
-"""Short runs favour colocation, which has no pipeline to fill. So the best split and the best colocated setup both
-advance while they reach this share of the leader's throughput."""
+"""The best disaggregated and the best colocated setup both advance while they reach this fraction of the top
+throughput. Short runs favour colocation, which has no pipeline to fill.
+"""
 
 
 class _Placed(Protocol):
@@ -38,7 +44,7 @@ _Setup = TypeVar("_Setup", bound=_Placed)
 
 
 class _Space(Protocol[_Setup]):
-    """What a search needs of `sim.search.space.Space`, or of the space of another framework's job."""
+    """The search space interface, implemented by `sim.search.space.Space` and for other frameworks."""
 
     def first(self, count: int) -> list[_Setup]: ...
     def neighbours(self, setup: _Setup) -> Iterator[tuple[str, _Setup]]: ...
@@ -54,7 +60,7 @@ class _Trials(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """How many setups run, for how many train steps, on which seed."""
+    """One round of successive halving: its number of setups, train steps and seed."""
 
     num_setups: int
     num_steps: int
@@ -62,7 +68,10 @@ class Round:
 
 
 def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) -> list[Round]:
-    """The budget of a search. Even the first round lasts two cycles of the staleness bound."""
+    """Return the three rounds of successive halving, each with fewer setups and more steps.
+
+    Even the first round lasts two cycles of the staleness bound, if `num_steps` allows.
+    """
     shortest = min(num_steps, max(_FEWEST_STEPS, 2 * (staleness + 1)))
     return [
         Round(num_candidates, shortest, seed),
@@ -74,32 +83,36 @@ def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) ->
 
 
 def fresh_seeds(rounds: Sequence[Round], count: int) -> list[int]:
-    """Seeds that no round uses."""
+    """Return `count` held-out seeds that no round uses."""
     return [rounds[-1].seed + 1 + i for i in range(count)]
 
 
 @dataclass(slots=True)
 class Standings(Generic[_Setup]):
-    """The measurements of every setup that was tried, one for each round that it reached.
+    """The measurements of every setup tried in a search, one per round that it reached.
 
-    preferred: leads the ranking, although another may be slightly faster.
+    Attributes:
+        preferred: A setup to rank first even if another is slightly faster.
     """
 
     measured: dict[_Setup, list[Measurement]] = field(default_factory=dict)
     preferred: _Setup | None = None
 
     def score(self, setup: _Setup) -> float:
-        """Trained tokens per second in its last two rounds."""
+        """Return a setup's trained tokens per second over its last two rounds."""
         return throughput(self.measured[setup][-2:])
 
     def ranking(self) -> list[_Setup]:
-        """Those that did not fail, by the round that they reached and then by score."""
+        """Return the setups that did not fail, best first: by round reached, then by throughput."""
         working = [setup for setup in self.measured if self.score(setup)]
         working.sort(key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
         return sorted(working, key=lambda setup: setup != self.preferred)
 
     def distinct(self) -> list[_Setup]:
-        """The ranking without setups that repeat a better one's runs, as a mechanism does that never acts."""
+        """Return the ranking without setups whose throughputs duplicate a better-ranked setup's.
+
+        Duplicates arise when an optimization never takes effect.
+        """
         seen: set[tuple[float, ...]] = set()
         found: list[_Setup] = []
         for setup in self.ranking():
@@ -110,7 +123,11 @@ class Standings(Generic[_Setup]):
         return found
 
     def advancing(self, count: int) -> list[_Setup]:
-        """The best of the last round. Raises UserError if every setup has failed."""
+        """Return up to `count` setups from the latest round to promote to the next.
+
+        Raises:
+            UserError: If every setup has failed.
+        """
         ranking = self.distinct()
         if not ranking:
             setup, measurements = next(iter(self.measured.items()))
@@ -136,10 +153,15 @@ def search(
     on_batch: Callable[[int, Standings[_Setup]], None] = lambda number, standings: None,
     is_brief: bool = False,
 ) -> Standings[_Setup]:
-    """Run the rounds; the winner leads the ranking. Raises UserError if no setup can run.
+    """Run successive halving and return the standings, with the winner ranked first.
 
-    also: setups to begin with, beside the model's. on_batch: gets the round's number before each batch.
-    is_brief: stop after the rounds, and try the winner neither without mechanisms nor with other sync modes.
+    Args:
+        also: Initial setups, in addition to the step time model's.
+        on_batch: Called with the round's index and the standings before each batch.
+        is_brief: Skip the final trials of the winner without optimizations and with other weight sync modes.
+
+    Raises:
+        UserError: If no setup can run.
     """
     standings: Standings[_Setup] = Standings()
 
@@ -168,7 +190,7 @@ def search(
     winner = standings.advancing(1)[0]
     if is_brief:
         return standings
-    plain = space.plain(winner)  # so that mechanisms are kept only where they pay in the long runs
+    plain = space.plain(winner)  # Keep optimizations only if they help in the long runs.
     if space.allows(plain):
         own = standings.measured.setdefault(plain, [])
         settings = space.settings(plain)
@@ -176,7 +198,7 @@ def search(
             [Trial(str(plain), settings, each.num_steps, each.seed) for each in rounds[len(own) :]]
         )
     winner = standings.advancing(1)[0]
-    for other in space.other_syncs(winner):  # the mode hardly changes which placement is best
+    for other in space.other_syncs(winner):  # The mode barely affects which placement is best.
         for this, rival in zip(rounds, standings.measured[winner], strict=True):
             run([other], this)
             if throughput(standings.measured[other][-1:]) < _SYNC_GAIN * throughput([rival]):
@@ -185,7 +207,7 @@ def search(
 
 
 def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], this: Round) -> None:
-    """After a search of one round, run the leader's neighbours until none of them is faster."""
+    """Hill-climb after a one-round search: simulate the best setup's neighbours until none is faster."""
     while True:
         neighbours = (setup for _, setup in space.neighbours(standings.advancing(1)[0]))
         setup = next(
@@ -201,9 +223,10 @@ def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], 
 def _next_wave(
     space: _Space[_Setup], standings: Standings[_Setup], gains: dict[str, float], size: int, *, repeats: bool
 ) -> dict[_Setup, tuple[str, _Setup]]:
-    """The most promising untried setups, each with the change that leads to it and the setup that it came from.
+    """Pick the most promising untried neighbours, each mapped to its change name and parent setup.
 
-    repeats: also try the changes that were tried on other setups.
+    Args:
+        repeats: Also allow changes that were already tried on other setups.
     """
     options = [
         (standings.score(parent) * gains.get(change, _UNTRIED_GAIN), change, parent, setup)

@@ -1,4 +1,4 @@
-"""The ways of placing trainer and replicas that a search considers, pruned and ranked by the planner's step model."""
+"""Candidate GPU placements for the trainer and rollout, pruned and ranked by the step time model."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -12,9 +12,9 @@ from libra.planner.train_options import train_layouts, train_options
 
 
 def splits(model: StepModel) -> list[Plan]:
-    """For each trainer size and each largest TP size, the replicas that the model likes best.
+    """Return the best predicted disaggregated plan for each trainer size and largest rollout TP size.
 
-    Of trainers beside the same replicas only the largest is kept, because the others leave GPUs idle.
+    Among plans with the same replicas, only the largest trainer is kept, because the others leave GPUs idle.
     """
     sets = ReplicaSets.of(model.problem)
     by_replicas: dict[tuple[int, ...], Plan] = {}
@@ -27,15 +27,17 @@ def splits(model: StepModel) -> list[Plan]:
 
 
 def layouts_on(num_gpus: int, model: StepModel) -> list[TrainLayout]:
-    """The trainer's layouts on exactly so many GPUs, the fastest first."""
+    """Return the trainer's parallel layouts that use exactly `num_gpus` GPUs, fastest first."""
     layouts = [each for each in train_layouts(model.problem, num_gpus) if each.num_gpus == num_gpus]
     return sorted(layouts, key=model.train_s)
 
 
 def for_streaming(layouts: Sequence[TrainLayout], tp: int) -> TrainLayout:
-    """The first of the layouts whose data-parallel rank is nearest in size to a replica of this TP size.
+    """Pick the trainer layout for streaming training whose DP rank best matches a replica of TP `tp`.
 
-    A larger rank has to wait for several replicas, and a smaller one is slower on a step's last, longest trajectory.
+    This is the first layout with the largest rank of at most `tp` GPUs, or else with the smallest rank. A
+    larger rank must wait for several replicas, and a smaller one is slower on a step's last, longest
+    trajectory.
     """
     sizes = {layout.num_gpus // layout.dp for layout in layouts}
     size = max((each for each in sizes if each <= tp), default=min(sizes))
@@ -43,7 +45,10 @@ def for_streaming(layouts: Sequence[TrainLayout], tp: int) -> TrainLayout:
 
 
 def colocations(layouts: Sequence[TrainLayout], model: StepModel) -> list[Plan]:
-    """For each TP size, equal replicas on all GPUs, with the first of these layouts on the same GPUs."""
+    """Return colocated plans, best first: one per TP size, with equal replicas on all GPUs.
+
+    Every plan uses the first trainer layout. Mixed TP sizes are used only if no uniform plan exists.
+    """
     problem = model.problem
     if not layouts:
         return []
@@ -56,7 +61,10 @@ def colocations(layouts: Sequence[TrainLayout], model: StepModel) -> list[Plan]:
 
 
 def lent_replicas(plan: Plan, model: StepModel) -> tuple[int, ...]:
-    """TP sizes that fill the trainer's GPUs, as large as the plan's own replicas where that fits."""
+    """Return the TP sizes of extra rollout replicas that fill the trainer's GPUs.
+
+    They are as large as the plan's own replicas if that fits.
+    """
     sets = ReplicaSets.of(model.problem)
     lent: list[int] = []
     for tp in reversed(sets.tp[list(sets.allowed)].tolist()):
@@ -66,7 +74,7 @@ def lent_replicas(plan: Plan, model: StepModel) -> tuple[int, ...]:
 
 
 def ranked(plans: Iterable[Plan], model: StepModel) -> list[Plan]:
-    """The fastest first; of those that wait for the same trainer, the one whose rollout has most to spare."""
+    """Sort plans by predicted step time, breaking ties in favour of the most rollout slack."""
 
     def seconds(plan: Plan) -> tuple[float, float]:
         found = model.predict(plan)
@@ -76,7 +84,7 @@ def ranked(plans: Iterable[Plan], model: StepModel) -> list[Plan]:
 
 
 def adjacent(plan: Plan, plans: Iterable[Plan]) -> Iterator[tuple[str, Plan]]:
-    """Yield the nearest plans with another trainer size or another largest TP size, each with its direction."""
+    """Yield the nearest plans with a larger or smaller trainer or top TP size, each with its direction."""
     tp, gpus = plan.rollout_tp[0], plan.train_gpus
     sides: dict[str, list[Plan]] = {"more training": [], "less training": [], "more TP": [], "less TP": []}
     for other in plans:
@@ -90,7 +98,10 @@ def adjacent(plan: Plan, plans: Iterable[Plan]) -> Iterator[tuple[str, Plan]]:
 
 
 def _replicas_beside(sets: ReplicaSets, train_gpus: int) -> list[tuple[int, ...]]:
-    """Sets of replicas that fill the GPUs beside such a trainer and keep to the constraints, each largest first."""
+    """Return the allowed combinations of replica TP sizes that fill the GPUs left by the trainer.
+
+    Each is sorted largest first.
+    """
     train = np.array([train_gpus])
     counts = sets.filled(train)[0] if sets.problem.constraints.is_free else sets.all(train_gpus)
     if counts is None or not len(counts):

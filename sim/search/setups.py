@@ -1,4 +1,4 @@
-"""A candidate of the search, and the settings that turn an experiment into it."""
+"""Search candidates (setups), and the config overrides that apply one to an experiment."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, fields
@@ -29,10 +29,11 @@ FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quant
 
 @dataclass(frozen=True, slots=True)
 class Mechanism:
-    """Something that the search switches on and off.
+    """An optimization that the search can enable or disable.
 
-    name: in code. key: its boolean setting, if it is one.
-    needs_split: a trainer on all GPUs cannot have it.
+    Attributes:
+        key: Its boolean config key, if it has one.
+        needs_split: Whether it is unavailable when the trainer uses all GPUs.
     """
 
     name: str
@@ -43,24 +44,26 @@ class Mechanism:
 KV_AWARE: Final = Mechanism("kv_aware")
 COST_ROUTER: Final = Mechanism("cmlfq_cost")
 PACE: Final = Mechanism("pace")
-"""Pace's router, and its training policy unless the job has its own. Its admission would reorder the prompts."""
+"""The Pace method's router, plus its training policy unless the job sets another. Pace's admission policy is
+excluded because it would reorder the prompts.
+"""
 ROUTERS: Final = frozenset([COST_ROUTER, PACE])
 POOL: Final = Mechanism("pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True)
 STREAMING: Final = Mechanism("streaming", "stream_training")
 LENDING: Final = Mechanism("lending", needs_split=True)
-"""Replicas also serve on the trainer's GPUs, and sleep while it computes."""
+"""Partial colocation: extra rollout replicas run on the trainer's GPUs and sleep during training."""
 SPECULATION: Final = Mechanism("speculation", "heterogeneous_rollout.engine.speculation.enabled")
 SHARED_PROMPTS: Final = Mechanism("share_prompts", "trainer.share_prompts")
 GROUP_DRAFTS: Final = Mechanism("group_drafts", "heterogeneous_rollout.engine.speculation.group_drafts")
 START_AHEAD: Final = Mechanism("start_ahead", "start_ahead.enabled")
 FP8: Final = Mechanism("fp8")
-"""Weights and KV cache of the engines. It changes sampling, so it is searched only on request."""
+"""FP8 weights and KV cache in the rollout engines. This changes sampling, so it is searched only on request."""
 USUALLY_ON: Final = (SPECULATION, GROUP_DRAFTS, SHARED_PROMPTS, START_AHEAD, FP8)
-"""These cost little where they do not pay, so every first candidate has them."""
+"""Optimizations enabled in every initial candidate, because they cost little even when they do not help."""
 MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, PACE, POOL, *USUALLY_ON)
-"""In the order in which the search tries them."""
+"""All optimizations, in the order in which the search tries them."""
 _SHOWN: Final = {LENDING: "partial colocation"}
-"""Elsewhere, lending means that rollout GPUs join the trainer, which is the opposite."""
+"""Display names. Elsewhere, "lending" means the opposite: rollout GPUs join the trainer."""
 
 KEEPABLE: Final = {
     "concurrency": None,
@@ -75,23 +78,29 @@ KEEPABLE: Final = {
     "share_prompts": SHARED_PROMPTS,
     "start_ahead": START_AHEAD,
 }
-"""What a search can leave as the experiment has it, and the mechanism that is then not switched."""
+"""The settings that a search can hold at the user's value, each mapped to the optimization that is then not
+varied.
+"""
 _KEPT_AS: Final = {KV_AWARE.name: "admission", _SHOWN[LENDING]: "colocate", "colocated": "colocate"}
 _KEPT_AS.update({each.name: "router" for each in ROUTERS})
 
 
 def keepable_name(name: str) -> str:
-    """Return the name in `KEEPABLE` for a word that a setup is printed with."""
+    """Translate a word from a setup's printed label into its key in `KEEPABLE`."""
     return _KEPT_AS.get(name, name)
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """One point of the search space.
+    """One candidate in the search: a GPU placement, concurrency limit, optimizations and sync mode.
 
-    colocated: the trainer has all GPUs. concurrency: `max_concurrent_rollouts`. lent_tp: with `LENDING`, the TP size
-    of each replica on the trainer's GPUs; the plan has the others. sync: `cost.sync.mode`; empty leaves it to the
-    experiment. lent_dp: as `Plan.attention_dp`, for the sizes that only `lent_tp` has.
+    Attributes:
+        colocated: Whether the trainer uses all GPUs.
+        concurrency: The value of `max_concurrent_rollouts`.
+        lent_tp: With partial colocation (`LENDING`), the TP sizes of the replicas on the trainer's GPUs.
+            `plan` has the other replicas.
+        sync: The value of `cost.sync.mode`, or "" to keep the experiment's.
+        lent_dp: Like `Plan.attention_dp`, for TP sizes that occur only in `lent_tp`.
     """
 
     plan: Plan
@@ -108,7 +117,7 @@ class Setup:
         return (*self.lent_tp, *self.plan.rollout_tp)
 
     def __str__(self) -> str:
-        """`16 train, 4 x TP 8, 512 in flight, kv_aware, direct sync`."""
+        """Return a label such as `16 train, 4 x TP 8, 512 in flight, kv_aware, direct sync`."""
         replicas = " + ".join(counted_layouts(self.plan.rollout_tp, self.plan.attention_dp))
         trainer = "colocated" if self.colocated else f"{self.plan.train_gpus} train"
         names = [_SHOWN.get(each, each.name) for each in MECHANISMS if each in self.mechanisms]
@@ -117,9 +126,15 @@ class Setup:
 
 
 def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
-    """What the search leaves alone: what was asked for, an admission policy that selects trajectories itself,
-    drafts whose acceptance or costs are not known, and shared prompts where they are the default or impossible. In
-    a verl job, it is also all that verl cannot do.
+    """Return the names of the settings that the search must not vary.
+
+    Besides those in `asked`, these are:
+
+    - An admission policy that selects trajectories itself.
+    - Speculative decoding whose acceptance rate or costs are unknown.
+    - Prompt sharing, if it is on by default or impossible.
+    - Sandbox prewarming, if the job cannot use it.
+    - In a verl job, everything that verl cannot do.
     """
     if resolved.private["sim"].host == "verl":
         asked = (
@@ -140,7 +155,7 @@ def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
     if not (speculation.is_trained or speculation.acceptance.accepted_tokens) or untried_drafts(resolved):
         asked = (*asked, SPECULATION.name)
-    # On a GPU, the versions of vLLM that have group drafts do not run `ngram`.
+    # On a GPU, the vLLM versions that support group drafts do not run `ngram`.
     can_group = speculation.method == (
         "ngram" if resolved.experiment.hardware_config == "CPU" else "ngram_gpu"
     )
@@ -155,7 +170,7 @@ def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
 
 
 def untried_drafts(resolved: Resolved) -> str:
-    """Return why the search does not switch on drafts whose acceptance it has, or ""."""
+    """Return why speculative decoding is not tried despite a known acceptance rate, or ""."""
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
     if speculation.method != "ngram_gpu" or speculation.enabled or not speculation.acceptance.accepted_tokens:
         return ""
@@ -169,7 +184,10 @@ def untried_drafts(resolved: Resolved) -> str:
 
 
 def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
-    """Whether the experiment has room for waiting environments. A kept concurrency stands for a sandbox limit."""
+    """Return whether the search may enable sandbox prewarming, which needs spare sandbox capacity.
+
+    A fixed concurrency limit is treated as a sandbox limit.
+    """
     ahead = resolved.experiment.start_ahead
     in_order = getattr(resolved.policies["admission"].entry.policy, "admits_in_order", False)
     has_room = (
@@ -180,7 +198,7 @@ def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
 
 
 def untried_start_ahead(resolved: Resolved) -> str:
-    """Return a note if the job's evaluations keep the search from trying `start_ahead`, or ""."""
+    """Return a note if evaluations prevent trying sandbox prewarming (`start_ahead`), or ""."""
     if not lacks_evaluation_room(resolved.experiment, resolved.executor.evaluation):
         return ""
     return (
@@ -190,9 +208,9 @@ def untried_start_ahead(resolved: Resolved) -> str:
 
 
 def sync_modes(given: Resolved, kept: Collection[str]) -> tuple[str, ...]:
-    """Return the sync modes to search, the one that is usually fastest first.
+    """Return the weight sync modes to search, starting with the one that is usually fastest.
 
-    The mode stays as it is if no weights are published, or if it describes another framework (`cost.profile`).
+    The mode is not varied if no weights are published, or if it models another framework (`cost.profile`).
     """
     cost = given.experiment.cost
     if "sync" in kept or cost.sync.mode == "none" or cost.profile not in (None, "libra", "generic"):
@@ -201,7 +219,11 @@ def sync_modes(given: Resolved, kept: Collection[str]) -> tuple[str, ...]:
 
 
 def sync_setting(mode: str, document: Document, given: Resolved) -> dict[str, str]:
-    """Return the setting of this sync mode, in the spelling that `document` has. given: that document, resolved."""
+    """Return the override that sets the weight sync mode, under the config key that `document` uses.
+
+    Args:
+        given: The resolved form of `document`.
+    """
     if not mode or (mode == given.experiment.cost.sync.mode and not is_real_job(document)):
         return {}
     has_alias = value_at(given.document, _REAL_SYNC_MODE) is not None
@@ -209,7 +231,11 @@ def sync_setting(mode: str, document: Document, given: Resolved) -> dict[str, st
 
 
 def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static: bool) -> dict[str, Any]:
-    """Key paths and values that make the experiment this setup. static: its own planner is switched off."""
+    """Return the config overrides, by dotted key, that apply a setup to the experiment.
+
+    Args:
+        static: Also disable the Global Resource Planner.
+    """
     document = given.document
     settings: dict[str, Any] = {
         **plan_settings(setup.plan),
@@ -219,7 +245,8 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
         "colocate": setup.colocated or LENDING in setup.mechanisms,
         "max_concurrent_rollouts": setup.concurrency,
     }
-    if settings["colocate"] and _plans_micro_batch(given):  # It depends on the room that the engines leave.
+    # The size depends on the memory that the engines leave free.
+    if settings["colocate"] and _plans_micro_batch(given):
         settings[_MICRO_BATCH] = 0
     if "admission" in kept:
         settings |= same_trajectories(given)
@@ -241,7 +268,7 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
 
 
 def _plans_micro_batch(given: Resolved) -> bool:
-    """Whether the experiment leaves the size of a micro-batch to the memory plan."""
+    """Return whether the micro-batch size is derived from the GPU memory plan."""
     experiment = given.experiment
     is_open = not experiment.trainer.micro_batch_tokens or is_chosen(given.document, _MICRO_BATCH)
     is_listed = bool(experiment.global_resource_planner.micro_batch_tokens)
@@ -249,13 +276,19 @@ def _plans_micro_batch(given: Resolved) -> bool:
 
 
 def same_trajectories(given: Resolved) -> dict[str, Any]:
-    """The setting by which every setup trains on the same trajectories, where the admission policy has it."""
+    """Return the override that makes all setups train on the same trajectories.
+
+    It is empty if the admission policy has no `beyond_last_step` option.
+    """
     has_it = any(field.name == "beyond_last_step" for field in fields(given.policies["admission"].config))
     return {f"{_ADMISSION}.beyond_last_step": False} if has_it else {}
 
 
 def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
-    """The router's section. Load balancing gets no limit of its own, so that concurrency is the only one."""
+    """Return the router's config section for a setup.
+
+    The load balancer's queue limit equals the concurrency limit, so that only the latter binds.
+    """
     if PACE in setup.mechanisms:
         return {"scheduler_type": "libra.methods.pace:PaceRouter"}
     kind = COST_ROUTER.name if COST_ROUTER in setup.mechanisms else DEFAULT_KINDS["routing"]
@@ -271,7 +304,7 @@ def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
 
 
 def _planner(given: Resolved, *, is_off: bool) -> dict[str, Any]:
-    """An experiment that replans starts from the setup's split."""
+    """Return overrides that disable the planner, or make it start from the setup's GPU split."""
     planner = given.experiment.global_resource_planner
     if not planner.enabled:
         return {}
@@ -283,7 +316,7 @@ def _planner(given: Resolved, *, is_off: bool) -> dict[str, Any]:
 
 
 def with_settings(document: Document, settings: dict[str, Any]) -> Document:
-    """A copy of the experiment with these settings. Raises UserError."""
+    """Return a copy of the config with the overrides applied, raising UserError if they are invalid."""
     document = with_own_engines(ready_for_plan(document))
     apply_overrides(document, settings, "the search")
     return document

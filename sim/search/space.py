@@ -1,4 +1,4 @@
-"""The search space of one experiment: where a search begins, and which setups are next to another."""
+"""An experiment's search space: the initial candidate setups and each setup's neighbours."""
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -55,9 +55,9 @@ from sim.search.setups import (
 
 _CONCURRENCY_MOVES: Final = {"fewer in flight": 0.7, "more in flight": 1.4}
 _WORTH_SHARING: Final = 0.05
-"""Shared prompts are tried where they would save at least this share of the trained tokens."""
+"""Prompt sharing is tried only if it would save at least this fraction of the trained tokens."""
 _WORTH_STARTING_S: Final = 1.0
-"""Starting ahead is tried where environments take at least this long to start, on average."""
+"""Sandbox prewarming is tried only if environments take at least this long to start, on average."""
 _CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
     (True, {STREAMING}),
@@ -66,14 +66,21 @@ FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
     (False, set()),
     (True, set()),
 )
-"""Colocated or not, with the mechanisms under which other placements are best. Each gets its own first candidates."""
+"""Pairs of (is colocated, optimizations) that favour different GPU placements, so each gets its own initial
+candidates.
+"""
 
 
 class Space:
-    """The setups of an experiment that its constraints allow. Raises UserError where there is none.
+    """The search space of all setups that an experiment's constraints allow.
 
-    keep: names of `KEEPABLE`. static: no mechanisms and no replanning, only placement, concurrency and sync mode.
-    fp8: also try FP8 rollouts, even if static.
+    Args:
+        keep: The settings not to vary, as keys of `KEEPABLE`.
+        static: Vary only placement, concurrency and weight sync mode, without optimizations or replanning.
+        fp8: Also try FP8 rollouts, even if `static`.
+
+    Raises:
+        UserError: If no setup is allowed.
     """
 
     def __init__(
@@ -88,7 +95,7 @@ class Space:
                 key="train_gpus",
             )
         self._sizes = workload_sizes(given)
-        # A draft may be tried before its folder is named, which the search's notes then ask for.
+        # A draft model may be tried before its path is set. The search's notes then ask for the path.
         self._given_faults = {each.key for each in faults(given)} | {f"{DRAFT_KEY}.draft_model"}
         self._kept = kept_settings(given, (*keep, *self._not_worth_trying()))
         self._static = static
@@ -115,7 +122,7 @@ class Space:
             problem = replace(problem, max_concurrent_rollouts=self._most)
         self._layouts = layouts_of(given, problem)
         problem = with_best_layouts(given, problem, self._sizes)
-        if "router" not in self._kept:  # the given router's buckets no longer count
+        if "router" not in self._kept:  # The original router's buckets no longer apply.
             mixes = [(cost.tp,) for cost in problem.replicas]
             uniform = () if given.experiment.heterogeneous_rollout.enabled else tuple(mixes)
             problem = replace(
@@ -125,7 +132,8 @@ class Space:
         self.splits = placements.splits(self.model)
         self._whole_layouts = placements.layouts_on(problem.num_gpus, self.model)
         if experiment.colocate and origin_at(document, "train_gpus") == PLANNED:
-            # The planner's trainer comes first, since it was chosen with the handover of its weights in view.
+            # Put the planner's layout first, since that choice accounted for the cost of handing over the
+            # weights.
             planned = experiment.train_layout().numbers
             self._whole_layouts.sort(key=lambda layout: layout.numbers != planned)
         self.colocations = placements.colocations(self._whole_layouts, self.model)
@@ -138,7 +146,11 @@ class Space:
 
     @property
     def trial_steps(self) -> int:
-        """The steps worth simulating: the job's own, or a few of them where the job is all of a table."""
+        """The number of train steps worth simulating.
+
+        This is the job's `total_steps`, or only a few if that was derived from the size of the workload
+        table.
+        """
         experiment = self.given.experiment
         if origin_at(self.document, "total_steps") != FROM_TABLE:
             return experiment.total_steps
@@ -147,7 +159,7 @@ class Space:
         return min(experiment.total_steps, few)
 
     def _not_worth_trying(self) -> Iterator[str]:
-        """Yield the mechanisms that are off and have too little to gain on this workload."""
+        """Yield the names of disabled optimizations that would gain too little on this workload."""
         experiment, sizes = self.given.experiment, self._sizes
         saved = (1 - 1 / experiment.n_samples) * sizes.prompt_tokens.sum() / sizes.context_tokens.sum()
         if saved < _WORTH_SHARING and not experiment.trainer.share_prompts:
@@ -159,7 +171,7 @@ class Space:
             yield START_AHEAD.name
 
     def _keep_colocation(self) -> None:
-        """Leave only the placements in which the trainer shares its GPUs as it does in the experiment."""
+        """Restrict the placements to the experiment's own colocation mode: full, partial or none."""
         experiment = self.given.experiment
         if experiment.colocate and experiment.train_gpus == sum(experiment.heterogeneous_rollout.tp_list()):
             self.splits = []
@@ -174,7 +186,7 @@ class Space:
             self._always |= frozenset([LENDING] if experiment.colocate else [])
 
     def settings(self, setup: Setup) -> dict[str, Any]:
-        """Key paths and values that make the experiment this setup."""
+        """Return the config overrides, by dotted key, that apply a setup to the experiment."""
         if isinstance(setup, GivenSetup):
             return given_settings(self.given) | sync_setting(setup.sync, self.document, self.given)
         settings = settings_of(setup, self.given, self._kept, static=self._static)
@@ -183,7 +195,7 @@ class Space:
         return settings | sync_setting(setup.sync, self.document, self.given)
 
     def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
-        """The plan with as many trajectories in flight as staleness allows and its KV caches hold."""
+        """Build a setup for a plan, with the highest concurrency that staleness and KV cache allow."""
         limit = float(self._most)
         if colocated:
             layouts, tp = self._whole_layouts, plan.rollout_tp[0]
@@ -202,7 +214,7 @@ class Space:
         )
 
     def _cost(self, size: int, plan: Plan) -> ReplicaCost:
-        """The cost of a replica of this size, in the plan's layout if the plan has such a one."""
+        """Return the cost model of a `size`-GPU replica, using the plan's attention layout if it has one."""
         dp = dict(plan.attention_dp).get(size, 1)
         own = (
             cost
@@ -212,7 +224,7 @@ class Space:
         return next(own, self.model.problem.replica(size))
 
     def _other_layouts(self, plan: Plan) -> Iterator[tuple[str, Plan]]:
-        """Yield the plan with the next fewer and the next more attention ranks in its largest replicas."""
+        """Yield the plan with the next lower and next higher attention DP size in its largest replicas."""
         size, ranks = plan.rollout_tp[0], dict(plan.attention_dp)
         offered = [cost.attention_ranks for cost in self._layouts.get(size, ())]
         fewer = [dp for dp in offered if dp < ranks.get(size, 1)]
@@ -223,9 +235,10 @@ class Space:
                 yield change, replace(plan, attention_dp=tuple(changed))
 
     def first(self, count: int) -> list[Setup]:
-        """The model's best setups, taken in turn from each family.
+        """Return up to `count` initial candidates, taking the best predicted from each family in turn.
 
-        Raises UserError if the experiment refuses every one.
+        Raises:
+            UserError: If no candidate is valid for the experiment.
         """
         searched = set(self.mechanisms)
         always = self._always | (searched & set(USUALLY_ON))
@@ -247,7 +260,7 @@ class Space:
         return found
 
     def neighbours(self, setup: Setup) -> Iterator[tuple[str, Setup]]:
-        """Yield the setups that differ in one respect, each with the name of the change. Some may not be allowed."""
+        """Yield (change name, setup) for each setup one change away. Some may be invalid."""
         plan, colocated = setup.plan, setup.colocated
         yield from self._switches(setup, [each for each in self.mechanisms if each not in USUALLY_ON])
         usual = self.setup(plan, colocated=colocated, mechanisms=setup.mechanisms).concurrency
@@ -268,7 +281,10 @@ class Space:
                 yield f"{'no ' if each in setup.mechanisms else ''}{each.name}", self.switched(setup, each)
 
     def switched(self, setup: Setup, mechanism: Mechanism) -> Setup:
-        """The setup with a mechanism switched on or off. Concurrency follows a change of the room in caches."""
+        """Return the setup with one optimization toggled.
+
+        Concurrency is recomputed if the change affects the available KV cache.
+        """
         mechanisms = setup.mechanisms ^ {mechanism}
         if mechanism is SPECULATION:
             mechanisms -= {GROUP_DRAFTS}
@@ -282,21 +298,24 @@ class Space:
         )
 
     def other_syncs(self, setup: Setup) -> list[Setup]:
-        """The setup with each other sync mode that the experiment allows and that can change its speed."""
+        """Return copies of the setup with each other allowed weight sync mode that could change its speed."""
         others = [replace(setup, sync=mode) for mode in self.sync_modes if mode != setup.sync]
-        if setup.colocated:  # every mode but disk is the same handover in GPU memory
+        if setup.colocated:  # Every mode except disk hands weights over in GPU memory.
             others = [each for each in others if "disk" in (each.sync, setup.sync)]
         return list(filter(self.allows, others))
 
     def plain(self, setup: Setup) -> Setup:
-        """The setup without the mechanisms that the search switched on."""
+        """Return the setup with all searched optimizations disabled."""
         for each in self.mechanisms:
             if each in setup.mechanisms:
                 setup = self.switched(setup, each)
         return setup
 
     def allows(self, setup: Setup) -> bool:
-        """Whether the experiment is valid with this setup, and breaks no rule of real runs that it kept before."""
+        """Return whether the setup gives a valid config that breaks no additional executor rule.
+
+        Rules that the original experiment already breaks are ignored.
+        """
         if setup not in self._refusals:
             try:
                 resolved = self.resolved(setup)
@@ -307,15 +326,15 @@ class Space:
                 new_faults = (each for each in faults(resolved) if each.key not in self._given_faults)
                 self._refusals[setup] = next(new_faults, None)
             except UserError as error:
-                self._refusals[setup] = UserError(error)  # without its frames
+                self._refusals[setup] = UserError(error)  # Copy it to drop the traceback.
         return not self._refusals[setup]
 
     def resolved(self, setup: Setup) -> Resolved:
-        """The experiment with this setup. Raises UserError."""
+        """Return the resolved config with the setup applied, raising UserError if it is invalid."""
         return resolve(with_settings(self.document, self.settings(setup)), {"sim": SimConfig})
 
     def _ranked_splits(self, mechanisms: Collection[Mechanism]) -> Iterator[Setup]:
-        """Yield splits in the order of the step model for an experiment with these mechanisms."""
+        """Yield the disaggregated setups with these optimizations, best predicted step time first."""
         modelled = frozenset(mechanisms) - {LENDING}
         if modelled not in self._split_orders:
             self._split_orders[modelled] = self._split_order(modelled)
@@ -339,7 +358,7 @@ class Space:
         return placements.ranked(self.splits, StepModel(problem, self._sizes))
 
     def _concurrency(self, wanted: float) -> int:
-        """The nearest number of whole groups that staleness lets start."""
+        """Round a concurrency limit to whole prompt groups, capped at what the staleness bound allows."""
         experiment = self.given.experiment
         if "concurrency" in self._kept:
             return experiment.max_concurrent_rollouts
@@ -347,9 +366,10 @@ class Space:
 
 
 def _check_context(experiment: ExperimentConfig) -> None:
-    """Raise UserError for a replica that vLLM would not start, and that would win by refusing long trajectories.
+    """Raise UserError if a replica's KV cache cannot hold `max_model_len` tokens.
 
-    The planner's sets of replicas keep to this too, but do not know what a colocated trainer leaves of the cache.
+    vLLM would not start such a replica, and in simulation it would win by rejecting long trajectories. The
+    planner checks this too, but does not know how much cache a colocated trainer leaves.
     """
     rollout, dedicated = experiment.heterogeneous_rollout, experiment.dedicated_replicas
     costs = experiment.rollout_costs()

@@ -1,5 +1,8 @@
-"""Runs the simulations of a search as cells of a sweep. A cell's name follows from its settings, steps and seed, so
-a search that is started again, even with a larger budget, finds what it has already simulated."""
+"""Runs a search's simulations as the cells of a sweep.
+
+Each is named after its settings, steps and seed, so a restarted search reuses finished simulations, even with
+a larger budget.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,15 +32,15 @@ from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import opened_sweep
 
 ONLY_ARM = "as given"
-"""The name under which a search's folder keeps what Libra chose for its job."""
+"""The sweep variant name under which a search stores the settings that Libra chose for the job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trials:
-    """Runs trials of one experiment.
+    """A runner that simulates trials of one experiment and caches their results on disk.
 
     Attributes:
-        on_trial: Called for each trial as it ends, or is found finished.
+        on_trial: Called for each trial when it ends or is found in the cache.
         merged_turns: The `sim.merged_turns` of every trial; 0 keeps all turns.
     """
 
@@ -51,11 +54,11 @@ class Trials:
     _shared: Simulations | None = field(default=None, repr=False, compare=False)
 
     def recording_all(self) -> "Trials":
-        """Return the same trials, whose new cells keep their tables and not only their summaries."""
+        """Return a copy of the runner whose new simulations record full tables as well as summaries."""
         return replace(self, output=replace(self.output, level="full"))
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
-        """Simulate those that are not finished, and return the measurement of each. Raises UserError."""
+        """Simulate the unfinished trials and return every trial's measurement. May raise UserError."""
         simulations = self._shared or Simulations(self.output, self.inputs, self.backend)
         trials = list(map(self._as_run, trials))
         wanted: list[Wanted] = []
@@ -68,7 +71,7 @@ class Trials:
         return [self._measurement(simulations.owner_of(name), simulations.error_of(name)) for name in names]
 
     def folder(self, trial: Trial) -> Path:
-        """Return the folder of a trial's record, which belongs to another trial if that ran the same job first."""
+        """Return the directory of a trial's record, which equivalent trials share."""
         name = self._as_run(trial).name
         return self.output.directory / CELLS / (self._shared.owner_of(name) if self._shared else name)
 
@@ -78,7 +81,10 @@ class Trials:
         return replace(trial, settings=trial.settings | {"sim.merged_turns": self.merged_turns})
 
     def cell(self, trial: Trial) -> Cell:
-        """The trial's experiment. A shorter run gets fewer prompts, so that it still sees the whole of a drift."""
+        """Build the simulation config (sweep cell) for a trial.
+
+        If the workload drifts, a shorter run gets fewer prompts, so that it still covers the whole drift.
+        """
         experiment = self.given.experiment
         settings = {**trial.settings, "total_steps": trial.num_steps, "seed": trial.seed}
         workload, key = experiment.workload, "workload"
@@ -119,11 +125,15 @@ def opened_trials(
     warn: Callable[[str], None] = lambda warning: None,
     known_by: Document | None = None,
 ) -> Iterator[Trials]:
-    """Begin, resume or replace the trials in `directory`. Raises UserError.
+    """Yield a trial runner that starts, resumes or replaces the trials in `directory`.
 
-    known_by: the experiment before Libra completed it, if it did.
+    Raises UserError if that is not possible.
+
+    Args:
+        known_by: The config that identifies the search, before Libra filled in any settings.
     """
-    # The cells are not known in advance. One that never finishes keeps other code from resuming unasked.
+    # The cells are not known in advance. A placeholder that never finishes prevents resuming with changed
+    # code unless the user allows it.
     cells = [Cell("next", {}, given.experiment.seed, document.copy())]
     grid = Grid(SweepConfig(), {}, [], {}, cells, chosen={ONLY_ARM: choices_of(document)})
     with opened_sweep(

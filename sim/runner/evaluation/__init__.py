@@ -1,1 +1,1 @@
-"""Plans played for a while, so that the planner need not rely on its model of a step alone."""
+"""Short simulations of candidate plans, so the planner need not rely on its step time model alone."""

@@ -1,11 +1,8 @@
-"""Trajectories like those of a history, as a workload that is as long as anybody wants.
+"""Generates a workload of any length by resampling a trajectory history.
 
-A history has one line a trajectory: what it came to, not its single turns, and not which of them were samples of one
-prompt. Samples are alike, and routers live on that; their first prompt is the same, so those with equal first prompts
-are put together again. Outputs, payloads and waits are spread evenly over the turns.
-
-Each pass through the history plays every trajectory once, but for a rest that fills no group: a sample without
-replacement, whose mean length hardly differs from the history's own.
+A history stores only each trajectory's totals, without turns or groups. Routers exploit the similarity of
+samples from one prompt, so trajectories with equal initial prompt lengths are regrouped. Output tokens, tool
+results and waits are spread evenly over the turns.
 """
 
 from dataclasses import replace
@@ -20,12 +17,18 @@ from libra.workloads.table import Chunk, Floats, Ints
 
 
 class DrawnSource:
-    """See the module. n_samples: of a group. The same history and seed give the same trajectories, in one order.
+    """A workload source that resamples trajectories from a history, deterministically for a seed.
 
-    least: after so many trajectories it ends with the pass; None for never. starts_s: the part of each entry's waits
-    that its environment takes to start; None spreads that over the turns too. groups: the entries that every pass
-    plays in this order, [groups, samples]; None draws them. kept_share: the other groups get equal rewards.
-    has_parts: starts and rewards take the times that `sizes` gives them, as their slots need it.
+    Each pass uses every trajectory once, except a remainder that fills no group. This is sampling without
+    replacement, so the mean length stays close to the history's.
+
+    Args:
+        n_samples: The group size.
+        least: Stop after the pass that reaches this many trajectories, or never if None.
+        starts_s: The environment startup part of each entry's waiting time. None spreads it over the turns.
+        groups: Fixed history indices for every pass, shaped [groups, samples]. None draws them.
+        kept_share: The fraction of groups that survive reward filtering. The others get equal rewards.
+        has_parts: Use the separate startup and reward times in `sizes`, as needed to simulate slot limits.
     """
 
     supply = Supply.PULL
@@ -54,7 +57,7 @@ class DrawnSource:
         self._num_passes = self._num_groups = 0
 
     def next_chunk(self) -> Chunk | None:
-        """The next pass, if there is one."""
+        """Return the trajectories of the next pass over the history, or None at the end."""
         if self._num_groups * self._n_samples >= self._least:
             return None
         groups = self._drawn_groups() if self._groups is None else self._groups
@@ -75,13 +78,13 @@ class DrawnSource:
         rng = stream(self._seed, "evaluation.groups", self._num_passes)
         num, n_samples = len(self._by_prompt), self._n_samples
         num_groups = max(1, num // n_samples)
-        # Where the first group begins is drawn, so that the rest is another one each time.
+        # Start at a random offset, so that each pass leaves out a different remainder.
         places = (int(rng.integers(num)) + np.arange(num_groups * n_samples)) % num
         return rng.permutation(self._by_prompt[places].reshape(num_groups, n_samples))
 
 
 def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group: int) -> Chunk:
-    """Entries of the history, [groups, samples], as trajectories."""
+    """Expand history entries into multi-turn trajectories, given indices shaped [groups, samples]."""
     num_groups, n_samples = groups.shape
     rows = groups.ravel()
     num_turns = sizes.num_turns[rows]
@@ -91,7 +94,7 @@ def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group:
     output = np.maximum(1, _part(sizes.output_tokens[rows][owner], turn, num_turns[owner]))
     returned = sizes.context_tokens - sizes.prompt_tokens - sizes.output_tokens
     payload = _part(returned[rows][owner], turn, np.maximum(1, num_turns - 1)[owner])
-    payload[first_turn[1:] - 1] = 0  # the end of an episode returns nothing
+    payload[first_turn[1:] - 1] = 0  # The last turn has no tool result.
     added = np.cumsum(output + payload) - output - payload
     context = sizes.prompt_tokens[rows][owner] + added - added[first_turn[:-1]][owner]
     before = np.append(0, (context + output)[:-1])
@@ -128,7 +131,7 @@ def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group:
 
 
 def _with_parts(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
-    """Give each trajectory its start and its reward, and spread the rest of its waits over its calls."""
+    """Set each trajectory's startup and reward times, and spread its other waits over its tool calls."""
     num_calls, in_tools_s = sizes.num_turns[rows] - 1, sizes.in_tools_s[rows]
     latency_s = np.repeat(in_tools_s / np.maximum(num_calls, 1), num_calls + 1)
     latency_s[chunk.first_turn[1:] - 1] = sizes.reward_s[rows] + in_tools_s * (num_calls == 0)
@@ -136,5 +139,5 @@ def _with_parts(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
 
 
 def _part(total: Ints, index: Ints, num: Ints) -> Ints:
-    """Part `index` of a whole number that is cut into `num` nearly equal ones."""
+    """Split the integer `total` into `num` nearly equal parts and return part `index`."""
     return (index + 1) * total // num - index * total // num

@@ -1,18 +1,21 @@
-"""Plans to simulate, as another process asks for it: JSON in, JSON out.
+"""A JSON interface through which another process has candidate plans simulated.
+
+A request has this form:
 
     {"schema_version": 1,
-     "experiment": {...},           all that an experiment file may hold, such as `config` of a run's manifest
+     "experiment": {...},           any experiment config, such as `config` in a run's manifest
      "history": {"prompt_tokens": [...], "context_tokens": [...], "output_tokens": [...], "num_turns": [...],
                  "waits_s": [...]},
      "plans": [{"train_layout": [4, 1, 1, 2, 1, 1, 8192], "rollout_tp": [4, 2, 2]}, ...],
      "num_steps": 24}
 
-History: `libra.planner.history.TrajectorySizes`; train_layout: `libra.core.events.LAYOUT`. The answer, in the
-order of the plans, has null for one under which the steps do not come to their end:
+`history` follows `libra.planner.history.TrajectorySizes`, and `train_layout` follows
+`libra.core.events.LAYOUT`. The response lists each plan's step time in order, with null for a plan that
+cannot finish the steps:
 
     {"schema_version": 1, "step_s": [98.2, null, ...]}
 
-Equal requests have equal answers. `libra.config.planning` writes what `answer_to` reads.
+Responses are deterministic. `libra.config.planning` writes the requests that `answer_to` reads.
 """
 
 import json
@@ -41,11 +44,11 @@ from sim.runner._fitted_sizes import plan_warnings
 from sim.runner.evaluation.steps import StepSimulator
 
 _LARGEST: Final = 10**9
-"""Tokens: no trajectory has as many, and sums of these are exact."""
+"""The maximum token count in a request. No trajectory is this long, and sums of such counts stay exact."""
 _MOST_TURNS: Final = 10**7
-"""Of a whole history: each takes memory."""
+"""The maximum total number of turns in a history, since each takes memory."""
 _MOST_STEPS: Final = 10_000
-"""More would take days."""
+"""The maximum number of train steps in a request. More would take days to simulate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +90,7 @@ class _Request:
     plans: tuple[_Plan, ...]
     num_steps: int = NUM_STEPS
     stored: bool = False
-    """A run has resolved the experiment, so nothing is filled in."""
+    """Whether a run has already resolved the experiment config, so that nothing is filled in."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.num_steps <= _MOST_STEPS:
@@ -97,10 +100,14 @@ class _Request:
 
 
 def answer_to(text: str, source: str, folder: Path) -> str:
-    """Simulate what is asked for.
+    """Simulate the plans in a JSON request, and return their step times as JSON.
 
-    source: what `text` is called in errors. folder: what relative paths of the experiment start from. Raises
-    UserError, in one line, for anything that is no request, and for a plan that cannot be played.
+    Args:
+        source: The request's name in error messages.
+        folder: The base directory for the experiment's relative paths.
+
+    Raises:
+        UserError: With a one-line message, if the request is invalid or a plan cannot be simulated.
     """
     try:
         tree: Any = json.loads(text)
@@ -127,7 +134,7 @@ def answer_to(text: str, source: str, folder: Path) -> str:
     for i, plan in enumerate(plans):
         with _at(source, f"plans.{i}"):
             (seconds,) = simulate([plan], sizes, request.num_steps)
-            for line in plan_warnings(resolved, plan, sizes):  # Unless logging is configured, to stderr.
+            for line in plan_warnings(resolved, plan, sizes):  # Goes to stderr unless logging is configured.
                 logging.getLogger("libra").warning("warning: plans.%d: %s", i, line)
         step_s.append(seconds if isfinite(seconds) else None)
     return json.dumps({"schema_version": SCHEMA_VERSION, "step_s": step_s}, allow_nan=False)
@@ -145,7 +152,7 @@ def _sizes(history: _History) -> TrajectorySizes:
 
 @contextmanager
 def _at(source: str, *entry: str) -> Iterator[None]:
-    """What is wrong in here is said of this place of the request."""
+    """Re-raise any UserError in the block with its location in the request attached."""
     try:
         yield
     except UserError as error:

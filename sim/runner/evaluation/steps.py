@@ -1,9 +1,4 @@
-"""How long a train step takes under a plan, by simulating a few: the planner's `Evaluator`.
-
-What is simulated is the experiment itself, with its policies, costs and settings, on the plan's GPUs and with
-trajectories like those of the history. All plans get the same ones, so what differs is the plan's doing. Faults are
-left out: a replica that is lost under one plan and not under another would decide between them.
-"""
+"""Estimates a plan's train step time by simulating a few steps, for the planner."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
@@ -24,24 +19,31 @@ from sim.runner.assembly import make_driver
 from sim.runner.evaluation.drawn import DrawnSource
 
 FILLING: Final = 1 / 3
-"""Share of the steps that fill the pipeline, and are not counted."""
+"""The fraction of initial steps excluded from the mean as pipeline warm-up."""
 
 _MOST_DRAWN: Final = 16
-"""Trajectories that there are, for each that the steps train on. Where so many are given up that these do not do, as
-where none fits the engines, the steps do not come to their end."""
+"""The number of trajectories generated for each one that training needs. If too many are dropped, for example
+because none fits the engines, the steps do not finish.
+"""
 
 _SETTINGS: Final[dict[str, Any]] = {
-    "global_resource_planner": {},  # the plan stays as it is, and nothing is lent
+    "global_resource_planner": {},  # Keep the plan fixed, and lend no GPUs.
     "policies.planning": {},
     "sim.faults": {},
-    "sim.max_sim_s": 1e9,  # a limit of the run, not of this
+    "sim.max_sim_s": 1e9,  # The full run's time limit does not apply to this evaluation.
 }
 
 
 class StepSimulator:
-    """See the module, and `libra.planner.evaluation.Evaluator`.
+    """A `libra.planner.evaluation.Evaluator` that measures plans' step times by short simulations.
 
-    resolved: with the block `sim`. settings: of the experiment, by dotted path, in place of what it says.
+    It simulates the experiment's own policies, costs and settings on each plan's GPUs. All plans get the same
+    trajectories, resampled from the history, so differences are due to the plan. Faults are disabled, because
+    a replica lost under only one plan would decide the comparison.
+
+    Args:
+        resolved: The experiment config, including its `sim` section.
+        settings: Config overrides, by dotted key.
     """
 
     def __init__(self, resolved: Resolved, settings: Mapping[str, Any] | None = None) -> None:
@@ -49,7 +51,7 @@ class StepSimulator:
         self._settings = {**(settings or {}), **_SETTINGS}
 
     def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> tuple[float, ...]:
-        """See `Evaluator`."""
+        """Simulate each plan and return its mean step time in seconds, or infinity if it cannot finish."""
         return tuple([self._step_s(plan, sizes, num_steps) for plan in plans])
 
     @cached_property
@@ -86,7 +88,7 @@ class StepSimulator:
         make_driver(resolved, build_world(resolved, workload=workload), record).run()
 
     def _under(self, plan: Plan, num_steps: int) -> Resolved:
-        """The experiment with this plan, for so many steps."""
+        """Return the experiment config with the plan applied and `total_steps` set to `num_steps`."""
         document = self._resolved.document.copy()
         settings = {**self._settings, **plan_settings(plan), "total_steps": num_steps}
         apply_overrides(document, settings, "simulated plan")

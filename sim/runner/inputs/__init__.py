@@ -1,1 +1,1 @@
-"""What a Python program hands to the simulator: arguments, and policy classes."""
+"""Handling of the inputs that Python callers pass to the simulator: arguments and policy classes."""

@@ -1,4 +1,4 @@
-"""What holds of a job before it is simulated: its marks, and the warnings that every result of it carries."""
+"""Checks a job before simulation, and collects the metadata and warnings for its results."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -21,18 +21,27 @@ from sim.runner.inputs._hosted import hosted_warnings
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """marks: what a manifest keeps under `job`."""
+    """The metadata and warnings from checking a job before simulation.
+
+    Attributes:
+        marks: The manifest's `job` entry: which values Libra chose, and which features exist only in
+            simulation.
+    """
 
     marks: dict[str, Any]
     warnings: list[str]
 
     def lines(self, resolved: Resolved) -> list[str]:
-        """Return the job in a line or two."""
+        """Return a summary of the job in one or two lines."""
         return job_lines([(resolved.tree(), self.marks)])
 
 
 def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
-    """Check a job against the executor's rules and its own table. source: its opened workload, if that is played."""
+    """Check a job against the executor's rules and its workload data, and return the findings.
+
+    Args:
+        source: The opened workload, or None to skip the workload checks.
+    """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     broken = faults(resolved)

@@ -1,4 +1,4 @@
-"""Say where a default that the experiment does not state limits a run or changes its workload."""
+"""Warns when an implicit config default limits a run or alters its workload."""
 
 from collections.abc import Callable
 
@@ -25,9 +25,10 @@ from sim.runner.inputs._hosted import hosted_notes
 
 
 class Demand:
-    """Find how many trajectories of a run would have been in flight at once without a concurrency limit.
+    """Estimates the peak number of in-flight trajectories that a run would have without a limit.
 
-    `observer` must see every step of a run whose requests arrive at their own times, and is None for other runs.
+    Attributes:
+        observer: A callback for every controller step if requests arrive on their own schedule, or else None.
     """
 
     def __init__(self, experiment: ExperimentConfig, supply: Supply, view: Callable[[], ClusterView]) -> None:
@@ -40,13 +41,13 @@ class Demand:
             self._peak = max(self._peak, view.num_active + view.count(Place.BACKLOG))
 
     def most(self) -> int:
-        """Return that number, once the run has ended."""
+        """Return the peak concurrency that the run would have had without a limit. Call after the run."""
         most = self._peak if self.observer else sum(map(self._view().count, Place))
         return min(most, staleness_window(self._experiment)) if self._experiment.training else most
 
 
 def sync_warnings(resolved: Resolved) -> list[str]:
-    """Say that a real job on GPUs syncs through the disk because it names no mode."""
+    """Return a warning if a GPU training job syncs weights through disk only because that is the default."""
     experiment = resolved.experiment
     is_default = experiment.cost.sync.mode == "disk" and origin_at(resolved.document, SYNC_MODE) == DEFAULT
     if not (is_default and experiment.training and experiment.hardware_config != "CPU"):
@@ -59,7 +60,7 @@ def sync_warnings(resolved: Resolved) -> list[str]:
 
 
 def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
-    """Return how the workload was read, and count what the simulator or a real run would cut from it."""
+    """Return notes on how the workload was parsed, and what a simulated or real run would truncate."""
     trace = trace_of(source)
     understood: list[str] = []
     if isinstance(trace, TurnTableSource) and trace.format != OWN_FORMAT:
@@ -71,7 +72,7 @@ def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
 
 
 def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:
-    """Open the experiment's workload, and return it with its `input_notes`. Raises UserError."""
+    """Open the experiment's workload, and return it with its `input_notes`. May raise UserError."""
     experiment = resolved.experiment
     source = workload_of(experiment, resolved.workload_folder, preset_for_episodes(experiment))
     return source, input_notes(resolved, source)
@@ -97,7 +98,8 @@ def _cut_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
             "set sim.tool_timeout_s to the same"
         )
     limit = resolved.executor.sampling.max_new_tokens
-    # Lengths that stand in for episodes have been cut already. Others belong to no real job yet.
+    # Lengths that simulate a training job's episodes are already truncated. Other lengths do not belong to a
+    # training job yet.
     if (share := float(np.mean(output_tokens > limit))) >= 0.01:
         notes.append(
             f"{share:.0%} of the turns are simulated whole, but a real run cuts them at "

@@ -1,4 +1,4 @@
-"""Reads the acceptance of a trained draft from the counters in a real run's `steps.jsonl`."""
+"""Reads a trained draft model's acceptance rates from a real run's `steps.jsonl`."""
 
 import json
 from contextlib import suppress
@@ -13,7 +13,7 @@ from libra.system.attempts import RUN_FILE
 from libra.system.tables.names import value_at
 
 _LAST_STEPS: Final = 5
-"""A frozen draft falls behind as the policy moves, so only the newest steps count."""
+"""The number of recent steps to use. A frozen draft model's acceptance falls as the policy trains."""
 
 
 def _draft(settings: Any) -> tuple[Any, str] | None:
@@ -22,14 +22,20 @@ def _draft(settings: Any) -> tuple[Any, str] | None:
 
 
 def counted_acceptance(run: Path) -> SpeculationConfig | None:
-    """Return the run's last draft with its acceptance; None unless that is a trained one. Raises UserError."""
+    """Return a real run's latest speculative decoding config, with its measured acceptance rates.
+
+    Returns None unless the method is a trained one (`eagle3` or `mtp`).
+
+    Raises:
+        UserError: If the draft counters are missing or corrupt.
+    """
     given: Any = None
     with suppress(OSError, ValueError):
         given = value_at(json.loads((run / RUN_FILE).read_bytes()), f"config.{KEY}")
     if not (steps := run / STEPS_FILE).is_file() and not value_at(given, "enabled"):
         return None
     rows = [row for row in read_curve(steps) if "drafts" in row][-_LAST_STEPS:]
-    # A resume may have changed the draft or switched it off, so the newest counted step decides.
+    # A resume may have changed or disabled the draft model, so use the latest step that has counters.
     drafts = [_draft(row["drafts"]) or _draft(given) for row in rows]
     newest = drafts[-1] if drafts else _draft(given) if value_at(given, "enabled") else None
     if newest is None or newest[0] not in ("eagle3", "mtp"):

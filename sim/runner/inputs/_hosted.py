@@ -1,11 +1,14 @@
-"""What a run says of the verl job that it plays. Other runs do not load the reader of verl's settings."""
+"""Notes and warnings for simulating a recorded verl job.
+
+The verl config reader is imported lazily, so other runs do not load it.
+"""
 
 from libra.config.resolve import Resolved
 from libra.workloads.parquet import RunWorkload
 
 
 def hosted_notes(resolved: Resolved) -> list[str]:
-    """Return what is assumed of the recorded job."""
+    """Return the assumptions made in simulating a recorded verl job, if any."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
     from libra._frameworks import hosted_experiment
@@ -14,7 +17,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
 
 
 def hosted_warnings(resolved: Resolved) -> list[str]:
-    """Return where the simulated job differs from the recorded one."""
+    """Return a warning for each difference between the simulated job and the recorded verl job."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
     from libra._frameworks import hosted_experiment

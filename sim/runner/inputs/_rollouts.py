@@ -1,4 +1,4 @@
-"""Reads the tokens of rollouts: a real run's samples, logs of messages, verl's dumps, or rows of token ids."""
+"""Reads rollouts as tokens from a real run's samples, message logs, verl dumps or token id rows."""
 
 import json
 import re
@@ -26,9 +26,13 @@ _MAX_TOKEN_ID: Final = 2**31 - 1
 
 
 class RolloutReader:
-    """Reads a file, a folder of logs or the folder of a real run. All of it raises UserError.
+    """An iterable over the tokenized rollouts in a file, a log directory or a real run's directory.
 
-    run_config: the configuration of that run, or an empty mapping. notes: what makes the tokens inexact.
+    Construction and iteration raise UserError for bad input.
+
+    Attributes:
+        run_config: The real run's config, or an empty mapping.
+        notes: The reasons why the tokens may be inexact.
     """
 
     def __init__(self, path: Path, tokenizer: str | None) -> None:
@@ -47,7 +51,7 @@ class RolloutReader:
     def _open_run(self, path: Path) -> None:
         with suppress(ValueError):
             self.run_config = value_at(json.loads((path / RUN_FILE).read_bytes()), "config") or {}
-        self._files = sorted(path.glob("samples/train-*.jsonl"), reverse=True)  # the newest policy first
+        self._files = sorted(path.glob("samples/train-*.jsonl"), reverse=True)  # Newest policy first.
         if not self._files:
             raise UserError(
                 f"{path}: this run has kept no rollouts; run it with executor.logging.samples: 64"
@@ -109,8 +113,8 @@ class RolloutReader:
 
 
 def _grouped(rollout: Rollout, record: Any, step: int) -> Rollout:
-    """Add the record's task, or else the tokens of its prompt, and its step if it has one."""
-    tokens = array("i", rollout.tokens)  # a list would take nine times the memory
+    """Return the rollout with a group key (its task id, or else its prompt tokens) and its train step."""
+    tokens = array("i", rollout.tokens)  # A list would take nine times the memory.
     task = next(filter(None, (text_of(value_at(record, key)) for key in _TASK_KEYS)), "")
     prompt = task or tokens[: rollout.turns[0][0] if rollout.turns else 0].tobytes()
     with suppress(ValueError):
@@ -120,7 +124,7 @@ def _grouped(rollout: Rollout, record: Any, step: int) -> Rollout:
 
 def _token_ids(record: Any, key: str) -> list[int]:
     ids = value_at(record, key)
-    if isinstance(ids, str):  # a cell of a CSV file
+    if isinstance(ids, str):  # CSV cells contain the list as text.
         with suppress(ValueError, RecursionError):
             ids = json.loads(ids)
     found = items_of(ids)
