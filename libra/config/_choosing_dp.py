@@ -1,7 +1,7 @@
-"""Chooses between plain TP and data-parallel attention for each size of replica, before a plan is searched.
+"""Selection of plain TP or data-parallel attention for each rollout replica size, before planning.
 
-A planning problem has one layout for each size. The one that generates a step's trajectories soonest is taken, on
-equal replicas that fill half of the GPUs, or all of them beside a colocated trainer.
+A planning problem allows one layout per replica size. The layout that generates a step's trajectories fastest
+is chosen, assuming identical replicas on half of the GPUs (all of them under colocation).
 """
 
 from collections.abc import Iterator, Mapping
@@ -25,25 +25,28 @@ from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
 
 _LEAST_GAIN: Final = 0.05
-"""Data-parallel attention is priced from fewer measurements than plain TP, so it must save this share of the time."""
+"""The fraction of step time that data-parallel attention must save to be chosen, because its cost model rests
+on fewer measurements than plain TP's.
+"""
 
 Layouts = Mapping[int, list[ReplicaCost]]
-"""By size, the cost of each layout that a replica may have, from the fewest attention ranks to the most."""
+"""The cost models of the candidate parallel layouts, keyed by GPUs per replica and sorted by attention DP size."""
 
 
 def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
-    """Return the layouts that a plan or a search may choose among; empty if they stay as the job has them."""
+    """Return the candidate TP and DP-attention layouts per replica size, or {} if the job fixes them."""
     if not _is_open(resolved, problem):
         return {}
     sizes = {cost.tp for cost in problem.replicas}
-    if max(sizes) > problem.gpus_per_node:  # Plain TP may not divide the heads at every such size.
+    # Plain TP may not divide the attention heads at every multi-node size.
+    if max(sizes) > problem.gpus_per_node:
         sizes.update(wide_sizes(problem.gpus_per_node, problem.num_nodes))
     found = {size: list(_layouts(resolved, problem, size)) for size in sorted(sizes)}
     return {size: costs for size, costs in found.items() if costs}
 
 
 def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> Problem:
-    """Return the problem with the fastest layout of each size, as far as the job leaves that open."""
+    """Return the problem with the fastest parallel layout for each replica size, unless the job fixes it."""
     layouts = layouts_of(resolved, problem)
     share = 1.0 if resolved.experiment.colocate else 0.5
 
@@ -64,7 +67,11 @@ def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySiz
 
 
 def _is_open(resolved: Resolved, problem: Problem) -> bool:
-    """Whether the job neither names its sizes nor has a setting that data-parallel attention would break."""
+    """Return whether the planner may choose data-parallel attention for this job.
+
+    The job must serve an MoE model on GPUs, leave its replica sizes unspecified and have no incompatible
+    setting.
+    """
     experiment = resolved.experiment
     if not problem.model.num_experts or problem.constraints.named_tp or is_cpu(problem.gpu):
         return False
@@ -85,7 +92,7 @@ def _layouts(resolved: Resolved, problem: Problem, size: int) -> Iterator[Replic
         ranks |= {size // tp for tp in ROLLOUT_TP if size % tp == 0}
     for dp in sorted(ranks):
         model = replace(problem.model, attention_dp=((size, dp),) if dp > 1 else ())
-        with suppress(UserError):  # It does not fit, or its TP does not divide the heads.
+        with suppress(UserError):  # The model does not fit, or the TP size does not divide the heads.
             costs = rollout_costs(
                 experiment.hardware_config, model, [size], rollout.gpu_memory_utilization, config
             )

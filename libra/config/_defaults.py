@@ -1,4 +1,4 @@
-"""Fills in every default that depends on other settings. The others stand beside their fields, in the schema."""
+"""Config defaults that depend on other settings. Constant defaults are in the schema."""
 
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
@@ -16,8 +16,15 @@ from libra.core.errors import UserError
 
 
 def with_defaults(document: Document, *, runs: bool) -> Document:
-    """Return the document with those defaults. runs: the executor reads it. Raises UserError."""
-    if has_max_count(document):  # Programs may resolve a file that no command has completed.
+    """Return the config with the defaults that depend on other settings filled in.
+
+    Args:
+        runs: Whether the config is for the executor.
+
+    Raises:
+        UserError: If the settings are invalid.
+    """
+    if has_max_count(document):  # API callers may resolve a config that no CLI command has completed.
         document = document.copy()
         rename_aliases(document)
         expand_max_counts(document)
@@ -31,7 +38,7 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
     document = unified(document, runs=runs)
     try:
         executor_settings(document)
-    except UserError:  # Validation reports it, together with the experiment's other mistakes.
+    except UserError:  # Validation reports this together with the experiment's other errors.
         return document
     document = with_real_backend(document, runs=runs)
     document = with_real_kv_cache(document, runs=runs)

@@ -1,4 +1,4 @@
-"""The rules of engines with data-parallel attention, and the size of the blocks in which engines cache."""
+"""Size constraints for rollout engines with data-parallel attention, and their KV cache block size."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ _MOST_NAMED = 10
 
 
 def require_dp(model: Model, tp: int, dp: int, gpus_per_node: int) -> None:
-    """Raise UserError unless an engine of `dp` ranks with `tp` GPUs each can spread the model's experts evenly."""
+    """Raise `UserError` unless `dp` is 1 or the model's experts divide evenly over `tp * dp` GPUs."""
     if dp == 1:
         return
     if not model.num_experts:
@@ -30,26 +30,26 @@ def require_dp(model: Model, tp: int, dp: int, gpus_per_node: int) -> None:
 
 
 def spreads_experts(model: Model, num_gpus: int) -> bool:
-    """Return whether each of so many GPUs can hold as many whole experts as the others."""
+    """Return whether the model is an MoE whose experts divide evenly over `num_gpus` GPUs."""
     return model.num_experts > 0 and (model.num_experts + model.redundant_experts) % num_gpus == 0
 
 
 def spread_sizes(model: Model, gpus_per_node: int) -> Iterator[int]:
-    """Yield the sizes of engines, within a node or on whole ones, that can spread the model's experts."""
+    """Yield the engine GPU counts that divide the experts evenly and either divide or fill whole nodes."""
     for size in range(2, model.num_experts + model.redundant_experts + 1):
         if spreads_experts(model, size) and (gpus_per_node % size == 0 or size % gpus_per_node == 0):
             yield size
 
 
 def wide_sizes(gpus_per_node: int, num_nodes: int) -> list[int]:
-    """Return the sizes of replicas over several nodes that a plan may try."""
+    """Return the GPU counts of the multi-node replicas that the planner may try."""
     return [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= num_nodes]
 
 
 def block_tokens(model: Model, tp: int, block_size: int) -> int:
-    """Return the tokens of a cache block in an engine of `tp` GPUs that was asked for blocks of `block_size`.
+    """Return the effective KV cache block size, in tokens, for a requested `block_size` and TP size.
 
-    vLLM enlarges them until a block of one layer's keys and values could hold a recurrent layer's state instead
+    vLLM enlarges blocks until one layer's KV block is large enough for a recurrent layer's state
     (`_align_hybrid_block_size`, 0.26 to 0.36).
     """
     mixers = [layer.mixer for layer, _ in model.kinds if layer.mixer.has_own_cache]

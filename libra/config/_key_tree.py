@@ -1,4 +1,4 @@
-"""Walks a tree of config keys."""
+"""Helpers for traversing nested config trees."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
@@ -11,9 +11,11 @@ def leaves(
     is_branch: Callable[[_Path, Any], bool] = lambda path, value: isinstance(value, dict),
     place: _Path = (),
 ) -> Iterator[tuple[_Path, Any]]:
-    """Yield the key path and the value of each leaf, in the tree's order. place: the key path of `tree` itself.
+    """Yield the key path and value of each leaf of a nested config, in order.
 
-    is_branch: whether to descend into the mapping or list at a path. By default, every dict is a branch.
+    Args:
+        is_branch: Decides whether to descend into a mapping or list. By default, only dicts are entered.
+        place: The key path of `tree` itself.
     """
     for key, value in tree.items() if isinstance(tree, Mapping) else enumerate(tree):
         path = (*place, key)
@@ -24,5 +26,5 @@ def leaves(
 
 
 def dotted(path: _Path) -> str:
-    """Return a key path as `--set` takes it."""
+    """Format a key path as `a.b.c`, the form that `--set` accepts."""
     return ".".join(map(str, path))

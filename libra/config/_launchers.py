@@ -1,4 +1,7 @@
-"""What each value of `executor.launcher` can do. Other modules ask here, and never compare a launcher's name."""
+"""The capabilities of each `executor.launcher` value.
+
+Other modules query these instead of comparing launcher names.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -6,11 +9,12 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class LauncherAbilities:
-    """The abilities of one launcher.
+    """The capabilities of a job launcher (`executor.launcher`).
 
-    starts_engines: The run starts its own engines. Otherwise it uses those of `executor.engines.endpoints`.
-    spans_nodes: Programs are placed on several machines. Otherwise one machine has all of the cluster's GPUs.
-    needs_allocation: The run takes place in a scheduler's job, to which the `slurm:` block applies.
+    Attributes:
+        starts_engines: Whether the run starts its own engines instead of using `executor.engines.endpoints`.
+        spans_nodes: Whether processes run on several machines. Otherwise one machine has all the GPUs.
+        needs_allocation: Whether the run is inside a scheduler job, which the `slurm:` block configures.
     """
 
     starts_engines: bool = True
@@ -26,5 +30,5 @@ LAUNCHERS: Final = {
 
 
 def abilities_of(launcher: object) -> LauncherAbilities:
-    """Look up a launcher that may not be validated yet. A missing or wrong name has the default's abilities."""
+    """Return a launcher's capabilities, or the default launcher's if the name is missing or invalid."""
     return LAUNCHERS.get(str(launcher), LauncherAbilities())

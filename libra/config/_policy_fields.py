@@ -1,4 +1,4 @@
-"""Finds the settings of a policy that a document names, before the document is validated."""
+"""Lookup of a policy's config fields before the experiment config is validated."""
 
 from dataclasses import Field, fields
 from pathlib import Path
@@ -11,10 +11,10 @@ from libra.system._usercode.loading import located
 
 
 def policy_fields(role: Role, named: object, folder: Path) -> dict[str, Field[Any]]:
-    """Return the fields of the named policy's config, or of the default policy's if none is named."""
+    """Return the config fields of policy `named`, or of the role's default policy if none is given."""
     kind = located(str(named or DEFAULT_KINDS[role]), folder)
     try:
         config = find_policy(role, "load_balance" if kind in ROUTER_ALIASES else kind).config
-    except UserError:  # Validation explains a policy that cannot be found.
+    except UserError:  # Validation reports an unknown policy later.
         return {}
     return {each.name: each for each in fields(config)}

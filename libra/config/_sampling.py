@@ -1,4 +1,4 @@
-"""Lets each seed of a sweep or search sample a trace, so that its seeds are not copies of one run."""
+"""Default random sampling of traces in sweeps and searches, so that different seeds give different runs."""
 
 from typing import Final
 
@@ -11,9 +11,9 @@ _SECTIONS: Final = ("workload", "workload.simulated")
 
 
 def sample_trace(document: Document) -> None:
-    """Set `order: sample` for a turn table or a run without an order, in place.
+    """Set `order: sample` in place on `turns` and `run` workloads that specify no order.
 
-    A trace that real engines play back keeps its order, so that the real run plays what was simulated.
+    A trace that is replayed on real engines keeps its order, so that the real run matches the simulation.
     """
     for section in () if value_at(document, "executor.playback") else _SECTIONS:
         is_trace = value_at(document, f"{section}.kind") in ("turns", "run")
@@ -22,7 +22,7 @@ def sample_trace(document: Document) -> None:
 
 
 def keep_file_order(document: Document) -> None:
-    """Undo `sample_trace`, in place."""
+    """Remove the `order: sample` default that `sample_trace` added, in place."""
     for section in _SECTIONS:
         if origin_at(document, f"{section}.order") == _ORIGIN:
             del value_at(document, section)["order"]

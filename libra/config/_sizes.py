@@ -1,6 +1,6 @@
-"""Refuse sizes that would exhaust the memory or never finish, before anything is built from them.
+"""Early rejection of config values so large that a run would exhaust memory or never finish.
 
-Only YAML is needed here, so that a command can refuse them before it imports NumPy.
+This module needs only YAML, so commands can run the checks before importing NumPy.
 """
 
 import re
@@ -15,26 +15,28 @@ from libra.core._parts import Subject
 from libra.core.errors import UserError
 
 MAX_CELLS: Final = 50_000
-"""Every cell is validated and held in memory before the first one runs."""
+"""The maximum number of simulations in a sweep. All are validated and kept in memory before the first runs."""
 _LARGEST: Final = 10**9 - 1
 _LIMITS: Final = {"n_samples": 100_000, "repeat": 100_000, "batch_size": 10_000_000}
-"""Sizes of what is held in memory at once."""
+"""Upper limits for the settings that determine how much is in memory at once."""
 _NOT_A_SIZE: Final = re.compile(
     r"seed|bytes|flops|params|_s$|_gib$|^max_(?!model_len)|interval|^(warmup_steps|total_steps|num_epochs)$"
 )
-"""Quantities, and the ceilings and periods for which a huge value means none."""
+"""Matches keys exempt from size limits: seeds, physical quantities, and caps or periods that a huge value
+disables.
+"""
 _CHECKED_LATER: Final = frozenset(
     {"num_nodes", "gpus_per_node", "count", "block_size", "max_num_seqs"}
     | {"max_num_batched_tokens", "sweep", "hardware_config", "model_arch_config", "chat_template_kwargs"}
 )
-"""Keys and sections that have tighter limits of their own, or hold the user's own values."""
+"""The keys and sections to skip, because they have their own tighter limits or contain user-defined values."""
 _OTHER_OPTIONS: Final = ("--out", "--json", "--write", "--history", "--date", "--wait", "--now", "--deadline")
-"""Options that may be followed by a long number which is no size, such as a folder named after a time."""
+"""The CLI options whose value may be a long number that is not a size, such as a timestamp as a folder name."""
 _READ_AN_EXPERIMENT: Final = ("run", "sweep", "search", "plan", "fleet", "check", "submit", "preview")
 
 
 def check_sizes(document: Document) -> None:
-    """Raise `UserError` for the first whole number that is too large for its key."""
+    """Raise `UserError` for the first integer in the config that exceeds its key's limit."""
     for path, name, value in _whole_numbers(document.tree, (), ""):
         if value > (limit := _LIMITS.get(name, _LARGEST)) and not _NOT_A_SIZE.search(name):
             key = ".".join(map(str, path))
@@ -44,7 +46,7 @@ def check_sizes(document: Document) -> None:
 
 
 def _whole_numbers(value: Any, path: KeyPath, name: str) -> Iterator[tuple[KeyPath, str, int]]:
-    """Yield each with its key path and the key that names it. Settings of the user's own classes are left out."""
+    """Yield `(key path, key name, value)` for each integer, skipping the settings of user-defined classes."""
     if type(value) is int:
         yield path, name, value
     elif isinstance(value, list):
@@ -59,15 +61,18 @@ def _whole_numbers(value: Any, path: KeyPath, name: str) -> Iterator[tuple[KeyPa
 
 
 def check_command(words: Sequence[str]) -> None:
-    """Check the options of a command line, and the experiment that follows its verb. Raises UserError.
+    """Check a command line and its experiment file for oversized integers.
 
-    Every other mistake is left to the verb.
+    Other errors are left to the subcommand.
+
+    Raises:
+        UserError: If a value is too large, or `--set` has a space instead of `=`.
     """
     parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
     options = [(flag, text) for flag, text in pairwise(parts) if flag.startswith("--")]
     for flag, text in options:
         is_size = flag not in _OTHER_OPTIONS and not _NOT_A_SIZE.search(flag.replace("-", "_"))
-        is_size &= (words[0], flag) != ("plan", "--gpus")  # the planner names its own, tighter limit
+        is_size &= (words[0], flag) != ("plan", "--gpus")  # The planner reports its own, tighter limit.
         if is_size and re.fullmatch(r"\d{10,99}", text) and int(text) > _LARGEST:
             raise UserError(f"{flag} {text}: must be at most {_LARGEST:,}")
     for flag, key, value in zip(words, words[1:], words[2:], strict=False):
@@ -85,5 +90,8 @@ def check_command(words: Sequence[str]) -> None:
 
 
 def _is_experiment(path: Path) -> bool:
-    """A pipe can be read only once, and `sim check` takes a trace."""
+    """Return whether `path` is a regular YAML file.
+
+    This excludes pipes, which can be read only once, and the traces that `sim check` accepts.
+    """
     return path.suffix.lower() in (".yaml", ".yml") and path.is_file()

@@ -1,4 +1,4 @@
-"""Opens an experiment's workload, and reads its start latencies and trained fractions for the planner."""
+"""Helpers that open an experiment's workload and compute the statistics that the planner needs."""
 
 from pathlib import Path
 from typing import Any, Final, cast
@@ -20,15 +20,17 @@ from libra.workloads.table import Floats, WorkloadSource
 
 DEFAULT_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
 _PREBUILT_PRESETS: Final = {"r2e_gym": "terminal_agent_prebuilt"}
-"""The presets of tasks whose images are prebuilt, so that their sandboxes start in seconds."""
+"""The workload presets for task kinds with prebuilt images, whose sandboxes start in seconds."""
 _LEAST_COMPUTED: Final = 0.05
-"""A step whose groups are all skipped still has its fixed time."""
+"""The lower bound on the fraction of tokens trained on. A train step has a fixed cost even if all its groups
+are skipped.
+"""
 
 
 def workload_of(
     experiment: ExperimentConfig, base_dir: Path, config: WorkloadConfig | None = None
 ) -> WorkloadSource:
-    """Return the source of the experiment's workload, or of `config` in its place. Raises UserError."""
+    """Open the experiment's workload, or `config` if given, raising `UserError` if it is invalid."""
     trained_groups = experiment.total_steps * (experiment.batch_size // experiment.n_samples)
     return open_workload(
         config or experiment.workload,
@@ -41,18 +43,21 @@ def workload_of(
 
 
 def episode_limits(experiment: ExperimentConfig) -> EpisodeLimits | None:
-    """Return the limits of the experiment's real episodes, if it has any."""
+    """Return `workload.limits` if the workload runs real environments, or otherwise None."""
     workload = experiment.workload
     return workload.limits if isinstance(workload, EnvironmentWorkload) else None
 
 
 def own_preset(kind: Any) -> str | None:
-    """Return the preset that was made for a task of this kind, if there is one."""
+    """Return the name of the workload preset that models this task kind, or None."""
     return _PREBUILT_PRESETS.get(kind, kind) if kind in preset_names() else None
 
 
 def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
-    """Return the task's own preset, if no `workload.simulated` is given and its prompts fit."""
+    """Return the workload preset to simulate in place of the experiment's real environment.
+
+    Return None if `workload.simulated` is set, the task has no preset, or its prompts do not fit the context.
+    """
     workload, context_tokens = experiment.workload, experiment.heterogeneous_rollout.max_model_len
     if not isinstance(workload, EnvironmentWorkload) or workload.simulated is not None:
         return None
@@ -60,18 +65,18 @@ def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
     if name is None or context_tokens <= load_preset(name).first_prompt_tokens.maximum:
         return None
     trained = experiment.total_steps * experiment.batch_size // experiment.n_samples
-    # Stale groups are dropped, and a real data set never runs out.
+    # Supply twice the trained prompts, because stale groups are dropped and a real dataset never runs out.
     context = preset_context(name, context_tokens, has_limits=workload.limits is not None)
     return PresetWorkload(preset=name, num_prompts=2 * trained, max_context_tokens=context)
 
 
 def preset_context(name: str, context_tokens: int, *, has_limits: bool) -> int | None:
-    """Return the `max_context_tokens` of a preset that is simulated in place of real episodes.
+    """Return the `max_context_tokens` for a workload preset that is simulated in place of real episodes.
 
     Args:
         context_tokens: The job's `max_model_len`.
-        has_limits: The job has `workload.limits`, which cut episodes at its context. The preset then needs
-            the key only to grow beyond both its own context and the default one.
+        has_limits: Whether `workload.limits` already truncates episodes at that length. If so, None is
+            returned unless the length exceeds both the preset's context and the default.
     """
     usual = max(load_preset(name).max_context_tokens, DEFAULT_CONTEXT)
     return None if has_limits and context_tokens <= usual else context_tokens
@@ -83,7 +88,7 @@ def opened_workload(resolved: Resolved) -> WorkloadSource:
 
 
 def has_single_turns(resolved: Resolved) -> bool:
-    """Return whether each of the workload's first trajectories has one turn; false if only a run can tell."""
+    """Return whether the workload's first trajectories are all single-turn, or False if unknown before a run."""
     try:
         chunk = opened_workload(resolved).next_chunk()
     except UserError:
@@ -92,7 +97,7 @@ def has_single_turns(resolved: Resolved) -> bool:
 
 
 def start_latencies(source: WorkloadSource) -> Floats:
-    """Return the seconds that the environment of each entry of `sizes_of` takes to start."""
+    """Return each trajectory's environment startup time in seconds, in the order of `sizes_of`."""
     found: list[float] = []
     while len(found) < MAX_HISTORY and (chunk := source.next_chunk()) is not None:
         found += chunk.start_latency_s.tolist()
@@ -100,26 +105,29 @@ def start_latencies(source: WorkloadSource) -> Floats:
 
 
 def filters_groups(experiment: ExperimentConfig) -> bool:
-    """Return whether the experiment has dynamic sampling."""
+    """Return whether the experiment enables dynamic sampling."""
     return bool(experiment.policies.training.get("dynamic_sampling"))
 
 
 def kept_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
-    """Return the share of a workload's groups that dynamic sampling keeps, or 1 if only a run can tell.
+    """Return the fraction of groups that dynamic sampling keeps, or 1 if unknown before a run.
 
-    source: by default the experiment's own.
+    `source` defaults to the experiment's workload.
     """
     experiment = resolved.experiment
     if not (filters_groups(experiment) and experiment.global_resource_planner.counts_all_work):
         return 1.0
     try:
         return max(LEAST_KEPT_SHARE, unequal_share(source or opened_workload(resolved), MAX_HISTORY))
-    except UserError:  # Real episodes have no rewards before they run.
+    except UserError:  # Real episodes have no rewards until they run.
         return 1.0
 
 
 def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
-    """Return the share of a workload's tokens that the trainer computes. source: by default the experiment's own."""
+    """Return the fraction of tokens trained on after skipping groups whose rewards are all equal.
+
+    `source` defaults to the experiment's workload.
+    """
     # Under dynamic sampling, no group with equal rewards reaches the trainer.
     if not resolved.experiment.cost.train.skip_equal_rewards or filters_groups(resolved.experiment):
         return 1.0
@@ -127,7 +135,10 @@ def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> f
 
 
 def with_mean_skipping(resolved: Resolved, source: WorkloadSource | None = None) -> Resolved:
-    """Return the experiment for models that know no rewards: skipped groups become a factor on a train step."""
+    """Return the experiment with `skip_equal_rewards` replaced by an average factor on train step time.
+
+    This is for performance models that do not see rewards.
+    """
     if (share := trained_share(resolved, source)) == 1:
         return resolved
     document, factor = resolved.document.copy(), share * resolved.experiment.cost.train.time_factor

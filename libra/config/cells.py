@@ -1,4 +1,7 @@
-"""The points of a `sweep:` block. The simulator runs all their combinations, and the executor one of them."""
+"""Parsing of a `sweep:` block's axes and their points.
+
+The simulator runs every combination of points, and the executor runs one.
+"""
 
 from pathlib import Path
 from typing import Any, Final, cast
@@ -15,7 +18,7 @@ from libra.core.errors import UserError
 from libra.policies.registry import Role
 
 _NOT_AN_AXIS = frozenset({"seed", "sweep"})
-"""The grid sets the seed itself, and a cell has no grid of its own."""
+"""The keys that a sweep axis cannot set. The sweep sets the seed itself, and sweeps cannot be nested."""
 
 _ROLES_OF_AXES: Final[dict[str, Role]] = {
     "router": "routing",
@@ -25,11 +28,15 @@ _ROLES_OF_AXES: Final[dict[str, Role]] = {
     "admission": "admission",
     "training": "training",
 }
-"""Usual names of axes with named points, and the role whose policies a list under such a name means."""
+"""Maps common sweep axis names to policy roles, to suggest the right key if such an axis is given a plain list."""
 
 
 def points_of(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:
-    """The overrides of each point of an axis, by the point's name. Raises UserError."""
+    """Return the config overrides for each point of a sweep axis, by point name.
+
+    Raises:
+        UserError: If the axis is malformed.
+    """
     place = f"{document.origin(('sweep', 'axes', axis))}: sweep.axes.{axis}"
     if isinstance(given, list):
         if role := _ROLES_OF_AXES.get(axis):
@@ -62,15 +69,21 @@ def points_of(axis: str, given: Any, document: Document) -> dict[str, dict[str, 
 
 
 def value_name(value: Any) -> str:
-    """The name of a point that is given as a value."""
+    """Return the name of a sweep point that is given as a plain value."""
     return str(value) if isinstance(value, (int, float, str, bool)) else repr(value)
 
 
 def select_cell(document: Document, cell: str) -> list[str]:
-    """Apply the points that `cell` names, and its seed if it has one. Raises UserError.
+    """Apply the overrides and optional seed of one sweep combination to the config, in place.
 
-    cell: `axis=point,...,seed=0`, percent-encoded, or the path of a folder of that name. Returns the keys that the
-    cell's policies inherit from the experiment's.
+    Args:
+        cell: A percent-encoded `axis=point,...,seed=0`, or the path of a folder with that name.
+
+    Returns:
+        The keys that the selected policies inherit from the base experiment's policies.
+
+    Raises:
+        UserError: If `cell` is not in the sweep.
     """
     place, axes = f"--cell {cell}", document.section(("sweep", "axes")).tree
     if not axes:

@@ -1,9 +1,9 @@
-"""Loads config files as trees that remember the file and line of every value.
+"""Loading of config files into trees that record the file and line of every value.
 
-A file may extend another with `base_config`. Mappings merge, the child wins, and other values are replaced. Overrides
-(`--set a.b=c`, sweep axes) come last. `null` removes an inherited mapping or list. A key with dots stands
-for nested sections. Relative paths are resolved
-against the file that gives them. Only the YAML syntax is validated here.
+A file may extend another with `base_config`. Mappings are merged, with the child taking precedence, and other
+values are replaced. Overrides (`--set a.b=c`, sweep axes) apply last. `null` removes an inherited mapping or
+list, and a dotted key means nested sections. Relative paths are resolved against the file that contains them.
+Only the YAML syntax is validated here.
 """
 
 import re
@@ -17,7 +17,7 @@ import yaml
 from libra.config._models.hub_config import locate_model
 from libra.config._reading.examples import example_hint, find_experiment, outside_package
 from libra.config._reading.moved import relocate
-from libra.config._reading.origin import OUTSIDE_FILES as OUTSIDE_FILES  # released under this module
+from libra.config._reading.origin import OUTSIDE_FILES as OUTSIDE_FILES  # Re-exported for compatibility.
 from libra.config._reading.origin import Origin, assignment, in_file
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config._reading.tree import Document as Document
@@ -43,7 +43,11 @@ _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet")
 
 
 def load_document(path: Path) -> Document:
-    """Read an experiment, by path or name, with the files it builds on. Raises UserError for anything unreadable."""
+    """Load an experiment config by path or name, merged with its `base_config` files.
+
+    Raises:
+        UserError: If a file cannot be read.
+    """
     file = find_experiment(path)
     document = _load(file, ())
     document.directory = file.parent if file == path else Path()
@@ -52,7 +56,11 @@ def load_document(path: Path) -> Document:
 
 
 def mapping_document(tree: Tree) -> Document:
-    """Read a mapping as a file of the same content: a key with dots stands for nested sections. Raises UserError."""
+    """Build a config from a dict, expanding dotted keys into nested sections as in a file.
+
+    Raises:
+        UserError: If keys conflict.
+    """
     document = Document()
     document.tree = _nested(tree, (), document.source)
     return document
@@ -76,7 +84,7 @@ def _nested(tree: Tree, place: KeyPath, origin: str) -> Tree:
 
 
 def apply_sets(document: Document, assignments: Iterable[str]) -> None:
-    """Apply `a.b=value` assignments in order; the value is read as YAML."""
+    """Apply `a.b=value` assignments to the config in order, parsing each value as YAML."""
     for given in assignments:
         dotted, equals, text = given.partition("=")
         if not equals or not dotted.strip():
@@ -93,7 +101,7 @@ def apply_sets(document: Document, assignments: Iterable[str]) -> None:
 
 
 def apply_overrides(document: Document, overrides: Mapping[str, Any], origin: str) -> None:
-    """Apply a mapping of dotted paths to values."""
+    """Set each dotted key path in the config to its value, recording `origin` as the source."""
     for dotted, value in overrides.items():
         document.replace(dotted, copied(value), origin)
 
@@ -150,7 +158,7 @@ def parse_file(path: Path) -> Document:
 
 
 def _other_kind(path: Path) -> str:
-    """Return a hint for a table or a policy that was given in an experiment's place."""
+    """Return an error hint if a data table or policy file was passed instead of an experiment."""
     if path.suffix.lower() in _TABLE_SUFFIXES:
         return f"; name a table in an experiment, as in `workload: {path}`"
     if path.suffix == ".py":
@@ -159,10 +167,10 @@ def _other_kind(path: Path) -> str:
 
 
 class _Builder:
-    """Nodes of one file into plain values, noting the line of each.
+    """Converts one file's YAML nodes to plain values, recording the line of each.
 
-    Keys are the text that the file shows: YAML 1.1 reads `on` as true and `4` as a number, and a point of an
-    axis may be called either.
+    Keys stay as written, because YAML 1.1 would read `on` as true and `4` as a number, and either may name a
+    sweep point.
     """
 
     def __init__(self, path: Path, origins: dict[KeyPath, str]) -> None:
@@ -170,7 +178,7 @@ class _Builder:
         self._origins = origins
 
     def build(self, node: yaml.Node, place: KeyPath) -> Any:
-        """The value of a node that stands at `place`."""
+        """Convert the YAML node at key path `place` to a plain Python value."""
         if isinstance(node, yaml.ScalarNode):
             return node.value if _is_time_limit(node, place) else self._scalar(node)
         return self._mapping(node, place) if isinstance(node, yaml.MappingNode) else self._list(node, place)
@@ -193,7 +201,7 @@ class _Builder:
     def _nest(
         self, tree: Tree, place: KeyPath, dotted: str, key_node: yaml.Node, value_node: yaml.Node
     ) -> None:
-        """Add the value of a key such as `a.b.c` to a mapping that may have `a` already."""
+        """Insert the value of a dotted key such as `a.b.c` into a mapping that may already contain `a`."""
         *sections, last = split_key(dotted, self._at(key_node))
         holder: Any = tree
         for name in sections:
@@ -209,7 +217,10 @@ class _Builder:
         holder[last] = self.build(value_node, (*place, last))
 
     def _entries(self, node: yaml.MappingNode) -> dict[str, tuple[yaml.Node, yaml.Node]]:
-        """Key and value nodes by key. Own keys win over merged ones (`<<`), and earlier merges over later."""
+        """Return a YAML mapping's key and value nodes by key, expanding `<<` merges.
+
+        Explicit keys override merged keys, and earlier merges override later merges.
+        """
         own: dict[str, tuple[yaml.Node, yaml.Node]] = {}
         merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
         for key_node, value_node in node.value:
@@ -250,17 +261,20 @@ class _Builder:
 
 
 def _is_section(place: KeyPath) -> bool:
-    """Whether a dot in a key here means nesting. It does not in a sweep's axes, or among a user's own names."""
+    """Return whether dotted keys at this key path expand into nested sections.
+
+    They do not in sweep axes or among user-defined names.
+    """
     return not place or _SECTIONS.fullmatch(".".join(map(str, place))) is not None
 
 
 def _is_time_limit(node: yaml.ScalarNode, place: KeyPath) -> bool:
-    """Whether this is Slurm's `12:00:00`, which YAML 1.1 would read as a number in base 60."""
+    """Return whether the node is a `slurm.time` like `12:00:00`, which YAML 1.1 would read in base 60."""
     return ":" in node.value and ".".join(map(str, place)).split(".")[-2:] == ["slurm", "time"]
 
 
 def _number_like_yaml_1_2(text: str, style: str | None) -> Any:
-    """YAML 1.1 reads `1e6` as text; everybody means the number."""
+    """Convert unquoted scientific notation such as `1e6` to a float, since YAML 1.1 reads it as a string."""
     if style is None and "e" in text.lower():
         try:
             return float(text)
@@ -276,7 +290,10 @@ def _first_line(error: yaml.YAMLError) -> str:
 
 
 def locate_files(tree: Tree, document: Document) -> None:
-    """Those of the GPU, the model, its draft and calibrations. `tree`: of the document, which stays as it is."""
+    """Resolve the paths of the GPU, model, draft model and calibration files in `tree`, in place.
+
+    `tree` is a copy of the tree of `document`, which is not modified.
+    """
     _read_gpu(tree, document)
     _locate_model(tree, document)
     _locate_draft(tree, document)
@@ -284,7 +301,7 @@ def locate_files(tree: Tree, document: Document) -> None:
 
 
 def _read_gpu(tree: Tree, document: Document) -> None:
-    """Replace the path of a GPU's file by its content, so that a stored run does not depend on the file."""
+    """Replace the path of a GPU spec file with its content, so that a stored run does not depend on the file."""
     name, key = tree.get("hardware_config"), ("hardware_config",)
     if isinstance(name, str) and is_gpu_path(name):
         path = (document.folder_of(key) / name).resolve()
@@ -296,7 +313,7 @@ def _read_gpu(tree: Tree, document: Document) -> None:
 
 
 def _locate_model(tree: Tree, document: Document) -> None:
-    """A relative path in `model_arch_config` belongs to the file that gives it."""
+    """Resolve a relative path in `model_arch_config` against the config file that sets it."""
     given, key = tree.get("model_arch_config"), ("model_arch_config",)
     if isinstance(given, str | dict):
         try:
@@ -307,7 +324,7 @@ def _locate_model(tree: Tree, document: Document) -> None:
 
 
 def _locate_draft(tree: Tree, document: Document) -> None:
-    """Likewise the folder of a trained draft."""
+    """Resolve the speculative draft model's path against the config file that sets it."""
     path = ("heterogeneous_rollout", "engine", "speculation", "draft_model")
     given: Any = tree
     for key in path:
@@ -318,9 +335,9 @@ def _locate_draft(tree: Tree, document: Document) -> None:
 
 
 def _locate_calibrations(tree: Tree, document: Document) -> None:
-    """Likewise the files of `cost.rollout.calibrations`."""
+    """Resolve the `cost.rollout.calibrations` paths against the config file that sets them."""
     path = ("cost", "rollout", "calibrations")
-    cost: Any = deepcopy(tree.get("cost"))  # the document keeps what its file says
+    cost: Any = deepcopy(tree.get("cost"))  # Copy, so that `document` keeps the paths as written.
     rollout: Any = cast(Tree, cost).get("rollout") if isinstance(cost, dict) else None
     names: Any = cast(Tree, rollout).get("calibrations") if isinstance(rollout, dict) else None
     if isinstance(names, list) and all(isinstance(name, str) for name in cast(list[Any], names)):

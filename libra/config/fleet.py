@@ -1,13 +1,14 @@
-"""Loads a fleet file: several pipelines on one GPU pool, each with its own experiment.
+"""Loading of fleet files, which describe several RL pipelines that share one GPU pool.
 
     fleet = load_fleet(Path("experiments/fleet/two_pipelines.yaml"), {"sim": SimConfig})
     for pipeline in fleet.pipelines.values():
         pipeline.spec       # what the pool registers
         pipeline.resolved   # its experiment, resolved like any other
 
-A pipeline's GPU mapping overrides the GPU counts of its experiment file, and counts in the fleet file must agree with
-it. TP sizes come from the experiment. `fleet.dual` expands to two pipelines of one experiment. Every pipeline must
-pass the registration and topology checks. A run records `ResolvedFleet.tree()`, which loads as the same fleet.
+A pipeline's GPU lists override the GPU counts in its experiment file, and counts in the fleet file must agree
+with the lists. TP sizes come from the experiment, unless `rollout_tp` is set. `fleet.dual` expands to two
+pipelines of one experiment. Every pipeline must pass the registration and topology checks. A run records
+`ResolvedFleet.tree()`, which loads as the same fleet.
 """
 
 import os
@@ -47,28 +48,32 @@ from libra.fleet.topology import (
 from libra.record.manifest import config_sha256
 
 GpuIds: TypeAlias = int | str | tuple[int | str, ...]
-"""`0-15`, `0,1,2`, one id, or a list of these."""
+"""GPU ids, written as `0-15`, `0,1,2`, a single id, or a list of these."""
 
 Experiment: TypeAlias = str | dict[str, Any]
-"""Path of an experiment file, relative to the file that names it, or the experiment itself."""
+"""An inline experiment config, or the path of an experiment file relative to the file that refers to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class PipelineSection:
-    """One pipeline. Its GPU lists replace the GPU counts of its experiment."""
+    """One RL pipeline in a shared GPU pool. Its GPU lists override its experiment's GPU counts."""
 
     experiment: Experiment
-    """An experiment file, relative to the fleet file, or the experiment itself."""
+    """The path of an experiment file, relative to the fleet file, or an inline experiment."""
     rollout: GpuIds
-    """GPUs that its replicas may use."""
+    """The GPUs that the pipeline's rollout replicas may use."""
     train: GpuIds = ()
     """The trainer's GPUs, a subset of `rollout`."""
     weight: float = 1.0
-    """Its relative share of the pool."""
+    """The pipeline's relative share of the GPU pool."""
     rollout_tp: int = 0
-    """TP size of its replicas; 0 takes the experiment's, which must then have only one."""
+    """The TP size of the rollout replicas. 0 uses the experiment's, whose replicas must then all have the
+    same size.
+    """
     set: dict[str, Any] = field(default_factory=dict[str, Any])
-    """Overrides of the experiment, merged as over a `base_config`. A seed here is used unchanged."""
+    """Overrides that are merged into the experiment as if it were a `base_config`. A seed set here is used
+    unchanged.
+    """
 
     def __post_init__(self) -> None:
         if not self.weight > 0:
@@ -79,16 +84,21 @@ class PipelineSection:
 
 @dataclass(frozen=True, slots=True)
 class DualSection:
-    """Two pipelines of one experiment, `mp1` and `mp2`. Without `MILES_DUAL_*` variables, each gets half the pool."""
+    """A shorthand for two pipelines, `mp1` and `mp2`, that run the same experiment.
+
+    Each gets half of the GPU pool, unless `MILES_DUAL_*` environment variables assign the GPUs.
+    """
 
     experiment: Experiment
-    """An experiment file, relative to the fleet file, or the experiment itself."""
+    """The path of an experiment file, relative to the fleet file, or an inline experiment."""
     rollout_gpus: int = 0
-    """GPUs of each half, which together must cover the pool; 0 takes the experiment's number."""
+    """The number of rollout GPUs per pipeline. Together, the two must cover the pool. 0 uses the experiment's
+    count.
+    """
     train_gpus: int = 0
-    """GPUs of each trainer; 0 takes the experiment's number."""
+    """The number of trainer GPUs per pipeline. 0 uses the experiment's count."""
     rollout_tp: int = 0
-    """TP size of the replicas; 0 takes the experiment's."""
+    """The TP size of the rollout replicas. 0 uses the experiment's."""
     set: dict[str, Any] = field(default_factory=dict[str, Any])
     """Overrides of the experiment, for both pipelines."""
 
@@ -100,33 +110,41 @@ class DualSection:
 
 @dataclass(frozen=True, slots=True)
 class FleetSection:
-    """The pool and its pipelines."""
+    """The settings of a shared GPU pool and the pipelines that run on it."""
 
     gpus_per_node: int
-    """GPUs of each node."""
+    """The number of GPUs per node."""
     num_nodes: int = 1
-    """Nodes of the pool."""
+    """The number of nodes in the pool."""
     allocator: dict[str, Any] = field(default_factory=dict[str, Any])
-    """The allocator's `kind`, by default `fair_share`, and its options."""
+    """The GPU allocator's `kind`, by default `fair_share`, and its options."""
     lease_s: float = 0.0
-    """Close a pipeline that is silent for this long; 0 never does. A real one is silent only if the driver blocks."""
+    """Close a pipeline that sends nothing to the pool for this long. 0 disables the timeout. In a real run, a
+    pipeline goes silent only if the driver blocks.
+    """
     move_timeout_s: float = 180.0
     """Fail a pipeline whose replica takes longer than this to wake or sleep."""
     strict: bool = False
     """Stop all pipelines if one fails."""
     spare_rank: SpareRank = "none"
-    """Require each pipeline to have a replica outside its own trainer (`own`) or outside all trainers (`pool`)."""
+    """Require each pipeline to have a rollout replica that shares no GPU with its own trainer (`own`) or with
+    any trainer (`pool`).
+    """
     drain_s: float = 0.0
-    """Time for turns to finish before a replica sleeps, below `move_timeout_s`; the rest resume elsewhere."""
+    """How long in-flight turns may run before their replica sleeps. Unfinished turns resume on another
+    replica. It must be below `move_timeout_s`.
+    """
     pipelines: dict[str, PipelineSection] = field(default_factory=dict[str, PipelineSection])
-    """The pipelines by id, which is text without a colon."""
+    """The pipelines, keyed by id. An id must not contain a colon."""
     dual: DualSection | None = None
-    """Two pipelines of one experiment, instead of `pipelines`."""
+    """A shorthand for two pipelines that run the same experiment, used instead of `pipelines`."""
     yield_after_s: float | None = None
-    """Offer a pipeline's GPUs once all its trajectories have waited this long for tools; null never does."""
+    """Offer a pipeline's GPUs to other pipelines once all its trajectories have waited this long for tools.
+    `null` disables this.
+    """
 
     def __post_init__(self) -> None:
-        _ = self.pool, self.controller()  # which have checks of their own
+        _ = self.pool, self.controller()  # Constructing these runs their validation.
         if not self.drain_s >= 0:
             raise ValueError(f"drain_s must be at least 0, not {self.drain_s:g}")
         if self.yield_after_s is not None and not 0 <= self.yield_after_s < inf:
@@ -141,25 +159,27 @@ class FleetSection:
 
     @property
     def pool(self) -> Pool:
-        """Its machines."""
+        """The shape of the GPU pool: its node count and GPUs per node."""
         return Pool(self.num_nodes, self.gpus_per_node)
 
     def controller(self, *, debug: bool = False) -> FleetConfig:
-        """Settings of the pool's controller."""
+        """Return the config for the controller of the shared GPU pool."""
         return FleetConfig(self.lease_s, self.move_timeout_s, self.strict, debug)
 
 
 @dataclass(frozen=True, slots=True)
 class FleetDocument:
-    """A fleet file."""
+    """The top level of a fleet file, which describes several pipelines that share a GPU pool."""
 
     name: str
-    """Name used for run folders and reports."""
+    """The name used for run folders and reports."""
     fleet: FleetSection
     description: str = ""
-    """Free text about the fleet."""
+    """A free-text description of the fleet."""
     seed: int = 0
-    """Each pipeline's seed derives from this and its id, so that equal workloads differ."""
+    """The base seed. Each pipeline's seed is derived from it and the pipeline id, so that pipelines with the
+    same workload differ.
+    """
 
     def __post_init__(self) -> None:
         if self.seed < 0:
@@ -173,20 +193,25 @@ _FIELDS: Final = {
     "cluster_tp_configs.actor_train": "experiment.trainer",
     "cluster_tp_configs.actor_infer": "rollout_tp",
 }
-"""Where the user wrote what registration has under another name."""
+"""Maps the field names in pipeline registration errors to the corresponding fleet file keys."""
 
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 
 
 @dataclass(frozen=True, slots=True)
 class ResolvedPipeline:
-    """spec: what the pool registers. resolved: its experiment, whose counts of GPUs are those of `spec`."""
+    """One validated pipeline of a fleet (several pipelines that share a GPU pool).
+
+    Attributes:
+        spec: The pipeline's registration with the pool.
+        resolved: The pipeline's experiment, with the GPU counts of `spec`.
+    """
 
     spec: PipelineSpec
     resolved: Resolved
 
     def tree(self) -> Tree:
-        """As it would stand under `fleet.pipelines` with nothing left to look up."""
+        """Return the pipeline as a self-contained `fleet.pipelines` entry, with its experiment inlined."""
         train = self.spec.clusters.get(Role.ACTOR_TRAIN)
         return {
             "experiment": self.resolved.tree(),
@@ -204,7 +229,13 @@ def resolve_pipeline(
     blocks: Mapping[str, type[Any]],
     stored: Tree | None = None,
 ) -> ResolvedPipeline:
-    """Pipeline `name` of the document. blocks, stored: see `job_of`. Raises UserError."""
+    """Validate the fleet's pipeline `name`, and resolve its experiment for its assigned GPUs.
+
+    `blocks` and `stored` are passed to `job_of`.
+
+    Raises:
+        UserError: If the pipeline is invalid.
+    """
     section, pool, place = config.fleet.pipelines[name], config.fleet.pool, _place(name)
     experiment, own = experiment_document(document, place, section.experiment)
     try:
@@ -229,25 +260,33 @@ def resolve_pipeline(
 
 
 def move_costs(experiment: ExperimentConfig, tp: int, drain_s: float) -> MoveCosts:
-    """Of a rollout engine of `tp` GPUs that drops its weights when it sleeps and gets the newest when it wakes."""
+    """Return the predicted times to drain and sleep, and to wake, a rollout engine of `tp` GPUs.
+
+    The engine discards its weights when it sleeps and loads the latest when it wakes.
+    """
     sync = experiment.sync_cost()
     transitions = TransitionCost(sync, experiment.cost.transition)
-    # A waking engine is paused already, so it pays only the longer of the two fixed times.
+    # A waking engine is already paused, so only the longer of the two fixed times applies.
     overlap_s = min(transitions.config.wake_fixed_s, sync.config.load_fixed_s)
     wake_s = transitions.wake_s(tp, 2) + sync.load_s(tp) - overlap_s
     return MoveCosts(drain_s + transitions.sleep_s(tp, 2), wake_s)
 
 
 def registration_error(refused: RegistrationRefused, name: str, document: Document) -> UserError:
-    """The same complaint about what the user wrote for pipeline `name`."""
+    """Convert a rejected pipeline registration into a `UserError` that points at the fleet file's key."""
     field = _FIELDS.get(refused.field, refused.field)
     path = (*_place(name), *filter(None, field.split(".")))
     return UserError(f"{document.origin(path)}: {'.'.join(path)}: {refused.problem}")
 
 
 def experiment_document(document: Document, place: KeyPath, given: Experiment) -> tuple[Document, Document]:
-    """The experiment of the section at `place`, with the changes of its `set`; and what the document itself says of
-    it, which is all of it or only these changes. Raises UserError.
+    """Load the experiment of the fleet section at `place`, and apply the section's `set` overrides.
+
+    Returns:
+        The merged experiment, and the part that the fleet file itself specifies (all of it, if inline).
+
+    Raises:
+        UserError: If the experiment cannot be loaded.
     """
     at = (*place, "experiment")
     own = document.section(at)
@@ -264,21 +303,21 @@ def experiment_document(document: Document, place: KeyPath, given: Experiment) -
 
 
 def _shared_blocks(document: Document) -> Document:
-    """`executor:` and `slurm:` at the top of a fleet file, which hold for all of its pipelines."""
+    """Return the fleet file's top-level `executor:` and `slurm:` blocks, which apply to all pipelines."""
     shared = document.copy()
     shared.tree = {key: shared.tree[key] for key in ("executor", "slurm") if shared.tree.get(key) is not None}
     return shared
 
 
 def engines_of(experiment: Document) -> list[int]:
-    """GPUs of each of its engines, as the experiment has them. Raises UserError."""
+    """Return the GPU count of each rollout engine in the experiment, raising `UserError` if invalid."""
     place = ("heterogeneous_rollout",)
     rollout = experiment.tree.get(place[0], {})
     return validate(HeterogeneousRolloutConfig, rollout, experiment, place).tp_list()
 
 
 def _refuse_dp(experiment: Document) -> None:
-    """A fleet writes its pipelines' replicas anew, as plain TP."""
+    """Reject rollout instances with `dp` above 1, because a fleet rewrites all replicas as plain TP."""
     instances = value_at(experiment, _INSTANCES)
     entries = cast(list[Any], instances) if isinstance(instances, list) else []
     if any(isinstance(each, dict) and cast(dict[str, Any], each).get("dp", 1) != 1 for each in entries):
@@ -309,7 +348,10 @@ def _register(
     tp_configs: Mapping[str, int],
     costs: MoveCosts | None = None,
 ) -> PipelineSpec:
-    """Without a trainer where no `train` is given; one that names no GPU is refused."""
+    """Validate a pipeline's GPU assignment and return its spec.
+
+    If `train` is omitted, the pipeline has no trainer. A `train` that specifies no GPU is rejected.
+    """
     mappings = {"actor_infer": share.rollout, "actor_train": share.train}
     if section.train == ():
         tp_configs, mappings = {"actor_infer": tp_configs["actor_infer"]}, {"actor_infer": share.rollout}
@@ -317,7 +359,7 @@ def _register(
 
 
 def _only_tp(experiment: Document) -> int:
-    """GPUs of an engine, where all have as many."""
+    """Return the GPU count shared by all rollout engines, raising `UserError` if they differ."""
     degrees = sorted(set(engines_of(experiment)))
     if len(degrees) == 1:
         return degrees[0]
@@ -328,7 +370,7 @@ def _only_tp(experiment: Document) -> int:
 
 
 def _check_shared(resolved: Resolved) -> None:
-    """What an experiment may do on GPUs of its own, and not on shared ones."""
+    """Reject experiment settings that work on dedicated GPUs but not in a shared pool."""
     experiment = resolved.experiment
     if not experiment.training:
         return
@@ -357,9 +399,11 @@ def _check_streaming(resolved: Resolved, spec: PipelineSpec) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Fitting:
-    """Gives an experiment the GPUs of its mapping, a name and a seed.
+    """Writes a pipeline's GPU counts, name and seed into its experiment config.
 
-    own: what the fleet's document says of it: of GPUs that must agree, and of name and seed it counts.
+    Attributes:
+        own: The experiment settings given in the fleet file. Their GPU counts must match the pipeline's GPU
+            lists, and their name and seed take precedence.
     """
 
     experiment: Document
@@ -368,22 +412,25 @@ class _Fitting:
     place: KeyPath
 
     def fit(self, share: GpuShare, rollout_tp: int, gpus_per_node: int, seed: int) -> None:
-        """The cluster is what trainer and rollout take apart, so that the experiment runs alone too."""
+        """Set the experiment's GPU counts, name and seed.
+
+        The cluster is sized for separate trainer and rollout GPUs, so that the experiment can also run alone.
+        """
         train_gpus, rollout_gpus = len(share.train), len(share.rollout)
         num_nodes = -(-(train_gpus + rollout_gpus) // gpus_per_node)
         self._set("train_gpus", train_gpus, "train")
-        self._set("colocate", False, "train")  # in a pool, overlapping mappings say which GPUs are shared
+        self._set("colocate", False, "train")  # In a pool, overlapping GPU lists express sharing.
         self._set("cluster.gpus_per_node", gpus_per_node, "rollout")
         self._set("cluster.num_nodes", num_nodes, "rollout")
         self._set(_INSTANCES, [{"tp": rollout_tp, "count": rollout_gpus // rollout_tp}], "rollout")
         name = self.experiment.tree.get("name", "experiment")
         self._set_default("name", f"{name}-{self.place[-1]}", "the pipeline's name")
         self._set_default("seed", seed, "the fleet's seed and the pipeline's name")
-        # Other pipelines keep memory on the same GPUs, which a job's own memory plan would take for free.
+        # Other pipelines use memory on the same GPUs, which the job's own memory plan would treat as free.
         fill(self.experiment, {PLANS_MEMORY: False})
 
     def _set(self, dotted: str, value: Any, field: str) -> None:
-        """What follows from the mapping in `field`."""
+        """Set a key derived from the pipeline's GPU list `field`, rejecting a conflict with the fleet file."""
         given = self._own(dotted)
         if given is not None and given != value:
             raise UserError(
@@ -406,12 +453,16 @@ class _Fitting:
 def with_dual(
     document: Document, fleet: FleetSection, dual: DualSection, variables: Mapping[str, str]
 ) -> Document:
-    """The document with `fleet.pipelines` in place of `fleet.dual`. Raises UserError."""
+    """Return a copy of the config with the `fleet.dual` shorthand expanded into two `fleet.pipelines`.
+
+    Raises:
+        UserError: If the GPU split is invalid.
+    """
     place = ("fleet", "dual")
     try:
         shares = shares_of_variables(variables, fleet.pool)
     except RegistrationRefused as refused:
-        raise UserError(str(refused)) from None  # its field is the variable
+        raise UserError(str(refused)) from None  # The error already mentions the environment variable.
     named = shares is not None
     if shares is None:
         shares = _halves(document, fleet, dual)
@@ -440,7 +491,7 @@ def _halves(document: Document, fleet: FleetSection, dual: DualSection) -> tuple
 
 
 def _put(document: Document, place: tuple[str, ...], section: Document) -> None:
-    """Put a mapping with its origins into a document; what holds it is there."""
+    """Insert `section` and its source locations into the config at `place`, whose parent must exist."""
     node: Tree = document.tree
     for key in place[:-1]:
         node = node[key]
@@ -451,7 +502,12 @@ def _put(document: Document, place: tuple[str, ...], section: Document) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedFleet:
-    """A validated fleet. pipelines: by id, in the order of the document. private: see `Resolved`."""
+    """The validated config of a fleet (several pipelines that share a GPU pool).
+
+    Attributes:
+        pipelines: The pipelines by id, in file order.
+        private: The validated program-specific sections, as in `Resolved`.
+    """
 
     config: FleetDocument
     pipelines: Mapping[str, ResolvedPipeline]
@@ -460,34 +516,38 @@ class ResolvedFleet:
 
     @property
     def pool(self) -> Pool:
-        """The machines."""
+        """The shape of the GPU pool: its node count and GPUs per node."""
         return self.config.fleet.pool
 
     @property
     def specs(self) -> tuple[PipelineSpec, ...]:
-        """What the pool registers."""
+        """The specs with which the pipelines register with the GPU pool."""
         return tuple(pipeline.spec for pipeline in self.pipelines.values())
 
     def tree(self) -> Tree:
-        """Every value, defaults included, as plain data: what is stored with a run and hashed."""
+        """Return the full config, including defaults, as the plain data that a run stores and hashes."""
         tree = to_plain(self.config)
-        del tree["fleet"]["dual"]  # its pipelines are there
+        del tree["fleet"]["dual"]  # Already expanded into `pipelines`.
         tree["fleet"]["pipelines"] = {name: pipeline.tree() for name, pipeline in self.pipelines.items()}
         return tree | {name: to_plain(block) for name, block in self.private.items()}
 
     def build_controller(self, *, debug: bool = False) -> FleetController:
-        """A fresh controller with a fresh allocator: for a run, or to replay one. Raises UserError."""
+        """Build a new fleet controller and GPU allocator, for a run or a replay.
+
+        Raises:
+            UserError: If the allocator config is invalid.
+        """
         options = dict(self.config.fleet.allocator)
         allocator = make_allocator(str(options.pop("kind", DEFAULT_ALLOCATOR)), **options)
         config = self.config.fleet.controller(debug=debug)
         return FleetController(self.pool.num_gpus, Allocation(allocator), config)
 
     def config_hash(self) -> str:
-        """SHA-256 of the resolved values."""
+        """Return the SHA-256 of the resolved config."""
         return config_sha256(self.tree())
 
     def origins(self) -> list[tuple[str, Any, str]]:
-        """(key path, value, where it came from) of every leaf, for `--show-config`."""
+        """Return `(key path, value, source)` for every setting, for `--show-config`."""
         tree = self.tree()
         experiments = {name: own.pop("experiment") for name, own in tree["fleet"]["pipelines"].items()}
         rows: list[tuple[str, Any, str]] = []
@@ -498,7 +558,7 @@ class ResolvedFleet:
         return rows
 
     def shown(self) -> str:
-        """What `--show-config` prints: a line per value, with its origin."""
+        """Return the `--show-config` output: one line per setting, with its source."""
         return "\n".join(f"{path} = {value!r}  # {origin}" for path, value, origin in self.origins())
 
 
@@ -509,7 +569,7 @@ def load_fleet(
     sets: Iterable[str] = (),
     variables: Mapping[str, str] | None = None,
 ) -> ResolvedFleet:
-    """Read a document with its `--set` assignments. See `resolve_fleet`."""
+    """Load a fleet file, apply the `--set` assignments in `sets`, and validate it with `resolve_fleet`."""
     document = load_document(path)
     apply_sets(document, sets)
     return resolve_fleet(document, blocks, variables=variables)
@@ -523,11 +583,16 @@ def resolve_fleet(
     variables: Mapping[str, str] | None = None,
     stored: Callable[[str, str], Tree | None] = lambda fleet, pipeline: None,
 ) -> ResolvedFleet:
-    """Validate a document. Raises UserError.
+    """Validate a fleet config (pipelines that share a GPU pool) and resolve each pipeline's experiment.
 
-    blocks: private blocks to read in the pipelines' experiments, see `resolve`; own_blocks: those of the document
-    itself. variables: in place of the environment, which is read only for `fleet.dual`. stored: gives the
-    configuration of the run that a pipeline resumes, by the names of the fleet and the pipeline.
+    Args:
+        blocks: The program-specific sections to read from each experiment, as in `resolve`.
+        own_blocks: Such sections to read from the fleet file itself.
+        variables: Replaces `os.environ`, which is read only for `fleet.dual`.
+        stored: Returns the stored config of a resumed run, given the fleet and pipeline names.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     if not document.stored:
         check_sizes(document)
@@ -550,7 +615,7 @@ def resolve_fleet(
 
 
 def _refuse_experiment_keys(document: Document) -> None:
-    """Say where a key of an experiment belongs, if one stands at the top of a fleet file."""
+    """Reject an experiment key at the top level of a fleet file, and report where it belongs."""
     fleet = document.section(("fleet",)).tree
     misplaced = {each.name for each in fields(ExperimentConfig)} - {
         each.name for each in fields(FleetDocument)
@@ -566,7 +631,7 @@ def _refuse_experiment_keys(document: Document) -> None:
 
 
 def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:
-    """The section with all fields of its allocator, checked by that allocator's own config."""
+    """Validate the `fleet.allocator` section against its kind's config, and return it with defaults."""
     place = ("fleet", "allocator")
     own = dict(given)
     kind = own.pop("kind", DEFAULT_ALLOCATOR)
@@ -581,7 +646,7 @@ def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:
 def _check_together(
     config: FleetDocument, pipelines: Mapping[str, ResolvedPipeline], document: Document
 ) -> None:
-    """What one pipeline cannot know of the others."""
+    """Check the constraints across pipelines: a single GPU type and a valid topology."""
     hardware = {name: pipeline.resolved.experiment.hardware_config for name, pipeline in pipelines.items()}
     first = next(iter(hardware))
     for name, gpu in hardware.items():

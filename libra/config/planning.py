@@ -1,4 +1,4 @@
-"""Converts an experiment to a planning problem, and a plan to settings or to a `sim evaluate` request."""
+"""Conversion of experiments to planning problems, and of plans to settings or `sim evaluate` requests."""
 
 import json
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from typing import Any, Final
 from libra.config._reading.origin import Origin
 from libra.config._workload import kept_share, opened_workload, with_mean_skipping
 from libra.config._workload import (
-    preset_for_episodes as preset_for_episodes,  # released under this module
+    preset_for_episodes as preset_for_episodes,  # Re-exported for compatibility.
 )
 from libra.config.document import Tree, apply_overrides
 from libra.config.job._origins import PLANNED as PLANNED
@@ -28,11 +28,16 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem, TrainerAbilities
 
 PLANNED_BEFORE: Final = Origin("the split of the resumed run")
-"""Origin of settings that a plan made when the run began. Those of any other plan have `PLANNED`."""
+"""The origin label for settings that a resumed run keeps from its initial plan. Settings from any other plan
+have `PLANNED`.
+"""
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
-    """See `planning_problem`. What a plan has set for the trainer, the next one may change."""
+    """Build the resource planner's input for an experiment, with arguments as in `planning_problem`.
+
+    Trainer settings that an earlier plan chose are left open, so that the next plan may change them.
+    """
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     problem = planning_problem(experiment, router, abilities, num_gpus)
     return replace(problem, trainer=_own_trainer(resolved), kept_share=kept_share(resolved))
@@ -41,9 +46,12 @@ def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, nu
 def solver_of(
     resolved: Resolved, abilities: TrainerAbilities | None = None, evaluate: Evaluator | None = None
 ) -> Solve | None:
-    """What answers the `SolvePlan` of a run of this experiment; None where it does not plan. See `problem_of`.
+    """Return the function that executes a run's `SolvePlan` actions, or None if the planner is disabled.
 
-    evaluate: simulates plans, where the experiment has a budget for it; None where this world cannot.
+    Args:
+        abilities: As in `problem_of`.
+        evaluate: Simulates candidate plans if the experiment has a budget for that. None if the backend
+            cannot.
     """
     experiment = resolved.experiment
     if not experiment.global_resource_planner.enabled:
@@ -54,11 +62,14 @@ def solver_of(
 
 
 def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> Resolved:
-    """The experiment with the split that the planner finds best for its workload, where it shall decide that
-    (`initial_allocation_strategy: grp`); otherwise the same.
+    """Return the experiment with the planner's best trainer/rollout GPU split applied.
 
-    What it sets has the origin `planned`. The strategy is `configured` then: it is decided once. evaluate: see
-    `solver_of`. Raises UserError.
+    The experiment is unchanged unless the planner is enabled with `initial_allocation_strategy: grp`. The new
+    settings get the origin `planned`, and the strategy becomes `configured` so that the split is chosen only
+    once. `evaluate` is as in `solver_of`.
+
+    Raises:
+        UserError: If planning fails.
     """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
@@ -72,7 +83,7 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
     section = "global_resource_planner"
     settings = plan_settings(plan) | {
         f"{section}.initial_allocation_strategy": "configured",
-        f"{section}.fixed_train_gpus": 0,  # it does not count under `grp`, and would from now on
+        f"{section}.fixed_train_gpus": 0,  # Ignored under `grp`, but it would apply under `configured`.
     }
     document = resolved.document.copy()
     apply_overrides(document, _without_own_trainer(settings, resolved), PLANNED)
@@ -81,20 +92,23 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
 
 
 def _without_own_trainer(settings: dict[str, Any], resolved: Resolved) -> dict[str, Any]:
-    """What the experiment says of the trainer stays as it is, origin included: the plan has kept to it."""
+    """Remove the trainer keys that the user set from a plan's settings.
+
+    The plan already respects those values, and skipping them preserves their recorded source.
+    """
     own = {f"trainer.{field.name}" for field in fields(TrainerLayoutConfig) if _is_own(field.name, resolved)}
     return {key: value for key, value in settings.items() if key not in own}
 
 
 def _own_trainer(resolved: Resolved) -> TrainerLayoutConfig:
-    """The section `trainer` as the experiment has it. What a plan has set there the next one may change."""
+    """Return the `trainer` section with planner-chosen values reset, so that the next plan may change them."""
     trainer, unset = resolved.experiment.trainer, TrainerLayoutConfig()
     planned = [field.name for field in fields(trainer) if not _is_own(field.name, resolved)]
     return replace(trainer, **{name: getattr(unset, name) for name in planned})
 
 
 def _is_own(name: str, resolved: Resolved) -> bool:
-    """Whether the experiment itself gives this setting of the trainer, and does not leave it open."""
+    """Return whether the user set this trainer setting, rather than leaving it to the planner."""
     trainer = resolved.experiment.trainer
     is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)
     return is_given and resolved.document.origin(("trainer", name)) not in (
@@ -112,7 +126,11 @@ def _evaluation(experiment: ExperimentConfig, evaluate: Evaluator | None) -> Eva
 
 
 def configured_plan(experiment: ExperimentConfig) -> Plan | None:
-    """The split that the experiment gives; None where nothing is trained. Raises UserError."""
+    """Return the experiment's configured trainer/rollout GPU split, or None if it does not train.
+
+    Raises:
+        UserError: If the layout is invalid.
+    """
     if not experiment.training:
         return None
     tp_list = sorted(experiment.heterogeneous_rollout.tp_list(), reverse=True)
@@ -120,7 +138,7 @@ def configured_plan(experiment: ExperimentConfig) -> Plan | None:
 
 
 def plan_settings(plan: Plan) -> dict[str, Any]:
-    """What an experiment needs to have this split: dotted key paths to values."""
+    """Return the config overrides, by dotted key path, that apply a plan's GPU split to an experiment."""
     layout = plan.train
     return {
         "train_gpus": plan.train_gpus,
@@ -135,7 +153,11 @@ def plan_settings(plan: Plan) -> dict[str, Any]:
 
 
 def workload_sizes(resolved: Resolved, most: int = MAX_HISTORY) -> TrajectorySizes:
-    """What the first trajectories of the experiment's own workload are like, at most so many. Raises UserError."""
+    """Return the length statistics of up to `most` trajectories from the start of the workload.
+
+    Raises:
+        UserError: If the workload cannot be read.
+    """
     return sizes_of(opened_workload(resolved), most)
 
 
@@ -145,9 +167,10 @@ SCHEMA_VERSION: Final = 1
 def request_of(
     experiment: Tree, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int = NUM_STEPS
 ) -> str:
-    """The arguments of an `Evaluator`, and the experiment that it plays (`Resolved.tree()`), as text."""
+    """Serialize an experiment (`Resolved.tree()`) and candidate plans as a JSON `sim evaluate` request."""
     history = {field.name: getattr(sizes, field.name).tolist() for field in fields(TrajectorySizes)}
-    if not experiment["workload"].get("slots"):  # Only slots tell the parts of a wait apart.
+    # Startup and reward times matter separately only if `workload.slots` limits concurrency.
+    if not experiment["workload"].get("slots"):
         del history["start_s"], history["reward_s"]
     content = {
         "schema_version": SCHEMA_VERSION,

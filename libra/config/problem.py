@@ -1,4 +1,4 @@
-"""An experiment as a planning problem."""
+"""Conversion of an experiment config into the resource planner's input."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -17,17 +17,21 @@ from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.workloads.environment import episode_slots
 
 ROLLOUT_TP: Final = (1, 2, 4, 8)
-"""TP degrees of replicas that are looked at where nobody says which."""
+"""The rollout TP sizes that the planner considers by default."""
 
 MAX_GPUS: Final = 20_000
-"""What a search takes grows with them; 10,000 take seconds."""
+"""The largest cluster that the planner accepts. Search cost grows with the GPU count, and 10,000 GPUs take
+seconds.
+"""
 
 _UNBOUNDED_STALENESS: Final = 1000
-"""Stands for no bound, in a run whose engines keep their first weights."""
+"""A staleness limit that means unlimited, for runs without weight sync."""
 
 ROUTING: Final[dict[str, Routing]] = {"cmlfq_cost": "by_length", "oracle": "by_length", "cmlfq": "evenly"}
-"""Routers that share trajectories otherwise than by size, as simulated steps tell (docs/reference/planner.md). Of
-those with buckets, `cmlfq` lets most begin in the smallest, unless it spills from crowded ones."""
+"""The planner's model of each router that does not distribute trajectories by replica size, based on
+simulations (docs/reference/planner.md). `cmlfq` starts most trajectories in its smallest bucket, unless it
+spills from crowded buckets.
+"""
 
 
 def planning_problem(
@@ -36,10 +40,15 @@ def planning_problem(
     abilities: TrainerAbilities | None = None,
     num_gpus: int = 0,
 ) -> Problem:
-    """What the planner decides for this experiment.
+    """Build the resource planner's input (cluster, cost models and constraints) for an experiment.
 
-    router: the routing policy's config. abilities: what this world's trainer can do; None for the simulated one.
-    num_gpus: in place of the experiment's cluster, in nodes of the same size (or in part of one). Raises UserError.
+    Args:
+        router: The routing policy's config.
+        abilities: What the backend's trainer supports, or None for the simulated trainer.
+        num_gpus: Overrides the cluster size, as whole nodes or part of one node.
+
+    Raises:
+        UserError: If the cluster or TP sizes are unsupported.
     """
     abilities = abilities or TrainerAbilities()
     num_nodes, per_node = _nodes(experiment, num_gpus)
@@ -90,13 +99,17 @@ def planning_problem(
 def with_replicas(
     problem: Problem, replicas: tuple[ReplicaCost, ...], experiment: ExperimentConfig, router: Any
 ) -> Problem:
-    """The experiment's problem with these replicas to choose from. Raises UserError."""
+    """Return the planning problem with `replicas` as its candidate rollout replica types.
+
+    Raises:
+        UserError: If the router accepts none of them.
+    """
     mixes = _mixes(router, [cost.tp for cost in replicas], experiment.heterogeneous_rollout.enabled)
     return replace(problem, replicas=replicas, constraints=replace(problem.constraints, mixes=mixes))
 
 
 def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
-    """Nodes, and GPUs of each."""
+    """Return the node count and GPUs per node, for `num_gpus` or, if that is 0, the configured cluster."""
     cluster = experiment.cluster
     if (wanted := num_gpus or cluster.num_gpus) > MAX_GPUS:
         raise UserError(
@@ -115,7 +128,7 @@ def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
 
 
 def _routing(scheduling: dict[str, Any], router: Any) -> Routing:
-    """How the experiment's router shares trajectories."""
+    """Return the planner's model of how the configured router distributes trajectories."""
     kind = scheduling.get("scheduler_type", DEFAULT_KINDS["routing"])
     if kind == "load_balance":
         return "by_size" if scheduling.get("load_balance_strategy") == "weighted" else "evenly"
@@ -125,7 +138,7 @@ def _routing(scheduling: dict[str, Any], router: Any) -> Routing:
 
 
 def _mixes(router: Any, degrees: Sequence[int], may_differ: bool) -> tuple[tuple[int, ...], ...]:
-    """Degrees that replicas may have together, as the settings of pool and router have it; empty for any."""
+    """Return the combinations of TP sizes that the rollout and router configs allow, or () if all are allowed."""
     check = getattr(router, "check_replicas", None)
     mixes = [mix for size in range(1, len(degrees) + 1) for mix in combinations(sorted(degrees), size)]
     taken: list[tuple[int, ...]] = []
@@ -149,7 +162,7 @@ def _mixes(router: Any, degrees: Sequence[int], may_differ: bool) -> tuple[tuple
 def _replicas(
     experiment: ExperimentConfig, gpu: Gpu, model: Model, gpus_per_node: int
 ) -> tuple[ReplicaCost, ...]:
-    """Costs of the degrees that may be used, and of those that the experiment has."""
+    """Return the replica cost models for the candidate rollout TP sizes, including those already configured."""
     rollout, planner = experiment.heterogeneous_rollout, experiment.global_resource_planner
     named = [*planner.allowed_rollout_tp, *planner.rollout_node_tp_pattern, *planner.force_rollout_tp_list]
     if misfit := planner.constraints().misfit(gpus_per_node):
@@ -171,22 +184,22 @@ def _replicas(
     degrees = {*named, *rollout.tp_list()}
     if not planner.allowed_rollout_tp:
         degrees |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
-        # Replicas over several nodes are tried only if the experiment has such a replica.
+        # Try multi-node replicas only if the experiment already has one.
         if max(rollout.tp_list()) > gpus_per_node:
             wide = wide_sizes(gpus_per_node, experiment.cluster.num_nodes)
             degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
-    # A size that vLLM cannot start is planned with only if the experiment itself asks for it.
+    # Keep a size that vLLM cannot start only if the experiment explicitly requests it.
     degrees = {tp for tp in degrees if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
     fitting = [
         tp for tp in degrees if _succeeds(lambda tp=tp: kv_capacity_tokens(gpu, model, tp, utilization))
     ]
-    costs = priced(fitting or degrees)  # if none fits, that says why
+    costs = priced(fitting or degrees)  # If no size fits, this call raises the explanation.
     return tuple(rollout.engine.applied(costs, experiment.cost.rollout, (gpu, model)).values())
 
 
 def _succeeds(attempt: Callable[[], object]) -> bool:
-    """Whether there is an answer, and no UserError."""
+    """Return whether `attempt()` completes without raising `UserError`."""
     try:
         attempt()
     except UserError:

@@ -1,4 +1,4 @@
-"""From a document to everything a driver needs: experiment, policies, private blocks, and where each came from."""
+"""Validation of a config tree into an experiment, its policies and the source of each setting."""
 
 import dataclasses
 import hashlib
@@ -51,7 +51,7 @@ from libra.workloads._shaping.prompt_columns import workload_columns
 from libra.workloads.environment import episode_slots
 
 REAL_RUN: Final[Mapping[str, type[Any]]] = {"executor": ExecutorConfig, "slurm": SlurmConfig}
-"""The private blocks of a real run."""
+"""The config sections specific to a real run, with their dataclasses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,11 @@ class ChosenPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Resolved:
-    """A validated experiment. `private[name]` is the validated block of the program that asked for it."""
+    """A validated experiment config and its selected policies.
+
+    Attributes:
+        private: The validated program-specific sections that the caller requested, such as `sim`, by name.
+    """
 
     experiment: ExperimentConfig
     policies: Mapping[Role, ChosenPolicy]
@@ -74,17 +78,17 @@ class Resolved:
 
     @property
     def executor(self) -> ExecutorConfig:
-        """The settings of a real run. A simulation has them too, but does not store them."""
+        """The `executor` settings for a real run. A simulation also has them, but does not store them."""
         return self.private.get("executor", self._executor)
 
     @property
     def workload_folder(self) -> Path:
-        """What the workload's relative paths are relative to."""
+        """The base directory for the workload's relative paths."""
         inner = ("simulated",) if self.experiment.workload.kind == "environment" else ()
         return self.document.folder_of(("workload", *inner, "path"))
 
     def tree(self) -> Tree:
-        """Every value, defaults included, as plain data: what is stored with a run and hashed."""
+        """Return the full config, including defaults, as the plain data that a run stores and hashes."""
         tree = to_plain(self.experiment)
         for role, chosen in self.policies.items():
             section = SECTIONS[role]
@@ -99,35 +103,40 @@ class Resolved:
         return without_aliases(tree)
 
     def config_hash(self) -> str:
-        """SHA-256 of the resolved values, as the manifest has it."""
+        """Return the SHA-256 of the resolved config, as recorded in the run manifest."""
         return config_sha256(self.tree())
 
     def origins(self) -> list[tuple[str, Any, str]]:
-        """(key path, value, where it came from) of every leaf, for `--show-config`."""
+        """Return `(key path, value, source)` for every setting, for `--show-config`."""
         rows: list[tuple[str, Any, str]] = []
         flatten(self.tree(), (), self.document, rows)
         return rows
 
     def shown(self) -> str:
-        """What `--show-config` prints: a line per value, with its origin."""
+        """Return the `--show-config` output: one line per setting, with its source."""
         return "\n".join(f"{path} = {value!r}  # {origin}" for path, value, origin in self.origins())
 
     def policy_hashes(self) -> dict[str, str]:
-        """SHA-256 of each policy's code, by role."""
+        """Return the SHA-256 of each policy's code, by role."""
         return {role: policy_hash(chosen.entry) for role, chosen in self.policies.items()}
 
     def changed_policies(self, recorded: Mapping[str, str]) -> list[str]:
-        """The roles among the recorded hashes whose policy is another one now."""
+        """Return the roles whose policy code no longer matches the hash in `recorded`."""
         entries: dict[str, PolicyEntry] = {role: chosen.entry for role, chosen in self.policies.items()}
         return [
             role for role, known in recorded.items() if role not in entries or _differs(entries[role], known)
         ]
 
     def build_policies(self, given: Mapping[str, object] | None = None) -> list[Policy]:
-        """Fresh policies, each with its own random stream.
+        """Instantiate the policies, each with its own random stream.
 
-        given: what this world has for policies that ask (`libra.policies.base.GIVEN`); costs are added here.
-        Raises PolicyError, and UserError where a policy asks for what this world has not.
+        Args:
+            given: The backend's dependencies for policy constructors (`libra.policies.base.GIVEN`). Cost
+                models are added here.
+
+        Raises:
+            PolicyError: If a constructor fails.
+            UserError: If a policy needs an unavailable dependency.
         """
         experiment = self.experiment
         priced: dict[str, object] = {
@@ -154,7 +163,7 @@ class Resolved:
         return [*built.values(), *([StartAhead(limits)] if limits else [])]
 
     def check_policies(self, given: Collection[str] = ()) -> None:
-        """Raise UserError where a policy asks for what a world has not. `given`: what it has, by name."""
+        """Raise `UserError` if a policy needs a backend-specific dependency that is not named in `given`."""
         for chosen in self.policies.values():
             missing = chosen.entry.asks - GIVEN_EVERYWHERE - frozenset(given)
             if missing:
@@ -164,7 +173,7 @@ class Resolved:
                 )
 
     def asks_for(self, name: str) -> bool:
-        """Whether a policy asks for this (`libra.policies.base.GIVEN`)."""
+        """Return whether any policy's constructor requests the dependency `name` (`libra.policies.base.GIVEN`)."""
         return any(name in chosen.entry.asks for chosen in self.policies.values())
 
     def _build(self, role: Role, chosen: ChosenPolicy, known: Mapping[str, object]) -> Policy:
@@ -185,7 +194,7 @@ class Resolved:
             raise PolicyError(f"policy {chosen.entry.kind} failed when it was constructed: {what}") from error
 
     def evidence_paths(self) -> EvidencePaths | None:
-        """Where evidence is read and written, None where no policy asks for any. The router's settings count."""
+        """Return the router's paths for reading and writing trajectory history, or None if no policy uses it."""
         if not any("evidence" in chosen.entry.asks for chosen in self.policies.values()):
             return None
         return evidence_paths(self.policies["routing"].config)
@@ -193,7 +202,7 @@ class Resolved:
     def build_controller(
         self, given: Mapping[str, object] | None = None, *, debug: bool = False
     ) -> Controller:
-        """A fresh controller with fresh policies: for a run, or to replay one. `given`: see `build_policies`."""
+        """Build a controller with new policies, for a run or a replay. `given` is passed to `build_policies`."""
         experiment = self.experiment
         limits = ahead_limits(experiment)
         slots = episode_slots(experiment.workload) or EpisodeSlots()
@@ -210,22 +219,35 @@ class Resolved:
         return Controller(config, self.build_policies(given))
 
     def prompt_columns(self, controller: Controller) -> Callable[[int], str] | None:
-        """Return a simulated workload's columns by prompt id; None if no policy asks for any. Raises UserError."""
+        """Return a lookup from prompt id to the simulated workload's dataset columns that policies need.
+
+        Return None if no policy needs any.
+
+        Raises:
+            UserError: If the workload cannot supply them.
+        """
         if not (names := controller.prompt_columns):
             return None
         experiment = self.experiment
         return workload_columns(experiment.workload, names, experiment.seed, self.workload_folder)
 
     def policies_of(self, controller: Controller) -> dict[str, object]:
-        """The policy objects of a controller from `build_controller`, by role."""
+        """Return the policy instances of a controller from `build_controller`, by role."""
         return dict(zip(self.policies, controller.policies, strict=False))
 
 
 def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
-    """Validate a complete document. `blocks`: the private blocks to store, with their dataclasses.
+    """Validate a complete config tree and return the experiment with its selected policies.
 
-    Every program validates the blocks of a real run, so that all refuse a wrong value alike. The result's document
-    states trainer and weight sync once (`libra.config.job.trainer_spec`). Raises UserError.
+    The `executor` and `slurm` sections are always validated, so that every program rejects the same values.
+    In the result's config tree, each trainer and weight sync setting appears once
+    (`libra.config.job.trainer_spec`).
+
+    Args:
+        blocks: The program-specific sections to store, with their dataclasses.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     try:
         return _resolved(document, blocks)
@@ -269,7 +291,10 @@ def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
 
 
 def with_plans_as_applied(resolved: Resolved) -> Resolved:
-    """The experiment, set to record plans only where a real run could apply none; so its record says what it did."""
+    """Return the experiment with runtime reconfiguration disabled if a real run could apply no plan.
+
+    Plans are then only recorded, and the stored config reflects what the run did.
+    """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
         return resolved
@@ -282,7 +307,7 @@ def with_plans_as_applied(resolved: Resolved) -> Resolved:
 
 
 def _shared_errors(tree: Tree, document: Document) -> list[UserError]:
-    """Return what else is wrong with a document whose private block was refused."""
+    """Return the errors in the rest of a config after a program-specific section has failed validation."""
     shared = {key: value for key, value in tree.items() if key not in PRIVATE_BLOCKS}
     try:
         locate_files(shared, document)
@@ -293,7 +318,7 @@ def _shared_errors(tree: Tree, document: Document) -> list[UserError]:
 
 
 def policy_hash(entry: PolicyEntry) -> str:
-    """SHA-256 of a built-in policy's module, or of the loaded code of the user's own."""
+    """Return the SHA-256 of a built-in policy's module, or of a user-defined policy's loaded code."""
     return entry.digest or (code_of(entry.policy).digest if entry.is_own else _source_hash(entry))
 
 
@@ -302,7 +327,10 @@ def _source_hash(entry: PolicyEntry) -> str:
 
 
 def _differs(entry: PolicyEntry, recorded: str) -> bool:
-    """The first release hashed the source of the user's policies too."""
+    """Return whether a policy's code differs from the recorded hash.
+
+    A matching source hash is also accepted, because the first release used it for user-defined policies too.
+    """
     if recorded in all_digests(policy_hash(entry)):
         return False
     try:
@@ -312,7 +340,10 @@ def _differs(entry: PolicyEntry, recorded: str) -> bool:
 
 
 def _without_syncs(experiment: ExperimentConfig, document: Document) -> tuple[ExperimentConfig, Document]:
-    """Engines keep their first weights, so no step may wait for newer ones: both limits lie beyond the run."""
+    """Raise the sync interval and staleness limits past the end of a run that has no weight sync.
+
+    Engines keep their initial weights, so no step may wait for newer weights.
+    """
     if experiment.colocate:
         raise UserError(
             "none, but colocated replicas discard their weights at every step; set direct or disk",
@@ -328,13 +359,14 @@ def _without_syncs(experiment: ExperimentConfig, document: Document) -> tuple[Ex
 
 
 def hash_tree(tree: Any) -> str:
-    """SHA-256 over canonical JSON."""
+    """Return the SHA-256 of a value's canonical JSON."""
     return hashlib.sha256(json.dumps(tree, sort_keys=True, default=str).encode()).hexdigest()
 
 
 def to_plain(value: Any) -> Any:
-    """Dataclasses, enums, tuples and paths as dicts, text and lists."""
-    if isinstance(value, InstanceConfig) and value.dp == 1:  # Stored jobs are compared with these entries.
+    """Recursively convert dataclasses, enums, tuples and paths to plain dicts, strings and lists."""
+    # Omit `dp`, because these entries are compared with stored job configs.
+    if isinstance(value, InstanceConfig) and value.dp == 1:
         return {"tp": value.tp, "count": value.count}
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {f.name: to_plain(getattr(value, f.name)) for f in dataclasses.fields(value)}
@@ -394,14 +426,15 @@ def _choose(
     for name in declared & SHARED_SETTINGS:
         own[name] = to_plain(getattr(experiment, name))
     if role == "admission" and AGE in declared and AHEAD not in declared:
-        own[AGE] = ceil(experiment.batches_ahead)  # To such a policy, this one key means the work ahead.
+        # A policy without `max_batches_ahead` reads the staleness limit as how far to generate ahead.
+        own[AGE] = ceil(experiment.batches_ahead)
     locate_evidence(own, section, document)
     try:
         config = validate(entry.config, own, document, section)
         _check_replicas(config, experiment.heterogeneous_rollout.tp_list(), section, document)
     except UserError:
         raise
-    except (Exception, SystemExit) as error:  # from the checks of a user's own config class
+    except (Exception, SystemExit) as error:  # Raised by the validation in a user-defined config class.
         what = described(error, entry.config.__module__)
         raise UserError(
             f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place
@@ -433,7 +466,7 @@ def _put(tree: Tree, section: KeyPath, value: Any) -> None:
 
 
 def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:
-    """Append (key path, value, origin) of every leaf of `value`, which stands at `place`."""
+    """Append `(key path, value, source)` to `rows` for every leaf of `value`, located at key path `place`."""
     is_tree = _is_section(place, value)
     for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
         origin = document.origin(path) if _is_given(document.tree, path) else DEFAULT

@@ -1,9 +1,9 @@
-"""Settings for the files that a router uses: its trajectory history, and the load that it shares with other routers.
+"""Settings for a router's files: its trajectory history, and the load data shared with other routers.
 
-`cmlfq_warm_start_tree` names the history to start from, relative to the experiment file. `cmlfq_tree_path` names the
-history to write, and `cmlfq_shared_load_dir` the folder for load files, which only the executor uses. Relative values
-of these two lie in the run's `evidence/` and `logs/`; absolute ones are shared between runs. Any router's config may
-have these keys.
+`cmlfq_warm_start_tree` is the history to start from, relative to the experiment file. `cmlfq_tree_path` is
+the history to write. `cmlfq_shared_load_dir` is the folder for load files, which only the executor uses.
+Relative values of the last two are placed in the run's `evidence/` and `logs/` respectively, and absolute
+paths are shared between runs. Any router's config may have these keys.
 """
 
 from dataclasses import dataclass
@@ -18,41 +18,54 @@ from libra.policies.routing.cmlfq_config import check_shared_load
 from libra.record.evidence import read_evidence
 
 EVIDENCE_FOLDER: Final = "evidence"
-"""In a run's directory."""
+"""The subfolder of a run's directory that stores the router's trajectory history."""
 
 WARM_START, TREE_PATH = "cmlfq_warm_start_tree", "cmlfq_tree_path"
 
 
 @dataclass(frozen=True, slots=True)
 class EvidencePaths:
-    """History files. warm_start: absolute, or None. tree: as configured, empty for the world's own default."""
+    """The paths from which a router loads, and to which it saves, its trajectory history.
+
+    Attributes:
+        warm_start: The absolute path to load, or None.
+        tree: The output path as configured, or empty for the backend's default.
+    """
 
     warm_start: Path | None
     tree: str
 
     @property
     def is_shared(self) -> bool:
-        """Whether the tree outlives the run's directory."""
+        """Whether the history is saved to an absolute path, and so outlives the run's directory."""
         return PurePath(self.tree).is_absolute()
 
     def warm(self) -> tuple[CompletedTrajectory, ...]:
-        """The evidence to begin with. Raises UserError where it was named and is not there."""
+        """Load the completed trajectories that warm-start the router, if a file is configured.
+
+        Raises:
+            UserError: If that file is missing.
+        """
         return () if self.warm_start is None else read_evidence(self.warm_start)
 
     def stem(self, directory: Path, default: str = "") -> Path | None:
-        """Stem of the files that a run in `directory` writes; None where it writes none."""
+        """Return the path stem of the history files that a run in `directory` writes, or None if it writes none."""
         name = self.tree or default
         return directory / EVIDENCE_FOLDER / name.removesuffix(".json") if name else None
 
 
 def evidence_paths(config: Any) -> EvidencePaths:
-    """Of a policy's config."""
+    """Return the trajectory history paths set in a policy's config."""
     warm_start = getattr(config, WARM_START, "")
     return EvidencePaths(Path(warm_start) if warm_start else None, getattr(config, TREE_PATH, ""))
 
 
 def locate_evidence(own: dict[str, Any], section: KeyPath, document: Document) -> None:
-    """Check the paths in a policy's section, and make the one to read absolute. Raises UserError."""
+    """Make the warm-start path in a policy's settings absolute, and validate the history output path.
+
+    Raises:
+        UserError: If the output path is invalid.
+    """
     warm_start, tree = own.get(WARM_START), own.get(TREE_PATH)
     if isinstance(warm_start, str) and warm_start:
         folder = document.folder_of((*section, WARM_START))
@@ -74,8 +87,13 @@ DIRECTORY: Final = f"{_PREFIX}dir"
 
 @dataclass(frozen=True, slots=True)
 class SharedLoadSettings:
-    """directory: see the module. ttl_s: a file that has not changed for so long counts for nothing. heartbeat_s:
-    between two writings of a load that stays the same, and between two readings of the others'."""
+    """Settings for the files through which routers share their load with each other.
+
+    Attributes:
+        directory: The folder for the files, either absolute or relative to the run's `logs/`.
+        ttl_s: How long a file may go unchanged before it is ignored.
+        heartbeat_s: The interval for rewriting an unchanged load and for reading other routers' files.
+    """
 
     directory: str
     ttl_s: float
@@ -93,12 +111,16 @@ class SharedLoadSettings:
             raise UserError(f"heterogeneous_rollout.scheduling.{error}") from error
 
     def folder(self, logs: Path) -> Path:
-        """The directory itself, for a run that logs to `logs`."""
+        """Return the folder for the shared load files, resolving a relative path against `logs`."""
         return logs / self.directory
 
 
 def shared_load_settings(config: Any) -> SharedLoadSettings | None:
-    """Of a policy's config; None where it shares nothing. Raises UserError."""
+    """Return a router config's settings for sharing load with other routers, or None if disabled.
+
+    Raises:
+        UserError: If the settings are invalid.
+    """
     directory = getattr(config, DIRECTORY, "")
     if not directory:
         return None

@@ -1,6 +1,6 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Detects a trace's format from its columns, and reads it. File names play no part."""
+"""Detection of a workload trace's format from its columns, regardless of the file name."""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -62,7 +62,14 @@ _KNOWN: Final = (
 
 
 def read_trace(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
-    """Read a file, or a folder of logs, as a trace of this kind. None takes its own kind. Raises UserError."""
+    """Read a trace file or a folder of logs, detecting the format.
+
+    Args:
+        kind: The required kind of trace, or None to accept either.
+
+    Raises:
+        UserError: If the trace is invalid or of another kind.
+    """
     trace = _read(path, kind, options)
     if kind not in (None, trace.kind):
         raise UserError(
@@ -125,7 +132,7 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
 
 
 def _has_row_for_each_rollout(names: Collection[str], kind: Kind | None) -> bool:
-    """Whether the table has prompt ids or lengths, and neither turns nor the times of a request trace."""
+    """Return whether the columns suggest one row per rollout, rather than per turn or request."""
     has_ids = find_name("trajectory_id", names) is not None
     if find_name("turn", names) or (not has_ids and any(find_name(name, names) for name in TIME_COLUMNS)):
         return False
@@ -144,7 +151,10 @@ def _read_columns(
     limit: int | None = None,
     row_filter: Callable[[], RowFilter] | None = None,
 ) -> Table:
-    """Read `columns`. A mapped column replaces its own default and those of its alternatives."""
+    """Read `columns` from a file, applying the user's column mapping.
+
+    A mapped column overrides the default names of both that column and its `ALTERNATIVES`.
+    """
     replaced = {name for names in ALTERNATIVES if mapping.keys() & set(names) for name in names}
     defaults = {ours: theirs for ours, theirs in columns.items() if ours not in replaced}
     table = file.read({**defaults, **mapping}, limit=limit, row_filter=row_filter)
@@ -182,7 +192,7 @@ def _read_requests(file: TableFile, options: ReadOptions) -> Trace:
     table = _read_columns(file, {name: name for name in own}, options.columns, limit=options.limit)
     table.require(*TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
     ignored = ignored_columns(table, own)
-    if options.columns:  # another program's log, which may be in order of completion
+    if options.columns:  # Another program's log may be sorted by completion time.
         trace = serving.playable(table, serving.ServingFormat(OWN_FORMAT, {}), options)
         return replace(trace, notes=(*ignored, *trace.notes))
     column = table.first_of(*TIME_COLUMNS) or "t"
@@ -236,7 +246,10 @@ def _turn_trace(table: Table, options: ReadOptions, earlier: list[str], warnings
 
 
 def _first_trajectories(limit: int) -> Callable[[], RowFilter]:
-    """Return a filter for the rows of the first trajectories. They may be anywhere, so the whole file is scanned."""
+    """Return a row filter factory that keeps the first `limit` trajectories.
+
+    Their rows may be anywhere, so the whole file is scanned.
+    """
 
     def make() -> RowFilter:
         kept: set[str] = set()

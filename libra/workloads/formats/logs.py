@@ -1,4 +1,4 @@
-"""Reads logs that hold text, with one record for each trajectory, from a file or a folder of files."""
+"""A reader for text logs with one record per trajectory, in a file or a folder."""
 
 import re
 from collections.abc import Generator, Sequence
@@ -30,10 +30,13 @@ from libra.workloads.formats.trace import TOKEN_COLUMNS, ReadOptions, Trace, che
 
 
 def log_files(path: Path) -> list[Path]:
-    """Return the file itself, or a folder's logs in natural order. Raises UserError for a folder of several runs.
+    """Return a folder's log files in natural sort order, or `[path]` for a single file.
 
-    Those are SWE-agent's `.traj` files or Harbor's `trajectory.json` at any depth, the rollouts of a trainer's run
-    folder, or else its data files, with the subagents' logs that Claude Code keeps below them.
+    The first of these that exists is used: SWE-agent's `.traj` files or Harbor's `trajectory.json` at any
+    depth; the rollout dumps of a training run; the folder's data files plus Claude Code's subagent logs.
+
+    Raises:
+        UserError: If the folder contains several runs.
     """
     if not path.is_dir():
         return [path]
@@ -46,7 +49,7 @@ def log_files(path: Path) -> list[Path]:
 
 
 def log_format(file: TableFile, options: ReadOptions) -> str | None:
-    """Return the name of the file's format if it is a log of texts."""
+    """Return the name of the file's text log format, or None if the file is not a text log."""
     if "messages" in options.columns:
         return MESSAGES
     if not options.columns.keys() & {"input", "output"} and (form := dump_with(file.names)):
@@ -75,18 +78,22 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
 
 
 def _has_replies(record: Any, options: ReadOptions) -> bool:
-    """Whether the record's completion is a list of messages."""
+    """Return whether the record's completion is a list of messages."""
     names = [options.columns["output"]] if "output" in options.columns else COMPLETION_FIELDS["output"]
     with suppress(BadMessage):
         return any(stored_messages(value_at(record, name)) for name in names)
-    return True  # Reading it names the line.
+    return True  # The reader will report the error with its line number.
 
 
 def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
-    """Read the first `limit` trajectories as a turn table. Raises UserError."""
+    """Read the first `options.limit` trajectories of a text log into a table with one row per turn.
+
+    Raises:
+        UserError: If the log or column mapping is invalid.
+    """
     has_pairs = form in (VERL, COMPLETIONS, *DUMPS)
     unread = ("messages",) if has_pairs else ("input", "output")
-    if form == _agent_logs.RESPONSES:  # Its input and output are found without a mapping.
+    if form == _agent_logs.RESPONSES:  # This format needs no mapping for its input and output.
         options = replace(options, columns={k: v for k, v in options.columns.items() if k not in unread})
     allowed = [name for name in FIELDS if name not in unread]
     check_mapping(options.columns, [*allowed, *SPEAKERS[1:]] if has_pairs else allowed, f"a {form}")
@@ -107,7 +114,11 @@ def _parsed(path: Path, files: Sequence[Path], form: str, options: ReadOptions) 
 def _records(
     source: Path, files: Sequence[Path], form: str, options: ReadOptions, unread: Faults
 ) -> Generator[Record]:
-    """unread: counts the lines that are no records, such as the last one of a job that was killed."""
+    """Yield the records of the log files.
+
+    Args:
+        unread: Counts unparsable lines, such as the last line written by a killed job.
+    """
     seen: set[str] = set()
     for path in files:
         stem = re.sub(r"(\.traj)?(\.\w+)?(\.gz)?$", "", path.name, count=1)
@@ -124,7 +135,8 @@ def _records(
         elif form not in (VERL, COMPLETIONS, *DUMPS) and is_message(file.first):
             yield from _joined([value for _, value in file.values()], str(path), stem, options)
         else:
-            # A number in the name of a single file may be a date, and the numbered files of agents are conversations.
+            # Do not read a step from a single file's name (the number may be a date) or from numbered agent
+            # logs (each is a conversation).
             is_step = form in DUMPS or (
                 source.is_dir() and (form in (VERL, COMPLETIONS) or not stem.isdecimal())
             )
@@ -160,14 +172,14 @@ def _readable(file: TableFile, unread: Faults) -> Generator[tuple[int, Any]]:
 
 
 def _repeats_history(record: Any, options: ReadOptions) -> bool:
-    """Whether the file may have a row for each request, and not for each conversation."""
+    """Return whether the record suggests that its log has one row per request, not per conversation."""
     return bool(
         _agent_logs.session_of(record) or _agent_logs.reply_of(record, message_list(record, options) or [])
     )
 
 
 def _joined(messages: Sequence[Any], place: str, label: str, options: ReadOptions) -> Generator[Record]:
-    """Join a file's single messages into conversations by their id. Without ids the file is one conversation."""
+    """Group individual messages into conversations by id, or into one conversation if there are no ids."""
     mapped = options.columns.get("trajectory_id")
     keys = [mapped] if mapped else ["trajectory_id", "conversation_id", "session_id"]
     conversations: dict[str, list[Any]] = {}
@@ -179,6 +191,6 @@ def _joined(messages: Sequence[Any], place: str, label: str, options: ReadOption
         step = options.columns.get("step", "step")
         if any(
             value_at(each, step) != value_at(last, step) for each in members
-        ):  # It counts the agent's steps.
+        ):  # A `step` that varies within a conversation counts agent steps, not train steps.
             last = {key: value for key, value in last.items() if find_name(key, [step]) is None}
         yield Record(place, name, last | {"trajectory_id": name, "messages": members})

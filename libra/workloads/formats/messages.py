@@ -1,7 +1,7 @@
-"""Turns one conversation into turns: OpenAI-style messages and their dialects, or a rollout that verl dumped.
+"""Conversion of a conversation (OpenAI-style messages or a verl rollout dump) into turns.
 
-Each assistant message is a turn. Its prompt is everything before it, and its payload is what follows it up to the
-next assistant message.
+Each assistant message is a turn. Its prompt is everything before it, and its payload is everything after it
+up to the next assistant message.
 """
 
 import json
@@ -38,7 +38,9 @@ _RESULTS: Final = re.compile(
     r"|(?<=```)\s*```output\n.*?```\s*|\nMy previous action is invalid\..*?Let me try again\.\n?",
     re.S,
 )
-"""What an environment wrote into a decoded response: Qwen's results, tags after a call, and Search-R1's complaint."""
+"""Matches environment output in a decoded response: Qwen tool responses, result tags after a tool call, and
+Search-R1's invalid-action message.
+"""
 _RESULT_TAGS: Final = (
     "tool_response",
     "information",
@@ -51,19 +53,26 @@ _RESULT_TAGS: Final = (
 _RESULT_MARKS: Final = Marks(
     *(f"<{tag}>" for tag in _RESULT_TAGS), "```output\n", "My previous action is invalid"
 )
-"""Each match of `_RESULTS` has one of these, after no more than white space and the word `user`."""
+"""Substrings that locate candidate matches of `_RESULTS`. In a match, only whitespace and the word `user` can
+precede the substring.
+"""
 
 
 class BadMessage(ValueError):
-    """A conversation that cannot be read, and why."""
+    """An error that explains why a logged conversation cannot be parsed."""
 
 
 @dataclass(frozen=True)
 class Message:
-    """text: all that the model reads or writes. tool: that it calls, or that replies. failed: of a tool's reply.
+    """A chat message parsed from a log.
 
-    time_s: when it was written. usage: the recorded prompt and output tokens of an assistant message.
-    output_tokens: recorded without the prompt's.
+    Attributes:
+        text: All text that the model reads or writes.
+        tool: The tool that is called or that returned this result.
+        failed: Whether this tool result reports a failure.
+        time_s: The message's timestamp.
+        usage: An assistant message's recorded prompt and output token counts.
+        output_tokens: The output token count, if recorded without the prompt's.
     """
 
     role: str
@@ -76,7 +85,7 @@ class Message:
 
 
 class Turn(NamedTuple):
-    """One row of a turn table. None means unknown."""
+    """One model generation and the tool call that follows it. None means unknown."""
 
     prompt_tokens: int
     output_tokens: int
@@ -87,12 +96,16 @@ class Turn(NamedTuple):
 
 
 def is_message(value: Any) -> bool:
-    """Whether a value is an object with a role."""
+    """Return whether a value is a chat message, meaning an object with a `role` or `from` string."""
     return isinstance(value_at(value, "role") or value_at(value, "from"), str)
 
 
 def parse_messages(values: Sequence[Any]) -> list[Message]:
-    """Read a list of messages. Raises BadMessage."""
+    """Parse a list of logged chat messages.
+
+    Raises:
+        BadMessage: If a message has no role.
+    """
     for number, value in enumerate(values, 1):
         if not is_message(value):
             raise BadMessage(f"message {number} has no role")
@@ -100,7 +113,7 @@ def parse_messages(values: Sequence[Any]) -> list[Message]:
 
 
 def parse_rollout(prompt: str, response: str) -> list[Message]:
-    """Split a decoded response into turns at the results of its tools, such as `<tool_response>` blocks."""
+    """Convert a prompt and response to messages, splitting at tool results such as `<tool_response>`."""
     messages, done = [Message("user", prompt)], 0
     for result in _results_in(response):
         text = response[done : result.start()]
@@ -111,7 +124,7 @@ def parse_rollout(prompt: str, response: str) -> list[Message]:
         )
         if (
             result[1] and not tool and (text or not done)
-        ):  # No call precedes it, so the model wrote these tags.
+        ):  # No tool call precedes these tags, so the model generated them.
             continue
         if text or not done:
             messages.append(Message("assistant", text, tool))
@@ -135,7 +148,7 @@ def _results_in(response: str) -> Iterator[re.Match[str]]:
 
 
 def text_of(content: Any) -> str:
-    """Return the text of a message's content, which may be a list of parts. Images and audio count as nothing."""
+    """Return a message's content as text, joining its parts and ignoring images and audio."""
     if isinstance(content, list):
         return "".join(map(_part_text, items_of(content)))
     if content is None or isinstance(content, str):
@@ -150,7 +163,7 @@ def _part_text(part: Any) -> str:
 
 
 def unknown_roles(values: Sequence[Any]) -> set[str]:
-    """Return the roles that are read as a tool's only because they are not known."""
+    """Return the unrecognized roles in a list of messages. These are parsed as tool results."""
     return set(map(_role, values)) - {*_ASSISTANT, *_USER, *_OTHER}
 
 
@@ -177,7 +190,7 @@ def _message(value: dict[str, Any]) -> Message:
     tool = next((str(name) for name in names if name), "") or called_in(text)
     text = text_of(value.get("reasoning_content") or value.get("reasoning")) + text
     text += "".join(text_of(value_at(call, "name")) + text_of(value_at(call, "arguments")) for call in calls)
-    # A demonstration is part of the prompt, and was not generated.
+    # A demonstration message belongs to the prompt and was not generated.
     role = "user" if value.get("is_demo") else "assistant"
     length = value.get("output_length")
     output_tokens = length if isinstance(length, int) else None
@@ -185,7 +198,7 @@ def _message(value: dict[str, Any]) -> Message:
 
 
 def _calls_of(message: dict[str, Any]) -> list[Any]:
-    """Return a message's tool calls. Each may be stored as text, all of which counts if it is not JSON."""
+    """Return a message's tool calls, treating a non-JSON string as the arguments of a call."""
     stored = decoded(message.get("tool_calls"))
     listed = items_of(stored) if isinstance(stored, list) else [stored]
     calls = [decoded(call) for call in (*listed, message.get("function_call")) if call]
@@ -194,7 +207,7 @@ def _calls_of(message: dict[str, Any]) -> list[Any]:
 
 
 def _time_s(stamp: Any) -> float | None:
-    """Read an ISO 8601 time, or a Unix time in seconds or, by its size, a smaller unit."""
+    """Convert an ISO 8601 or Unix timestamp to seconds, inferring a number's unit from its magnitude."""
     if isinstance(stamp, int | float):
         return next(
             (stamp / unit for unit in (1, 10**3, 10**6, 10**9) if 0 <= stamp < unit * LATEST_UNIX_S), None
@@ -207,7 +220,10 @@ def _time_s(stamp: Any) -> float | None:
 
 
 def _usage(value: dict[str, Any]) -> tuple[int, int] | None:
-    """Read OpenAI's counts or Anthropic's, whose `input_tokens` leave out those of the cache."""
+    """Return a message's prompt and output token counts from OpenAI or Anthropic usage fields.
+
+    Anthropic's `input_tokens` excludes cached tokens, so those are added.
+    """
     for usage in (value_at(value, path) for path in _USAGE):
         if not isinstance(usage, dict):
             continue
@@ -226,12 +242,12 @@ def _count(usage: Any, name: str) -> int:
 
 
 def has_usage(messages: Sequence[Message]) -> bool:
-    """Whether every assistant message has recorded token counts."""
+    """Return whether every assistant message has recorded token counts."""
     return all(message.usage for message in messages if message.role == "assistant")
 
 
 def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[Turn]:
-    """Return the turns. Without a counter, the recorded token counts are used."""
+    """Return one turn per assistant message, using the recorded token counts if `counter` is None."""
     sizes = counter.count([message.text for message in messages]) if counter else [0.0] * len(messages)
     sizes = [
         size if each.output_tokens is None else each.output_tokens
@@ -245,7 +261,7 @@ def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[
         tool = message.tool or _answered_by(message, replies)
         latency_s = None
         if replies and message.time_s is not None and replies[-1].time_s is not None:
-            latency_s = replies[-1].time_s - message.time_s  # `Collector` reports one that is negative.
+            latency_s = replies[-1].time_s - message.time_s  # `Collector` reports negative latencies.
         prompt, output = max(1, round(before[at])), max(1, round(sizes[at]))
         payload = round(before[end] - before[at + 1])
         if counter is None and message.usage:
@@ -256,7 +272,7 @@ def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[
 
 
 def _answered_by(message: Message, replies: Sequence[Message]) -> str:
-    """Name the tool of a turn that names none itself."""
+    """Infer the tool name from the replies to an assistant message that does not specify a tool."""
     if not replies:
         return ""
     first = replies[0]

@@ -1,4 +1,4 @@
-"""Public serving traces with one row for each request, and the results of `vllm bench serve`."""
+"""Readers for public LLM serving traces (one row per request) and `vllm bench serve` results."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -18,9 +18,12 @@ from libra.workloads.formats.trace import BLOCK_TOKENS, TOKEN_COLUMNS, ReadOptio
 
 @dataclass(frozen=True)
 class ServingFormat:
-    """columns: the format's name for each of Libra's. optional: those of Libra's that a file may lack.
+    """The column layout of an LLM serving trace format.
 
-    marks_failures: a request without output has failed.
+    Attributes:
+        columns: Maps Libra's column names to the format's.
+        optional: The keys of `columns` that a file may lack.
+        marks_failures: Whether zero output tokens means that a request failed.
     """
 
     name: str
@@ -31,7 +34,7 @@ class ServingFormat:
     marks_failures: bool = False
 
     def fits(self, file: TableFile) -> bool:
-        """Whether the file has the format's columns."""
+        """Return whether the file has all of this format's required columns."""
         needed = [theirs for ours, theirs in self.columns.items() if ours not in self.optional]
         return all(find_name(name, file.names) for name in needed)
 
@@ -58,7 +61,9 @@ SERVING_FORMATS: Final = (
         "Vidur", _columns("arrived_at", "num_prefill_tokens", "num_decode_tokens"), optional=("t",)
     ),
 )
-"""Bailian comes before Mooncake, whose columns it also has."""
+"""The serving trace formats, in detection order. Bailian precedes Mooncake because it also has all of
+Mooncake's columns.
+"""
 
 VLLM_BENCH: Final = ServingFormat(
     "vllm bench serve", _columns("start_times", "input_lens", "output_lens"), marks_failures=True
@@ -66,7 +71,7 @@ VLLM_BENCH: Final = ServingFormat(
 
 
 def playable(table: Table, form: ServingFormat, options: ReadOptions) -> Trace:
-    """Return a table's requests in order of arrival, without those that are empty or failed."""
+    """Build a trace from a table of requests, sorted by arrival and without empty or failed requests."""
     notes: list[str] = []
     column = table.first_of("t", "arrival_s")
     arrival_s = np.zeros(table.num_rows)
@@ -93,12 +98,16 @@ def playable(table: Table, form: ServingFormat, options: ReadOptions) -> Trace:
 
 
 def is_vllm_bench(file: TableFile) -> bool:
-    """Whether the file is a result of `vllm bench serve`, detailed or not."""
+    """Return whether the file is a `vllm bench serve` result, with or without per-request details."""
     return "input_lens" in file.names or {"completed", "total_input_tokens"} <= set(file.names)
 
 
 def read_vllm_bench(file: TableFile, options: ReadOptions) -> Trace:
-    """Read one run, which is an object with a list for each quantity. Raises UserError."""
+    """Read a `vllm bench serve` result, an object of per-request lists, as a request trace.
+
+    Raises:
+        UserError: Unless the file contains exactly one run, with per-request details.
+    """
     (_, result), *others = islice(file.values(), 2)
     if others:
         raise UserError(f"{file.path}: holds several runs of vllm bench serve; keep one in the file")
@@ -124,14 +133,20 @@ def read_vllm_bench(file: TableFile, options: ReadOptions) -> Trace:
 
 
 class _Conversations:
-    """Assigns Bailian's requests to conversations. A second reply to one request starts a new conversation."""
+    """Groups the Bailian trace's requests into conversations by parent id.
+
+    A second request with the same parent starts a new conversation.
+    """
 
     def __init__(self) -> None:
         self.count = 0
         self._last: dict[str, tuple[int, int]] = {}
 
     def add(self, request: str, parent: str, limit: int | None) -> tuple[int, int] | None:
-        """Return the request's conversation and turn, or None if it would start one beyond the limit."""
+        """Add a request and return its conversation and turn indices.
+
+        Return None if the request would start a conversation beyond the first `limit`.
+        """
         if parent in self._last:
             conversation, turn = self._last.pop(parent)
             self._last[request] = conversation, turn + 1
@@ -144,7 +159,7 @@ class _Conversations:
 
 
 def first_conversations(limit: int) -> Callable[[], RowFilter]:
-    """Return a filter for the rows of Bailian's first conversations."""
+    """Return a row filter factory that keeps the first `limit` conversations of a Bailian trace."""
 
     def make() -> RowFilter:
         found = _Conversations()
@@ -159,7 +174,10 @@ def first_conversations(limit: int) -> Callable[[], RowFilter]:
 
 
 def as_conversations(trace: Trace) -> Trace:
-    """Join Bailian's requests into trajectories. The wait for the user is the time between two requests."""
+    """Join the requests of a Bailian serving trace into multi-turn trajectories.
+
+    The gap between consecutive requests is used as the user's response time.
+    """
     table = trace.table
     requests, parents = table.text("request_id"), table.columns["parent_id"]
     found = _Conversations()

@@ -1,4 +1,4 @@
-"""Counts the tokens of texts, with a named tokenizer or by a stated estimate."""
+"""Token counting for text, either with a tokenizer or by estimation."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -11,11 +11,11 @@ from libra.workloads.formats._estimate import estimated_tokens
 
 CHARS_PER_TOKEN: Final = 4
 ESTIMATED: Final = "lengths are estimated from"
-"""How the warning about lengths without a tokenizer begins."""
+"""The prefix of the warning that token counts were estimated without a tokenizer."""
 
 
 def tokenizer_source(name: str | None, base_dir: Path) -> str | None:
-    """Return the tokenizer's file if `name` is a path from `base_dir`, and otherwise the name."""
+    """Resolve `name` to a tokenizer file under `base_dir`, or return it unchanged if it is not a path."""
     if name is None:
         return None
     path = base_dir / name
@@ -25,9 +25,13 @@ def tokenizer_source(name: str | None, base_dir: Path) -> str | None:
 
 
 class TokenCounter:
-    """Counts with the tokenizer at `source`, or estimates if that is None. Raises UserError.
+    """Counts tokens with the tokenizer at `source`, or estimates them if `source` is None.
 
-    by_kind: estimate from words, digits and punctuation, and not from the number of characters.
+    Args:
+        by_kind: Estimate from words, digits and punctuation instead of the character count.
+
+    Raises:
+        UserError: If the tokenizer cannot be loaded.
     """
 
     def __init__(self, source: str | None, *, by_kind: bool = False) -> None:
@@ -48,14 +52,15 @@ class TokenCounter:
 
     @property
     def is_exact(self) -> bool:
-        """Whether a tokenizer counts."""
+        """Whether the counts come from a tokenizer rather than an estimate."""
         return self._tokenizer is not None
 
     def count(self, texts: Sequence[str]) -> list[float]:
-        """Return the tokens of each text. Estimates are not rounded, so that they add up."""
+        """Return each text's token count. Estimates are left unrounded so that they can be summed."""
         if not texts:
             return []
-        if texts[0] != self._last[0]:  # Siblings follow each other, and begin with the same prompt.
+        # A group's rollouts are adjacent and share their prompt, so cache the first text's count.
+        if texts[0] != self._last[0]:
             self._last = texts[0], self._count(texts[:1])[0]
         return [self._last[1], *self._count(texts[1:])]
 
@@ -78,7 +83,7 @@ def load_tokenizer(source: str) -> Any:
     is_file = source.endswith(".json") or Path(source).is_file()
     try:
         tokenizer = tokenizers.Tokenizer.from_file(source) if is_file else _from_hub(tokenizers, source)
-    except Exception as error:  # the library raises plain Exception
+    except Exception as error:  # The library raises plain `Exception`.
         reason = str(error).strip().split("\n")[0][:200]
         raise UserError(
             f"cannot load {source} ({reason}); name a tokenizer.json, a folder with one, or a model on the "

@@ -1,4 +1,4 @@
-"""What every trace format is given and what it returns."""
+"""The options, result type and column names shared by all trace readers."""
 
 import difflib
 import re
@@ -16,7 +16,7 @@ Kind = Literal["turns", "requests"]
 TimeUnit = Literal["s", "ms", "us", "ns"]
 
 BLOCK_TOKENS: Final = 512
-"""Tokens of a prefix block in the Mooncake trace (its data card)."""
+"""The tokens per prefix block in the Mooncake trace, according to its data card."""
 
 TIME_COLUMNS: Final = ("t", "arrival_s")
 TASK_COLUMNS: Final = ("prompt_id", "task_id", "task_index", "task", "group_id", "group")
@@ -33,7 +33,7 @@ ALTERNATIVES: Final = (
     PAYLOAD_COLUMNS,
     SOURCE_COLUMNS,
 )
-"""Of each group, the first column that a file has is used."""
+"""Groups of interchangeable columns. The first column of each group that a file has is used."""
 
 COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
     "requests": (*TIME_COLUMNS, *TOKEN_COLUMNS, "request_id", "hash_ids", "reused_prefix_blocks", "blocks"),
@@ -43,7 +43,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
         *("shared_tokens", "forked_tokens", "start_latency_s", "step", *SOURCE_COLUMNS),
     ),
 }
-"""Libra's own columns."""
+"""Libra's native column names for each kind of trace."""
 
 _TOOL_WORDS: Final = frozenset(
     ["tool", "tools", "env", "environment", "exec", "execution", "sandbox", "action"]
@@ -59,7 +59,11 @@ MAPPING_HINT: Final = (Key("workload.columns"), Option(" (or --column of `check`
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """The settings of a workload that decide how its file is read. `tokenizer` is a path or a Hub name."""
+    """The workload settings that control how a trace file is read.
+
+    Attributes:
+        tokenizer: A path or Hugging Face Hub name.
+    """
 
     columns: Mapping[str, str] = field(default_factory=dict[str, str])
     limit: int | None = None
@@ -73,13 +77,16 @@ class ReadOptions:
 
 @dataclass(frozen=True)
 class Trace:
-    """A trace in Libra's columns, with times in seconds. `notes` says what was assumed or left out.
+    """A parsed workload trace, with Libra's column names and times in seconds.
 
-    shared_tokens: for each row, the leading tokens known to equal the previous turn's prompt, or -1.
-    openings: for each trajectory, what its first prompt shares with earlier trajectories.
-    groups_by_step: a prompt's trajectories of each `step` are a group of their own.
-    groups: a number for each trajectory's group, if the file names them apart from prompts.
-    has_batches: a step holds its batch, and not what finished meanwhile. warnings: what every result must say.
+    Attributes:
+        notes: What the reader assumed or omitted.
+        shared_tokens: Per row, how many leading tokens are known to match the previous turn's prompt, or -1.
+        openings: Per trajectory, the prefix that its first prompt shares with earlier trajectories.
+        groups_by_step: Whether a prompt's trajectories form a separate group in each train step.
+        groups: Each trajectory's group number, if the file identifies groups separately from prompts.
+        has_batches: Whether a step's rows are its training batch, rather than whatever finished during it.
+        warnings: Caveats that every result must report.
     """
 
     format: str
@@ -96,7 +103,7 @@ class Trace:
 
 
 def check_mapping(columns: Mapping[str, str], allowed: Collection[str], what: str) -> None:
-    """Raise `UserError` if the mapping has a key that is not in `allowed`."""
+    """Raise `UserError` if the column mapping has a key that is not in `allowed`."""
     for name in columns:
         if name not in allowed:
             raise UserError(
@@ -107,12 +114,12 @@ def check_mapping(columns: Mapping[str, str], allowed: Collection[str], what: st
 
 
 def counted(count: int, what: str) -> list[str]:
-    """Return a note with the count, or none if it is 0."""
+    """Return `[f"{count} {what}"]`, or an empty list if `count` is 0."""
     return [f"{count} {what}"] if count else []
 
 
 def ignored_columns(table: Table, known: Collection[str]) -> list[str]:
-    """Return a note that names the columns which were not read, and the near misses among them."""
+    """Return a note listing any unread columns, with suggestions for names that resemble known columns."""
     if not table.unused:
         return []
     missing = {folded(name): name for name in known if name not in (*table.columns, "step", *SOURCE_COLUMNS)}
@@ -126,7 +133,7 @@ def ignored_columns(table: Table, known: Collection[str]) -> list[str]:
 
 
 def unread_tool_times(table: Table) -> list[str]:
-    """Return a warning if a table has no `tool_latency_s`, but an unread column that is named like tool times."""
+    """Return a warning if `tool_latency_s` is missing but an unread column looks like tool latencies."""
     if table.has("tool_latency_s"):
         return []
     has_tools = table.first_of(*TOOL_COLUMNS) is not None
@@ -140,7 +147,10 @@ def unread_tool_times(table: Table) -> list[str]:
 
 
 def _looks_like_tool_time(name: str, *, has_tools: bool) -> bool:
-    """Beside a column of tools, a bare `latency` or `duration` counts too."""
+    """Return whether a column name suggests tool latencies.
+
+    If the table has a tool column, a bare `latency` or `duration` also qualifies.
+    """
     words = set(re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
     if words & _OTHER_TIME_WORDS or not words & _DURATION_WORDS:
         return False

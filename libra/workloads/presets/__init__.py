@@ -1,1 +1,1 @@
-"""Preset workloads as data: one YAML file each, every number with its source beside it."""
+"""Preset workloads, one YAML file each, with the source cited next to every number."""

@@ -1,4 +1,5 @@
-"""Reads what trainers save of their rollouts. Every format gives a `Rollout`; start at `record.py`.
+"""Readers for the rollout dumps of RL frameworks.
 
-To add a trainer, write a module that follows `Dump`, and list it in `dumps.py`.
+Every format produces a `Rollout` (start at `record.py`). To add a framework, write a module that implements
+`Dump` and list it in `dumps.py`.
 """

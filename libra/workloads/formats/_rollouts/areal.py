@@ -1,4 +1,4 @@
-"""AReaL's dump of rollouts, `rollout/VERSION/TASK.jsonl`, as `WorkflowExecutor._dump_trajectory` writes it."""
+"""A reader for AReaL's `rollout/VERSION/TASK.jsonl`, written by `WorkflowExecutor._dump_trajectory`."""
 
 from collections import Counter
 from typing import Any, Final
@@ -20,7 +20,13 @@ _JOINED: Final = (
 
 
 def read(record: Any, texts: Texts) -> Rollout:
-    """Return the rollout. `task_id` counts the groups, and is new whenever a prompt returns. Raises BadMessage."""
+    """Parse one AReaL dump record into a rollout.
+
+    `task_id` identifies the group, so it changes each time a prompt is reused.
+
+    Raises:
+        BadMessage: If the record is malformed.
+    """
     prompt = value_at(record, "prompt")
     of_text = texts.turns(prompt, value_at(record, "completion") or "")
     num_tokens, prompt_tokens = (count_of(value_at(record, key), key) for key in ("seqlen", "prompt_len"))
@@ -47,14 +53,17 @@ def _span(segment: Any) -> Span:
 
 
 class Attempts:
-    """Tells the groups of a resumed job apart. It counts its tasks anew, and appends them to the earlier files."""
+    """Separates the rollout groups that share a task id because an AReaL job was resumed.
+
+    A resumed job restarts its task numbering and appends to the existing files.
+    """
 
     def __init__(self) -> None:
         self._samples: dict[str, set[str]] = {}
         self._num_earlier = Counter[str]()
 
     def group_of(self, record: Any, task: str) -> str:
-        """Return the group of the next record. Another one begins when a task has a sample's number again."""
+        """Return the next record's group id, starting a new group when the task repeats a `sample_idx`."""
         sample = text_of(value_at(record, "sample_idx"))
         samples = self._samples.setdefault(task, set())
         if sample and sample in samples:

@@ -1,4 +1,4 @@
-"""Unpacks a line that holds several rollouts, with a list in each field, as ms-swift saves a whole step."""
+"""Unpacking of log lines that store a batch of rollouts as parallel lists, as ms-swift does per step."""
 
 from collections.abc import Mapping
 from typing import Any, cast
@@ -9,9 +9,10 @@ from libra.workloads.formats.messages import is_message
 
 
 def rows_of_batch(record: Any, mapping: Mapping[str, str]) -> list[dict[str, Any]] | None:
-    """Return a row for each rollout of a record, or None if it holds just one.
+    """Split a batched record into one row per rollout, or return None if it is not a batch.
 
-    Its completions are then a list of texts or of conversations, and some other field has as many entries.
+    A record is a batch if its completions are a list of texts or conversations and another field has the same
+    length.
     """
     names = [mapping[key] for key in ("output", "generated", "dialogue") if key in mapping]
     values = (value_at(record, name) for name in names or COMPLETION_FIELDS["output"])
@@ -20,7 +21,7 @@ def rows_of_batch(record: Any, mapping: Mapping[str, str]) -> list[dict[str, Any
         return None
     fields = cast(dict[str, Any], record)
     listed = {key for key, value in fields.items() if len(items_of(value)) == len(outputs)}
-    # A prompt may be a conversation with as many messages.
+    # Exclude a prompt that is a message list and happens to have the same length.
     listed = {key for key in listed if not is_message(fields[key][0])}
     if len(listed) < 2:
         return None

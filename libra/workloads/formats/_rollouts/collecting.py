@@ -1,4 +1,4 @@
-"""Collects the rollouts of a log, and says what was assumed or left out on the way."""
+"""Collection of a log's rollouts into a trace, with notes on what was assumed or omitted."""
 
 import math
 from collections import Counter
@@ -32,9 +32,13 @@ SPEAKERS: Final[tuple[Speakers, ...]] = ("output", "generated", "dialogue")
 
 @dataclass(frozen=True)
 class Record:
-    """place: for messages. label: the id of a trajectory that has none. messages: if not the value's own.
+    """One raw log record and its location.
 
-    step: the one that its file's path names.
+    Attributes:
+        place: The location to show in error messages.
+        label: The fallback trajectory id.
+        messages: The messages to use instead of those in `value`, if any.
+        step: The train step parsed from the file's path.
     """
 
     place: str
@@ -45,7 +49,11 @@ class Record:
 
 
 class Collector:
-    """Takes the records of a log in the format `form`. Raises UserError."""
+    """Parses the records of a log in the format `form` and accumulates their rollouts into a trace.
+
+    Raises:
+        UserError: If the log or column mapping is invalid.
+    """
 
     def __init__(self, form: str, options: ReadOptions) -> None:
         speakers: list[Speakers] = [key for key in SPEAKERS if key in options.columns]
@@ -67,7 +75,7 @@ class Collector:
         self.rollouts: list[Rollout] = []
 
     def add(self, record: Record) -> None:
-        """Take the next record."""
+        """Parse a log record and add its rollout, or count the record as unreadable or empty."""
         self._texts.unclear, self._texts.last = "", None
         try:
             value = self._fields.rewritten(record.value)
@@ -104,7 +112,7 @@ class Collector:
         return self._episodes is not None and texts is not None and self._episodes.join(rollout, *texts)
 
     def trace(self, path: Path) -> Trace:
-        """Return the rollouts as a turn table."""
+        """Return the collected rollouts as a trace with one row per turn."""
         num_records = len(self.rollouts) + self.unread.count
         warnings = self.unread.excused(num_records, "records cannot be read, and are left out")
         warnings += self._unclear.excused(
@@ -119,7 +127,8 @@ class Collector:
         has_batches = self._dump is None or self._dump.HAS_BATCHES
         if not has_batches:
             date_groups_by_their_end(self.rollouts)
-        if not all(each.step for each in self.rollouts):  # Some steps would only split the groups.
+        # If only some rollouts had a step, it would merely split their groups.
+        if not all(each.step for each in self.rollouts):
             warnings += counted(
                 sum(bool(each.step) for each in self.rollouts), "steps are ignored, as others lack one"
             )
@@ -178,7 +187,7 @@ class Collector:
             )
 
     def _guesses(self) -> list[str]:
-        """Say what may make this another job than the one that ran."""
+        """Return warnings about assumptions that may make the trace differ from the logged job."""
         counter, rollouts = self._texts.counter, self.rollouts
         is_estimated = not counter.is_exact and not all(each.is_counted for each in rollouts)
         guesses = [counter.note] if is_estimated else []
@@ -191,7 +200,7 @@ class Collector:
         return guesses
 
     def _notes(self) -> list[str]:
-        """Say how tokens were counted, and what was left out."""
+        """Return notes on how tokens were counted and what was omitted."""
         rollouts, fields = self.rollouts, self._fields
         num_counted = sum(each.is_counted for each in rollouts)
         counter = self._texts.counter
@@ -221,7 +230,7 @@ class Collector:
         return notes + counted(num_repeated, "repeated ids get a suffix, such as #2")
 
     def _call_notes(self) -> list[str]:
-        """Routers go by tools and their outcomes, so say when the log seems to have none."""
+        """Return notes if the log seems to lack tool calls, tool names or failures, which routers rely on."""
         turns = (turn for each in self.rollouts for turn in each.turns)
         calls = [turn for turn in turns if turn.tool_name not in ("", USER_REPLY)]
         if not calls:

@@ -1,4 +1,4 @@
-"""The trainers whose dumps have keys of their own."""
+"""The registry of framework-specific rollout dump formats, which are recognized by their keys."""
 
 from collections.abc import Collection
 from typing import Any, Final, Protocol
@@ -10,7 +10,7 @@ from libra.workloads.formats._rollouts.text import Texts
 
 
 class Dump(Protocol):
-    """What a module that reads one trainer's dump provides."""
+    """The interface of a module that reads one RL framework's rollout dumps."""
 
     @property
     def NAME(self) -> str:  # noqa: N802
@@ -19,21 +19,24 @@ class Dump(Protocol):
 
     @property
     def KEYS(self) -> tuple[str, ...]:  # noqa: N802
-        """The keys by which a record is recognised."""
+        """The record keys that identify this format."""
         ...
 
     @property
     def ALSO_READ(self) -> tuple[str, ...]:  # noqa: N802
-        """The other keys that are read."""
+        """The record keys that the reader uses in addition to `KEYS`."""
         ...
 
     @property
     def HAS_BATCHES(self) -> bool:  # noqa: N802
-        """Whether a step holds its batch. Otherwise it holds what finished while that step's weights served."""
+        """Whether the rollouts dumped for a train step are that step's training batch.
+
+        Otherwise they are the rollouts that finished while that step's weights were being served.
+        """
         ...
 
     def read(self, record: Any, texts: Texts) -> Rollout:
-        """Return the rollout of a record. Raises BadMessage."""
+        """Parse one dump record into a rollout, raising `BadMessage` if it is malformed."""
         ...
 
 
@@ -42,7 +45,7 @@ DUMPS: Final = {each.NAME: each for each in _ALL}
 
 
 def dump_with(names: Collection[str]) -> str | None:
-    """Return the name of the format whose records have these keys."""
+    """Return the name of the dump format whose identifying keys are all in `names`, or None."""
     return next(
         (name for name, each in DUMPS.items() if all(find_name(key, names) for key in each.KEYS)), None
     )

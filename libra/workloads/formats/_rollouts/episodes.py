@@ -1,6 +1,6 @@
-"""Joins the rows of a log that has one for each call of an agent, as AReaL's default export does.
+"""Reassembly of episodes from logs with one row per LLM call, such as AReaL's default export.
 
-A call continues an earlier one if its prompt repeats that call's prompt, and then its completion.
+A call continues an earlier call if its prompt repeats the earlier prompt followed by the earlier completion.
 """
 
 import re
@@ -12,17 +12,24 @@ from libra.workloads.formats._rollouts.record import Rollout
 
 _OPEN_EPISODES: Final = 256
 _HEADER_CHARS: Final = 32
-"""A template may word the opening of an answer anew in later prompts, so the end of a prompt is not compared."""
+"""The number of trailing prompt characters ignored in comparisons, because a chat template may render the
+assistant header differently in later prompts.
+"""
 _ENDING_CHARS: Final = 48
 _LEAST_ENDING_CHARS: Final = 12
 _LEAST_GROWTH: Final = 4
-"""Tokens by which a later call's prompt is longer, if only by the template's markers."""
+"""The minimum growth in prompt tokens between an episode's calls, which chat template markers alone provide."""
 _END_MARKS: Final = re.compile(r"(?:\s*<[|\uff5c][^<>]{1,30}[|\uff5c]>)*\s*\Z")
 
 
 @dataclass(slots=True, eq=False)
 class _Episode:
-    """stem: the last call's prompt without its end. ending: the last words of its completion."""
+    """A recent episode that a later LLM call may continue.
+
+    Attributes:
+        stem: The last call's prompt without its final characters.
+        ending: The end of that call's completion.
+    """
 
     rollout: Rollout
     stem: str
@@ -31,7 +38,11 @@ class _Episode:
 
 
 class Episodes:
-    """Remembers the latest rollouts. are_in_a_row: the writer keeps the calls of an episode together."""
+    """Tracks recent episodes in order to append the logged LLM calls that continue them.
+
+    Args:
+        are_in_a_row: Whether the log stores an episode's calls consecutively.
+    """
 
     def __init__(self, *, are_in_a_row: bool) -> None:
         self._are_in_a_row = are_in_a_row
@@ -40,7 +51,7 @@ class Episodes:
         self.num_joined = 0
 
     def join(self, call: Rollout, prompt: str, completion: str) -> bool:
-        """Add a call to the episode that it continues, and return whether there is one."""
+        """Append an LLM call to the earlier episode that it continues, and return whether one was found."""
         earlier = None if prompt == self._first_prompt else self._continued(call, prompt)
         if earlier is None:
             self._first_prompt = prompt
@@ -58,7 +69,8 @@ class Episodes:
             if len(prompt) <= each.prompt_chars or not prompt.startswith(each.stem):
                 continue
             is_same_task = each.rollout.group == call.group
-            if self._are_in_a_row:  # A template may rewrite a tool call, so its words need not return.
+            # A chat template may rewrite a tool call, so the completion need not reappear verbatim.
+            if self._are_in_a_row:
                 if (
                     is_same_task
                     and call.turns[0].prompt_tokens > each.rollout.turns[-1].prompt_tokens + _LEAST_GROWTH
@@ -70,7 +82,7 @@ class Episodes:
 
 
 def _last_words(completion: str) -> str:
-    """Return the end of a completion, without the special tokens that close it."""
+    """Return the end of a completion, without trailing special tokens."""
     ending = completion[-2 * _ENDING_CHARS :].rstrip()
     if ending.endswith(">"):
         ending = _END_MARKS.sub("", ending, count=1)
@@ -78,12 +90,18 @@ def _last_words(completion: str) -> str:
 
 
 def _repeats(prompt: str, episode: _Episode) -> bool:
-    """Whether the completion's last words follow the earlier prompt. A few characters would be there by chance."""
+    """Return whether `prompt` contains the end of the episode's last completion after the earlier prompt.
+
+    Very short endings are rejected because they could match by chance.
+    """
     return len(episode.ending) >= _LEAST_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
 
 
 def _extend(episode: Rollout, call: Rollout) -> None:
-    """The trainer has a sequence for each call, so the earlier contexts are trained on too."""
+    """Append an LLM call's turns to an episode.
+
+    The trainer gets one sequence per call, so the previous context also counts as trained tokens.
+    """
     last = episode.turns[-1]
     context = last.prompt_tokens + last.output_tokens
     payload = max(0, call.turns[0].prompt_tokens - context)

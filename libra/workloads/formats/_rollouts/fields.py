@@ -1,4 +1,4 @@
-"""Reads a record of a log whose fields are found by their names, or by the user's mapping."""
+"""Parsing of log records whose fields are found by conventional names or the user's column mapping."""
 
 import json
 import math
@@ -39,7 +39,7 @@ FIELDS: Final[Mapping[str, Sequence[str]]] = {
     "step": ("step", "global_step", "train_step"),
     "data_source": ("data_source", "env_name", "env.name", "agent_ref.name"),
 }
-"""For each key of the column mapping, the names that are tried without it."""
+"""For each key of the column mapping, the field names to try if the user has not mapped it."""
 COMPLETION_FIELDS: Final[Mapping[str, Sequence[str]]] = {
     **FIELDS,
     "input": ("prompt", "input"),
@@ -48,25 +48,29 @@ COMPLETION_FIELDS: Final[Mapping[str, Sequence[str]]] = {
     "reward": ("reward.score", "reward.reward", "reward", "score"),
 }
 _GROUPS: Final = ("group_index", "uid", "group_id")
-"""These count the groups, so a prompt gets another in each epoch."""
+"""The field names for group ids. Unlike a prompt id, a group id changes every epoch."""
 _VERL_KEY: Final = re.compile(r"(.+)_\d+_(\d+)")
-"""The `uid` of verl's V1 trainer: the group, the sample, and the part of that sample."""
+"""Matches a `uid` of verl's V1 trainer, which consists of the group, sample index and part index."""
 _ALSO_READ: Final = ("trial", "system", "tools", *_agent_logs.READ_KEYS)
 
 
 def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
-    """Return the record's messages, which may be stored as JSON text."""
+    """Return the record's list of messages, decoding JSON text if needed, or None if there is no list."""
     names = [options.columns["messages"]] if "messages" in options.columns else FIELDS["messages"]
     values = [record, *(value_at(record, name) for name in names)]
     for value in values:
-        with suppress(BadMessage):  # The caller says that the record has no messages.
+        with suppress(BadMessage):  # The caller reports that the record has no messages.
             if messages := stored_messages(value):
                 return messages
     return [] if [] in values else None
 
 
 class FieldReader:
-    """Reads the records of one format. found: the keys of the mapping that some record has."""
+    """Parses log records into rollouts, finding fields by conventional names or the column mapping.
+
+    Attributes:
+        found: The mapping keys seen in at least one record.
+    """
 
     def __init__(self, form: str, options: ReadOptions, texts: Texts) -> None:
         self._form, self._options, self._texts = form, options, texts
@@ -77,7 +81,11 @@ class FieldReader:
         self.num_joined = 0
 
     def rewritten(self, record: Any) -> Any:
-        """Return the record of an agent's own format as one with messages. Raises BadMessage."""
+        """Convert an ATIF or Responses API record to chat messages, leaving other formats unchanged.
+
+        Raises:
+            BadMessage: If the record does not match the format.
+        """
         if self._form not in (_agent_logs.ATIF, _agent_logs.RESPONSES):
             return record
         if _agent_logs.agent_format(record) != self._form:
@@ -87,7 +95,14 @@ class FieldReader:
         return _agent_logs.from_responses(record, keeps_usage=self._options.recorded_usage)
 
     def read(self, record: Any, joined: list[Any] | None) -> Rollout:
-        """Return the rollout. joined: its messages, if several rows hold them. Raises BadMessage."""
+        """Parse a log record into a rollout.
+
+        Args:
+            joined: The rollout's messages, if they were merged from several rows.
+
+        Raises:
+            BadMessage: If the record is malformed.
+        """
         is_pair = self._form in (VERL, COMPLETIONS)
         messages = self._pair(record) if is_pair else self._conversation(record, joined)
         self.num_joined += any(message.output_tokens is not None for message in messages)
@@ -96,13 +111,15 @@ class FieldReader:
         rollout = Rollout(_with_execution_times(turns, record), is_counted)
         if self._form == COMPLETIONS and (counted := slime.counted_turns(record, turns)) is not None:
             rollout = Rollout(counted, is_counted=True)
-        # A tokenizer sees none of a reasoning model's hidden tokens, so even a single response follows its usage.
+        # A tokenizer cannot see hidden reasoning tokens, so even a single response is scaled to its recorded
+        # usage.
         is_response = self._form == _agent_logs.RESPONSES and self._options.recorded_usage
         if self._options.details and not rollout.is_counted and len(turns) > (0 if is_response else 1):
             follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
         rollout.prompt = text_of(self.field(record, "prompt_id"))
         rollout.name = self._name(record, rollout.prompt, is_session=joined is not None)
-        if joined is None or "step" in self._options.columns:  # A request's step counts those of its agent.
+        # In a per-request log, `step` counts agent steps rather than train steps.
+        if joined is None or "step" in self._options.columns:
             rollout.step = text_of(self.field(record, "step"))
         rollout.reward = self.field(record, "reward")
         if is_pair:
@@ -114,7 +131,7 @@ class FieldReader:
         return rollout
 
     def field(self, record: Any, ours: str) -> Any:
-        """Return the value that the mapping or a usual name gives, or None."""
+        """Return the value of Libra's field `ours` under its mapped or conventional name, or None."""
         names = [self._options.columns[ours]] if ours in self._options.columns else self._fields[ours]
         for name in names:
             value = value_at(record, name)
@@ -124,7 +141,7 @@ class FieldReader:
         return None
 
     def read_keys(self) -> list[str]:
-        """Return the names and paths that have been looked at."""
+        """Return the record keys and key paths that this reader looks up."""
         paths = [name for names in self._fields.values() for name in names]
         paths += [*_ALSO_READ, *self._reward_keys]
         paths += _GROUPS if self._form in (VERL, COMPLETIONS) else ()
@@ -132,7 +149,7 @@ class FieldReader:
         return paths + (["output_length", "timestamp", "delay"] if self.num_joined else [])
 
     def reward_notes(self) -> list[str]:
-        """Say which columns of TRL's were taken for the reward."""
+        """Return a note on which columns of a TRL log were used as the reward, if any."""
         if len(self._reward_keys) < 2:
             return [f"{key} is read as the reward" for key in self._reward_keys]
         return [
@@ -145,16 +162,19 @@ class FieldReader:
         return (name or (_agent_logs.session_of(record) if is_session else "")).strip()
 
     def _add_group(self, rollout: Rollout, record: Any) -> None:
-        if "prompt_id" in self._options.columns:  # The user has said what a group is.
+        if "prompt_id" in self._options.columns:  # The user's mapping already defines the groups.
             return
         rollout.group = next((text for key in _GROUPS if (text := text_of(value_at(record, key)))), "")
         if self._form == VERL and (key := _VERL_KEY.fullmatch(rollout.group)):
             rollout.group, rollout.continues = key[1], key[2] != "0"
-            if re.fullmatch("pad[0-9a-f]{32}", key[1]):  # verl fills up a batch with these.
+            if re.fullmatch("pad[0-9a-f]{32}", key[1]):  # verl pads batches with these rows.
                 rollout.turns, rollout.is_padding = [], True
 
     def _trl_reward(self, record: Any) -> float | None:
-        """TRL names a column after each reward function, and puts those between `completion` and `advantage`."""
+        """Return the sum of a TRL record's reward columns, or None.
+
+        TRL writes one column per reward function, between `completion` and `advantage`.
+        """
         names = names_of(record)
         first, last = (find_name(name, names) for name in ("completion", "advantage"))
         if first is None or last is None:
@@ -164,7 +184,7 @@ class FieldReader:
             with suppress(TypeError, ValueError):
                 scores.append(float(record[name]))
                 self._reward_keys[name] = None
-        scored = [each for each in scores if not math.isnan(each)]  # A function may skip a sample.
+        scored = [each for each in scores if not math.isnan(each)]  # A reward function may skip a sample.
         return sum(scored) if scored else None
 
     def _conversation(self, record: Any, joined: list[Any] | None) -> list[Message]:
@@ -191,30 +211,30 @@ class FieldReader:
             return self._texts.messages(prompt, response)
         self.unknown_roles |= unknown_roles(stored_messages(response) or [])
         if not response:
-            # The engine has generated the end of a text, unless the rollout has no messages at all.
+            # An empty response is an immediate end-of-text token, unless it is an empty message list.
             response = "" if self._options.tidy and response != [] else list[Any]()
         return self._texts.messages(prompt, response, tools_text(record))
 
 
 def names_of(record: Any) -> list[str]:
-    """Return a record's keys; none if it is no object."""
+    """Return a record's string keys, or an empty list if it is not a mapping."""
     keys: Iterable[Any] = record if hasattr(record, "keys") else ()
     return [key for key in keys if isinstance(key, str)]
 
 
 def keys_of(record: Any) -> str:
-    """List a record's keys for a message."""
+    """Format a record's keys for an error message."""
     return listed(names_of(record)) if isinstance(record, dict) else "no keys"
 
 
 def _opening(messages: Sequence[Message]) -> str:
-    """Return all that precedes the model's first turn."""
+    """Return the concatenated text before the first assistant message."""
     first = next((at for at, message in enumerate(messages) if message.role == "assistant"), len(messages))
     return "".join(message.text for message in messages[:first])
 
 
 def _with_execution_times(turns: list[Turn], record: Any) -> list[Turn]:
-    """Take tool latencies from the steps of a SWE-agent trajectory, if it has one for each turn."""
+    """Copy tool latencies from a SWE-agent trajectory's steps, if there is exactly one step per turn."""
     times = [value_at(step, "execution_time") for step in items_of(value_at(record, "trajectory"))]
     if len(times) != len(turns):
         return turns

@@ -1,4 +1,4 @@
-"""Finds the rollouts in a trainer's run folder, and the step that a file's path names."""
+"""Discovery of rollout dumps in a training run's folder, and of the train step in their paths."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from libra.system.tables.streams import SUFFIXES, data_suffix
 FROM_NAMES: Final = "steps are taken from the names of the files"
 _PRIME_STEP: Final = r"step_\d+/"
 _LAYOUTS: Final = (
-    # prime-rl. `all` has every episode that cost time, and `effective` only those that were trained on.
+    # prime-rl: `all` has every episode that took time, and `effective` only those used for training.
     rf"(?P<run>.*?){_PRIME_STEP}train/all/traces\.jsonl",
     rf"(?P<run>.*?){_PRIME_STEP}train/effective/traces\.jsonl",
     rf"(?P<run>.*?){_PRIME_STEP}train_rollouts\.jsonl",
@@ -24,7 +24,9 @@ _LAYOUTS: Final = (
     r"(?P<run>.*?completions)_\d+_[0-9a-f]+\.table\.json",  # W&B, where TRL's table is one of several
     r"(?P<run>.*?)_\d+_[0-9a-f]+\.table\.json",
 )
-"""The paths below a folder, in the order in which they are looked for. Files with the same `run` belong together."""
+"""Patterns for the relative paths of rollout dumps, in search order. Files with the same `run` capture belong
+to one run.
+"""
 _VALIDATION: Final = re.compile(r"(?:^|[_-])(?:val|valid|validation|eval|evals|evaluation)(?:[_-]|$)", re.I)
 _STEP: Final = re.compile(
     r"(?:^|/)(?:\d+_)?(?:[a-z_-]*(?:step|iter|iteration|rollouts?|completions)[_-]?)(\d+)(?:_evals)?(?:\.[a-z.]+$|/)"
@@ -34,7 +36,11 @@ _STEP: Final = re.compile(
 
 
 def data_files(folder: Path) -> list[Path]:
-    """Return the rollouts of a trainer's run folder, or else the folder's own data files. Raises UserError."""
+    """Return the rollout dumps in a training run's folder, or otherwise its plain data files.
+
+    Raises:
+        UserError: If the folder contains several runs.
+    """
     own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
     if own and all(step_of(path) and ".table." not in path.name for path in own):
         return list(_without_validation({path: path.name for path in own}))
@@ -54,14 +60,14 @@ def data_files(folder: Path) -> list[Path]:
 
 
 def _without_validation(names: dict[Path, str]) -> dict[Path, str]:
-    """Leave out the files whose name or folder says that they are no training data, unless there are no others."""
+    """Filter out validation and evaluation files by file or folder name, unless nothing would remain."""
     return {path: name for path, name in names.items() if not _VALIDATION.search(Path(name).name)} or names
 
 
 def step_of(path: Path) -> str:
-    """Return the step that a path names, as in `12.jsonl`, `step_12.csv` or `step_12/train/all/traces.jsonl`.
+    """Return the train step in a path such as `12.jsonl`, `step_12.csv` or `step_12/train/all/traces.jsonl`.
 
-    It is empty for any other, such as the shard `part-0012.parquet`.
+    Return an empty string for other paths, such as the shard `part-0012.parquet`.
     """
     is_in_step = path.name.startswith(("traces.", "train_rollouts.")) or path.parent.name.endswith("_evals")
     name = "/".join(path.parts[-4:]) if is_in_step else path.name

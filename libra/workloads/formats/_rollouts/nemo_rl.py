@@ -1,4 +1,7 @@
-"""NeMo RL's `train_data_stepN.jsonl`, as `log_batched_dict_as_jsonl` writes it: each value is a batch of one."""
+"""A reader for NeMo RL's `train_data_stepN.jsonl`.
+
+`log_batched_dict_as_jsonl` writes each value as a batch of size one.
+"""
 
 from typing import Any, Final
 
@@ -16,7 +19,7 @@ HAS_BATCHES: Final = True
 
 
 def read(record: Any, texts: Texts) -> Rollout:
-    """Return the rollout. Raises BadMessage."""
+    """Parse one NeMo RL dump record into a rollout, raising `BadMessage` if it is malformed."""
     mask = items_of(_value(record, "token_loss_mask"))
     if not mask:
         raise BadMessage("has no token_loss_mask, without which its messages have no speakers")
@@ -24,7 +27,8 @@ def read(record: Any, texts: Texts) -> Rollout:
     contents = [text_of(each) for each in items_of(_value(record, "content"))]
     turns = turns_of_spans(spans_of_mask(mask[:num_tokens]))
     opening = items_of(_value(record, "token_ids"))[: turns[0].prompt_tokens] if turns else []
-    kept_reward = _value(record, "filtered_rewards")  # Under dynamic sampling, this is the row's own.
+    # With dynamic sampling, `filtered_rewards` is the reward that belongs to this row.
+    kept_reward = _value(record, "filtered_rewards")
     return Rollout(
         _named(turns, contents),
         is_counted=True,
@@ -40,7 +44,10 @@ def _value(record: Any, key: str) -> Any:
 
 
 def _named(turns: list[Turn], contents: list[str]) -> list[Turn]:
-    """Name the tools, if one message is the prompt and the model and the environment then take turns."""
+    """Fill in each turn's tool name and outcome from the message texts.
+
+    This applies only if `contents` is one prompt followed by alternating model and environment messages.
+    """
     if len(contents) // 2 != len(turns):
         return turns
     replies = [*contents[2::2], ""]

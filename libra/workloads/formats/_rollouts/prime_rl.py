@@ -1,4 +1,7 @@
-"""prime-rl's `rollouts/step_N/train/all/traces.jsonl`, whose lines are episodes of verifiers with their traces."""
+"""A reader for prime-rl's `rollouts/step_N/train/all/traces.jsonl`.
+
+Each line is a `verifiers` episode with one trace per agent.
+"""
 
 from dataclasses import replace
 from math import nan
@@ -17,11 +20,17 @@ HAS_BATCHES: Final = False
 
 _BEFORE: Final = ("boot", "setup")
 _AFTER: Final = ("finalize", "scoring")
-"""The spans of a trace's `timing` before and after its agent (verifiers/v1/trace.py at a60a606)."""
+"""The `timing` stages that follow the agent's run; `_BEFORE` lists those that precede it
+(verifiers/v1/trace.py at a60a606).
+"""
 
 
 def read(record: Any, texts: Texts) -> Rollout:
-    """Return the episode, with the turns of each agent that is trained. Raises BadMessage."""
+    """Parse a prime-rl episode into one rollout with the turns of all trainable agents.
+
+    Raises:
+        BadMessage: If the record is malformed.
+    """
     traces = _trained_traces(record)
     turns: list[Turn] = []
     is_counted = True
@@ -41,7 +50,7 @@ def read(record: Any, texts: Texts) -> Rollout:
 
 
 def add_times(rollout: Rollout, record: Any) -> None:
-    """Give the episode the times of its sandboxes' starts and of its scoring. A span that is unknown is NaN."""
+    """Add the record's sandbox startup and scoring durations to the rollout, using NaN if unknown."""
     traces = _trained_traces(record)
     if not any(value_at(each, "timing") for each in traces):
         rollout.remarks += ("have no timing, so their starts and their scoring take 0 s",)
@@ -65,7 +74,7 @@ def _add_latency(rollout: Rollout, index: int, seconds: float) -> None:
 
 
 def _seconds(trace: Any, spans: tuple[str, ...]) -> float:
-    """Return the length of these spans together. If one is negative or NaN, return that one."""
+    """Return the total duration of the given timing stages, or the first negative or NaN duration."""
     total_s = 0.0
     for span in spans:
         start_s, end_s = (value_at(trace, f"timing.{span}.{key}") for key in ("start", "end"))
@@ -85,11 +94,11 @@ def _trained_traces(record: Any) -> list[Any]:
 
 
 def _messages(trace: Any) -> list[Message]:
-    """Return a trace's messages, of which only those that the model sampled are the assistant's."""
+    """Return a trace's messages, keeping the assistant role only for those that the model sampled."""
     nodes = items_of(value_at(trace, "nodes"))
     calls = _calls(trace)
     messages = parse_messages([value_at(node, "message") for node in nodes])
-    contexts: list[int] = []  # the tokens up to the end of each node
+    contexts: list[int] = []  # The context length in tokens at the end of each node.
     for index, node in enumerate(nodes):
         parent = value_at(node, "parent")
         if parent is not None and parent not in range(index):
@@ -107,13 +116,13 @@ def _messages(trace: Any) -> list[Message]:
 
 
 def _calls(trace: Any) -> dict[int, Any]:
-    """Return the model's calls by the node that each has made."""
+    """Return a trace's LLM calls, keyed by the index of the message node that each produced."""
     calls = items_of(value_at(trace, "calls"))
     return {node: call for call in calls if isinstance(node := value_at(call, "node"), int)}
 
 
 def _usage(call: Any) -> tuple[int, int] | None:
-    """`prompt_tokens` leaves out those that were cached."""
+    """Return a call's prompt and output token counts, adding the cached tokens that `prompt_tokens` omits."""
     if not value_at(call, "usage"):
         return None
     keys = ("prompt_tokens", "cached_input_tokens", "completion_tokens")
@@ -122,7 +131,7 @@ def _usage(call: Any) -> tuple[int, int] | None:
 
 
 def _with_waits(turns: list[Turn], trace: Any) -> list[Turn]:
-    """Take the time between two calls of the model as the tool's latency."""
+    """Set each turn's tool latency to the gap between consecutive LLM calls."""
     calls = [call for _, call in sorted(_calls(trace).items())]
     if len(calls) != len(turns):
         return turns

@@ -1,4 +1,4 @@
-"""The record of one rollout, which every log of texts or tokens is read into, and the turn table that they make."""
+"""The common `Rollout` type for all log formats, and its conversion to a table of turns."""
 
 import hashlib
 from collections import Counter
@@ -15,14 +15,21 @@ from libra.workloads.formats.messages import Turn
 
 @dataclass(slots=True)
 class Rollout:
-    """One sampled trajectory. A text is empty if the log does not tell it.
+    """One sampled trajectory parsed from a log. String fields are empty if the log lacks them.
 
-    turns: what the model wrote, each with the environment's reply. is_counted: the log has their token counts.
-    step: the train step. prompt: the same in every epoch. group: by default, the rollouts of a prompt in one step.
-    reward: as it is stored. remarks: what was assumed of it, each of which continues "12 rollouts".
-    continues: its turns belong to the rollout before it, which was saved in several parts.
-    forked_tokens: trained on besides its last context. is_padding: the trainer made it up to fill a batch.
-    source: its data set or environment. start_s: how long its sandbox took to start.
+    Attributes:
+        turns: The model's generations, each with the environment's reply.
+        is_counted: Whether the token counts come from the log.
+        step: The train step.
+        prompt: A prompt id that is stable across epochs.
+        group: The group id. By default, a prompt's rollouts in one step form a group.
+        reward: The reward as logged.
+        remarks: The reader's assumptions, each worded to follow a count such as "12 rollouts".
+        continues: Whether this is a further part of the previous rollout.
+        forked_tokens: The tokens trained on in addition to the final context.
+        is_padding: Whether the trainer added this row to fill a batch.
+        source: The dataset or environment.
+        start_s: The sandbox startup time.
     """
 
     turns: list[Turn]
@@ -41,12 +48,12 @@ class Rollout:
 
 
 def identity_of(prompt: object) -> str:
-    """Return an id for a prompt that has none, from its text or its tokens."""
+    """Derive an id for a prompt by hashing its text or tokens."""
     return hashlib.sha256(ascii(prompt).encode()).hexdigest()[:32]
 
 
 def date_groups_by_their_end(rollouts: Sequence[Rollout]) -> None:
-    """Give each group the step of its last rollout, for trainers whose groups can span several steps."""
+    """Set each rollout's train step to the latest in its group, for trainers whose groups span steps."""
     last: dict[tuple[str, str, str], int] = {}
     dated = [each for each in rollouts if each.group and each.step.isdecimal()]
     for rollout in dated:
@@ -57,7 +64,7 @@ def date_groups_by_their_end(rollouts: Sequence[Rollout]) -> None:
 
 
 def group_numbers(rollouts: Sequence[Rollout]) -> Ints | None:
-    """Return a number for each rollout's group, or None if the log names no group."""
+    """Return each rollout's group number, or None if the log has no group ids."""
     if not any(each.group for each in rollouts):
         return None
     numbers: dict[tuple[str, str, str], int] = {}
@@ -66,12 +73,13 @@ def group_numbers(rollouts: Sequence[Rollout]) -> Ints | None:
 
 
 def turn_table(path: Path, rollouts: Sequence[Rollout]) -> Table:
-    """Return a row for each turn. A column without any value is left out."""
+    """Build a table with one row per turn, omitting columns that have no values."""
     prompts: dict[tuple[str, str, str], str] = {}
     rows: list[tuple[Any, ...]] = []
     for rollout, name in zip(rollouts, _unique_names(rollouts), strict=True):
         prompt = rollout.prompt
-        if rollout.group:  # A group has one prompt, even if its environment words that anew for each sample.
+        # A group has one prompt id, even if the environment rewords the prompt for each sample.
+        if rollout.group:
             prompt = prompts.setdefault(
                 (rollout.step, rollout.source, rollout.group), prompt or rollout.group
             )
@@ -87,7 +95,7 @@ def turn_table(path: Path, rollouts: Sequence[Rollout]) -> Table:
 
 
 def _unique_names(rollouts: Sequence[Rollout]) -> list[str]:
-    """A repeated name gets a suffix, such as #2."""
+    """Return the rollouts' names, with a suffix such as `#2` on duplicates."""
     names: dict[str, None] = {}
     uses = Counter[str]()
     for rollout in rollouts:

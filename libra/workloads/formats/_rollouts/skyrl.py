@@ -1,4 +1,7 @@
-"""SkyRL's `dumped_evals/global_step_N_evals/SOURCE.jsonl`, as `dump_per_dataset_eval_results` writes it."""
+"""A reader for SkyRL's `dumped_evals/global_step_N_evals/SOURCE.jsonl`.
+
+`dump_per_dataset_eval_results` writes these files.
+"""
 
 from typing import Any, Final
 
@@ -15,11 +18,11 @@ HAS_BATCHES: Final = True
 
 
 def read(record: Any, texts: Texts) -> Rollout:
-    """Return the rollout. Raises BadMessage."""
+    """Parse one SkyRL dump record into a rollout, raising `BadMessage` if it is malformed."""
     prompt, score = value_at(record, "input_prompt"), decoded(value_at(record, "score"))
     turns = texts.turns(prompt, value_at(record, "output_response") or "")
     rewards = items_of(score)
-    if rewards and turns:  # There is one for each token of the response, so they count it.
+    if rewards and turns:  # There is one reward per response token, which gives the response length.
         turns = turns_of_spans([(False, turns[0].prompt_tokens), *divided(len(rewards), turns)], turns)
     if rewards and all(isinstance(each, int | float) for each in rewards):
         score = sum(rewards)

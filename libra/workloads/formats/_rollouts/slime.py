@@ -1,4 +1,4 @@
-"""slime's samples: their token counts, and the `.pt` files of `--save-debug-rollout-data` and `--dump-details`."""
+"""Readers for slime's token counts and its `.pt` dumps (`--save-debug-rollout-data`, `--dump-details`)."""
 
 import pickle
 import struct
@@ -17,10 +17,13 @@ _NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "
 
 
 def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
-    """Return the turns of a sample from its token ids, or None if it has none. Raises BadMessage.
+    """Build a slime sample's turns from its token ids and loss mask, or return None if it has no ids.
 
-    What the loss mask leaves out is a tool's reply, except at the start of the response. No tool can have replied
-    there: older weights generated those tokens, before a partial rollout was resumed.
+    Masked tokens are tool results, except at the start of the response. There, older weights generated them
+    before a partial rollout was resumed.
+
+    Raises:
+        BadMessage: If the lengths are inconsistent.
     """
     tokens, length = items_of(decoded(value_at(record, "tokens"))), value_at(record, "response_length")
     if not tokens or length is None:
@@ -40,7 +43,10 @@ def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
 
 
 def _unmasked(spans: list[Span], of_text: list[Turn]) -> list[Span]:
-    """Join the masked start to the span after it. Only the text tells if tools replied within those two."""
+    """Merge a response's leading masked span with the next span, then split the result into turns.
+
+    Only the turns parsed from the text (`of_text`) show whether these spans contain tool results.
+    """
     later = spans[2:]
     num_turns = max(1, len(of_text) - sum(is_generated for is_generated, _ in later))
     num_tokens = sum(size for _, size in spans[:2])
@@ -53,14 +59,18 @@ def is_torch_file(path: Path) -> bool:
 
 
 def saved_samples(path: Path) -> list[Any]:
-    """Return the samples of a `.pt` file, each with its step. No code of the file is run. Raises UserError."""
+    """Load the samples of a slime `.pt` dump, each with its train step, without running pickled code.
+
+    Raises:
+        UserError: If the file is not such a dump.
+    """
     try:
         with zipfile.ZipFile(path) as archive:
             name = next(each for each in archive.namelist() if each.endswith("/data.pkl"))
             with archive.open(name) as file:
                 saved = _PlainUnpickler(file).load()
         return [{"step": saved.get("rollout_id"), **sample} for sample in saved["samples"]]
-    except Exception as error:  # A damaged pickle raises nearly anything.
+    except Exception as error:  # A corrupt pickle can raise almost any exception.
         raise UserError(
             f"{path}: is a PyTorch .pt file, but no dump of slime's samples ({type(error).__name__})",
             fix="give the files of --save-debug-rollout-data, or save the rollouts as JSON Lines",
@@ -68,7 +78,7 @@ def saved_samples(path: Path) -> list[Any]:
 
 
 class _Unread(dict[Any, Any]):
-    """Stands for any class or function that a pickle names, such as a tensor's."""
+    """An inert placeholder for any class or function that a pickle references, such as a tensor type."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         self.arguments = arguments
@@ -81,7 +91,7 @@ class _Unread(dict[Any, Any]):
 
 
 def _numpy_scalar(dtype: _Unread, data: bytes) -> Any:
-    """A reward is often a number of NumPy's."""
+    """Decode a pickled NumPy scalar, which is how rewards are often stored."""
     layout = _NUMBERS.get(dtype.arguments[0])
     return struct.unpack(layout, data)[0] if layout else None
 
@@ -91,7 +101,7 @@ def _bytes_of(text: str, encoding: str) -> bytes:
 
 
 class _PlainUnpickler(pickle.Unpickler):
-    """Builds lists, dictionaries, texts and numbers, and imports nothing."""
+    """An unpickler that builds only plain lists, dicts, strings and numbers, and imports nothing."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("numpy") and name == "scalar":

@@ -1,4 +1,7 @@
-"""Makes turns of recorded token counts. The text only names the tools, and divides what the counts leave whole."""
+"""Construction of turns from the token counts recorded in a log.
+
+The logged text is used only to identify tools and to split counts that cover several turns.
+"""
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, groupby, pairwise
@@ -7,12 +10,12 @@ from typing import Any, Final, TypeAlias
 from libra.workloads.formats.messages import BadMessage, Turn
 
 Span: TypeAlias = tuple[bool, int]
-"""Whether the model wrote these tokens, and how many they are."""
+"""A run of consecutive tokens, as (whether the model generated them, token count)."""
 _OFF: Final = (0, None, "0", "0.0", "false", "False")
 
 
 def count_of(value: Any, name: str) -> int:
-    """Return a recorded number of tokens, which a CSV file holds as text. Raises BadMessage."""
+    """Parse a logged token count, which may be CSV text, raising `BadMessage` if it is invalid."""
     digits = str(value).strip().removesuffix(".0")
     if not digits.isdecimal() or len(digits) > 15:
         raise BadMessage(f"{name} is {value!s:.40}, but must be a count")
@@ -20,14 +23,18 @@ def count_of(value: Any, name: str) -> int:
 
 
 def spans_of_mask(mask: Iterable[Any]) -> list[Span]:
-    """Return the runs of a mask that is true for generated tokens."""
+    """Run-length encode a mask of generated tokens as `(is_generated, length)` pairs."""
     return [
         (is_generated, len(list(run))) for is_generated, run in groupby(mask, lambda flag: flag not in _OFF)
     ]
 
 
 def turns_of_spans(spans: Iterable[Span], of_text: Sequence[Turn] = ()) -> list[Turn]:
-    """Return a turn for each generated span. of_text: the same turns as their text gives them."""
+    """Return one turn for each span of generated tokens.
+
+    Args:
+        of_text: The same turns parsed from text, which supply tool names and outcomes.
+    """
     turns: list[Turn] = []
     context = 0
     for is_generated, size in spans:
@@ -46,7 +53,11 @@ def turns_of_spans(spans: Iterable[Span], of_text: Sequence[Turn] = ()) -> list[
 
 
 def divided(num_tokens: int, of_text: Sequence[Turn], *, ends_in_reply: bool = True) -> list[Span]:
-    """Divide tokens among outputs and replies in proportion to their texts. ends_in_reply: the last one counts."""
+    """Split `num_tokens` among the turns' outputs and tool results, in proportion to their lengths.
+
+    Args:
+        ends_in_reply: Whether to include the last turn's tool result.
+    """
     parts: list[Span] = []
     for turn in of_text:
         parts += [(True, turn.output_tokens), (False, turn.payload_tokens or 0)]

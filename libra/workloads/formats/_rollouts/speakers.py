@@ -1,4 +1,4 @@
-"""Finds where an environment speaks within a decoded response, by the role markers of chat templates."""
+"""Detection of environment messages in a decoded response, using chat template role markers."""
 
 import re
 from collections.abc import Iterator
@@ -18,19 +18,23 @@ _SPECIAL_CLOSING: Final = re.compile(
     re.I,
 )
 _BARE_OPENING: Final = re.compile(rf"({_ROLES})\n")
-"""What is left of a marker that was decoded without its special tokens. It may follow the model's last word."""
+"""Matches a role marker that was decoded without its special tokens. It may directly follow the model's last word."""
 _BARE_CLOSING: Final = {
     "assistant": re.compile(r"\nassistant\n+|assistant\n\n"),
     "model": re.compile(r"\nmodel\n+"),
 }
 _ASKED: Final = re.compile(r"(assistant|model)\n+(?:<think>\s*(?:</think>\s*)?)?[^\n]{0,80}\Z")
-"""The end of a prompt, which shows how its template lets the model speak."""
+"""Matches the assistant header at the end of a prompt, which shows the chat template's name for that role."""
 _LABELLED: Final = re.compile(r"\n(User|Human|Observation|Environment):.*?\n(?:Assistant|AI): ?", re.S)
-"""A plain transcript, which a model without a chat template also writes by itself."""
+"""Matches a reply in a plain-text transcript, which a model without a chat template may also generate itself."""
 
 
 class Reply(NamedTuple):
-    """A part of a response that the environment wrote, with its markers. is_clear: the model cannot have."""
+    """The character range of an environment message within a response, including its role markers.
+
+    Attributes:
+        is_clear: False if the model might have generated this text.
+    """
 
     start: int
     end: int
@@ -39,7 +43,7 @@ class Reply(NamedTuple):
 
 
 def replies_in(prompt: str, response: str) -> list[Reply]:
-    """Return the environment's parts of a response, in order."""
+    """Return the ranges of a decoded response that the environment wrote, in order."""
     if special := list(_special(response)):
         return special
     asked = _ASKED.search(prompt[-200:])
@@ -60,7 +64,12 @@ def _special(response: str) -> Iterator[Reply]:
 
 
 def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
-    """is_template: the prompt ends in such a marker, so a role on its own line opens a reply even if none ends it."""
+    """Yield the environment messages delimited by role names whose special tokens were stripped.
+
+    Args:
+        is_template: Whether the prompt ends in such a marker. If so, a role on its own line opens a message
+            even without a closing marker.
+    """
     if speaker not in response and "user\n" not in response:  # This test is far cheaper than the patterns.
         return
     done = 0
@@ -78,7 +87,10 @@ def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
 
 
 def _is_marked(response: str, opening: re.Match[str]) -> bool:
-    """Whether the role stands on a line of its own, or before a tool's result, and so is no word of a sentence."""
+    """Return whether a matched role name is a real role marker rather than a word in a sentence.
+
+    A real marker is on its own line or precedes a tool result.
+    """
     is_alone = response[opening.start() - 1 : opening.start()] == "\n"
     return is_alone or response.startswith("<tool_response>", opening.end())
 

@@ -1,4 +1,4 @@
-"""Reads a prompt and a completion, as texts or lists of messages, into turns."""
+"""Parsing of a prompt and completion, given as strings or message lists, into turns."""
 
 import ast
 import json
@@ -22,12 +22,14 @@ from libra.workloads.formats.messages import (
 from libra.workloads.formats.tokens import TokenCounter
 
 Speakers: TypeAlias = Literal["output", "generated", "dialogue"]
-"""The key of the column mapping that names the completion, and so says who wrote it."""
+"""The column mapping key used for the completion, which says whether the model wrote all of it (`generated`),
+it includes environment messages (`dialogue`), or this is unknown (`output`).
+"""
 TOOL_KEYS: Final = ("tools", "tool_defs", "oai_tools", "info.oai_tools")
 
 
 def stored_messages(value: Any) -> list[Any] | None:
-    """Return a list of messages, which may be stored as JSON, or as pandas prints it into a CSV file."""
+    """Decode a message list, possibly stored as JSON or as pandas CSV text, or return None."""
     value = decoded(value)
     if isinstance(value, str) and value.startswith("[{'"):
         with suppress(ValueError, SyntaxError, RecursionError, MemoryError, TypeError):
@@ -39,15 +41,17 @@ def stored_messages(value: Any) -> list[Any] | None:
 
 
 def tools_text(record: Any) -> str:
-    """Return the definitions of the tools, which are part of the prompt."""
+    """Return the record's tool definitions as JSON text, since they count toward the prompt."""
     tools = next(filter(None, (items_of(decoded(value_at(record, path))) for path in TOOL_KEYS)), None)
     return json.dumps(tools, default=str) if tools else ""
 
 
 class Texts:
-    """Counts the turns of completions. unclear: a part of the last one that either side may have written.
+    """Splits logged completions into turns and counts their tokens.
 
-    last: its prompt and completion, where each is one text.
+    Attributes:
+        unclear: Text in the last completion that either the model or the environment may have written.
+        last: The last prompt and completion, if each is a single text.
     """
 
     def __init__(self, counter: TokenCounter, speakers: Speakers = "output") -> None:
@@ -56,15 +60,23 @@ class Texts:
         self.last: tuple[str, str] | None = None
 
     def turns(self, prompt: Any, completion: Any, preamble: str = "") -> list[Turn]:
-        """Return the turns. All of the prompt is input, even its examples of replies. Raises BadMessage."""
+        """Split a completion into turns, treating the whole prompt as input, even its example replies.
+
+        Raises:
+            BadMessage: If either is malformed.
+        """
         return turns_of(self.messages(prompt, completion, preamble), self.counter)
 
     def messages(self, prompt: Any, completion: Any, preamble: str = "") -> list[Message]:
-        """Return the prompt as one message, and then those of the completion. Raises BadMessage."""
+        """Return the prompt as one message, followed by the completion's messages.
+
+        Raises:
+            BadMessage: If either is malformed.
+        """
         self.unclear = ""
         asked, answered = stored_messages(prompt), stored_messages(completion)
         if answered is None and any(map(is_message, items := items_of(decoded(completion)))):
-            answered = items  # Parsing names the message that has no role.
+            answered = items  # `parse_messages` will report which message has no role.
         text = "".join(each.text for each in parse_messages(asked)) if asked else text_of(prompt)
         opening = Message("user", preamble + text)
         if answered or completion in ([], "[]"):
@@ -82,7 +94,7 @@ class Texts:
         return [opening, *self._split(text, text_of(completion))]
 
     def _split(self, prompt: str, response: str) -> list[Message]:
-        """Split a response at its role markers, and the model's parts at the results of their tools."""
+        """Split a response into messages at role markers, then split the model's parts at tool results."""
         messages: list[Message] = []
         done = 0
         for reply in replies_in(prompt, response):

@@ -1,4 +1,4 @@
-"""Takes the times that cannot be right out of a log's rollouts, and counts them."""
+"""Removal and counting of invalid durations in a log's rollouts."""
 
 from math import isfinite
 
@@ -6,14 +6,18 @@ from libra.workloads.formats._rollouts.record import Rollout
 
 
 class BadTimes:
-    """The negative and the unfinished times of one log."""
+    """Zeroes and counts the negative or incomplete durations in one rollout log."""
 
     def __init__(self) -> None:
         self._count = 0
         self._first = ""
 
     def take_out(self, rollout: Rollout, place: str) -> None:
-        """Replace each such time of a rollout by 0. place: of its record."""
+        """Replace a rollout's negative or non-finite durations with 0.
+
+        Args:
+            place: The record's location, for the warning.
+        """
         if rollout.start_s is not None:
             rollout.start_s = self._usable(rollout.start_s, place, "the start of its sandbox")
         for index, turn in enumerate(rollout.turns):
@@ -25,7 +29,7 @@ class BadTimes:
                 )
 
     def warnings(self) -> list[str]:
-        """Return a line with their number and the first of them, or none."""
+        """Return a warning with the number of invalid durations and the first example, if there were any."""
         if not self._count:
             return []
         return [

@@ -1,4 +1,4 @@
-"""Uses the token count that a log gives for a whole episode, as NeMo Gym sums `usage` over the calls."""
+"""Scaling of turn lengths to an episode's total token count, such as NeMo Gym's summed `usage`."""
 
 from typing import Any, Final
 
@@ -7,13 +7,16 @@ from libra.workloads.formats._calls import decoded
 from libra.workloads.formats._rollouts.record import Rollout
 
 _LEAST_SHARE: Final = 0.75
-"""A count below this share of an estimate is more than the estimate's error, so it may be the last call's alone."""
+"""The lowest plausible ratio of recorded to estimated tokens. A lower ratio exceeds the estimation error, so
+the recorded count may cover only the last call.
+"""
 
 
 def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> None:
-    """Scale the turns' outputs to the recorded sum, which includes thoughts that the text lacks.
+    """Scale the turns' output tokens to the logged total, which includes reasoning absent from the text.
 
-    is_exact: a tokenizer has counted the text, so a true sum cannot be lower.
+    Args:
+        is_exact: Whether a tokenizer counted the text, in which case a valid total cannot be lower.
     """
     recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
     if not recorded:
@@ -23,7 +26,7 @@ def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> Non
             "have more text than their recorded usage, which may be one call's, and keep the text's",
         )
         return
-    before = given = 0  # The output tokens so far, in the text and as they are scaled.
+    before = given = 0  # Cumulative output tokens, before and after scaling.
     for index, turn in enumerate(rollout.turns):
         prompt_tokens = max(1, turn.prompt_tokens + given - before)
         before += turn.output_tokens
