@@ -1,4 +1,4 @@
-"""Caches drawn chunks, because the cells of a sweep or a search draw the same ones again and again."""
+"""A cache of generated workload chunks, which the simulations of a sweep or search often reuse."""
 
 from collections.abc import Callable, Hashable
 from dataclasses import fields, replace
@@ -10,17 +10,17 @@ from libra.workloads.table import Chunk
 
 _MOST_CHUNKS: Final = 256
 _MOST_TURNS: Final = 1_000_000
-"""These take about 60 MB."""
+"""The maximum number of cached turns, which take about 60 MB."""
 
 
 class ChunkCache:
-    """The most recently used chunks, up to a total number of turns."""
+    """An LRU cache of workload chunks, bounded by the number of chunks and their total turns."""
 
     def __init__(self) -> None:
         self._chunks: dict[Hashable, Chunk] = {}
 
     def get(self, key: Hashable, draw: Callable[[], Chunk]) -> Chunk:
-        """Return a copy of the chunk with this key, and call `draw` if it is not cached."""
+        """Return a copy of the chunk cached under `key`, calling `draw` to generate it on a miss."""
         chunk = self._chunks[key] = self._chunks.pop(key, None) or draw()
         kept = list(self._chunks.items())
         num_turns = sum(each.num_turns for _, each in kept)

@@ -1,4 +1,4 @@
-"""Builds the options of the trace readers from a workload's settings."""
+"""Conversion of a workload config into trace reader options."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def read_options(config: "TurnTableWorkload", tokenizer: str | None) -> ReadOptions:
-    """Return the options with which a table of turns is read."""
+    """Build the trace reader's options from a turn table workload's config."""
     return ReadOptions(
         config.columns,
         config.limit,

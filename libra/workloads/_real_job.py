@@ -1,24 +1,24 @@
-"""What a real job's episodes wait for outside the GPUs, as the simulator and the planner need to know it."""
+"""A training job's tool concurrency limits and evaluation load, for the simulator and planner."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class EpisodeSlots:
-    """How many tool calls and rewards run at once. The others wait in their order."""
+    """Concurrency limits for tool calls and reward computations. Excess calls wait in FIFO order."""
 
     calls: int | None = None
-    """Tool calls at once in the whole job."""
+    """Maximum concurrent tool calls in the whole job."""
     calls_per_node: int | None = None
-    """Tool calls at once on each node. A group's episodes share a node."""
+    """Maximum concurrent tool calls on each node. A group's episodes run on the same node."""
     calls_per_s: float | None = None
-    """Tool calls that may begin in a second."""
+    """Maximum tool calls started per second."""
     rewards: int | None = None
-    """Rewards at once, if they have slots of their own."""
+    """Maximum concurrent reward computations, if they are limited separately from tool calls."""
     rewards_are_calls: bool = False
-    """A reward takes a tool call's slot, as hidden tests do."""
+    """Whether reward computations count against the tool call limit, as hidden tests do."""
     limits_starts: bool = False
-    """Sandboxes start in as many further slots as the calls have."""
+    """Whether concurrent sandbox starts have a separate limit, equal to the tool call limit."""
 
     def __post_init__(self) -> None:
         for name in ("calls", "calls_per_node", "calls_per_s", "rewards"):
@@ -32,7 +32,7 @@ class EpisodeSlots:
                 raise ValueError(f"{name} has no effect without a limit; set calls or calls_per_node")
 
     def num_calls(self, num_nodes: int) -> int | None:
-        """Return how many calls run at once on so many nodes, or None for no limit."""
+        """Return the maximum concurrent tool calls on `num_nodes` nodes, or None if unlimited."""
         on_nodes = None if self.calls_per_node is None else self.calls_per_node * num_nodes
         return min((each for each in (self.calls, on_nodes) if each is not None), default=None)
 
@@ -42,7 +42,10 @@ class EpisodeSlots:
         return self.calls_per_s is not None or any(each is not None and each < in_flight for each in limits)
 
     def num_starts(self, num_nodes: int) -> int | None:
-        """Return how many sandboxes start at once. Those of nodes do not count against the whole job's limit."""
+        """Return the maximum concurrent sandbox starts, or None if unlimited.
+
+        If there is a per-node limit, the job-wide limit does not apply.
+        """
         if not self.limits_starts:
             return None
         return self.calls if self.calls_per_node is None else self.calls_per_node * num_nodes
@@ -50,16 +53,19 @@ class EpisodeSlots:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationLoad:
-    """A real job's evaluations. Their episodes have the lengths and tools of the workload's first ones."""
+    """The size and frequency of a training job's evaluations.
+
+    Evaluation episodes reuse the lengths and tool calls of the workload's first trajectories.
+    """
 
     num_tasks: int = 1
-    """Tasks of each evaluation."""
+    """Number of tasks per evaluation."""
     n_samples: int = 1
-    """Episodes of each task."""
+    """Number of episodes per task."""
     interval_steps: int = 0
-    """Train steps between evaluations, besides the first and the last; 0 means none."""
+    """Train steps between periodic evaluations; 0 means only the initial and final evaluations."""
     max_turn_tokens: int | None = None
-    """Output tokens of one turn; null means those of training."""
+    """Maximum output tokens per turn; null uses the training limit."""
 
     def __post_init__(self) -> None:
         for name, least in (

@@ -1,4 +1,4 @@
-"""Reads a trace's times as seconds, and says which unit it assumed."""
+"""Conversion of a trace's times to seconds, with notes on any assumed unit."""
 
 import re
 from typing import Final
@@ -21,17 +21,23 @@ _SPELLINGS: Final = {
 }
 _DURATIONS: Final = ("tool_latency_s", "tool_timeout_s", "start_latency_s")
 LATEST_UNIX_S: Final = 1e11
-"""The year 5138. A later time is a Unix time in a smaller unit."""
+"""The largest plausible Unix time in seconds (year 5138). Larger values must be in a smaller unit."""
 _UNIX_S: Final = (1e9, 4e9)
-"""The years 2001 to 2096."""
+"""The range of Unix times, in seconds, for the years 2001 to 2096."""
 _LONGEST_SPAN_S: Final = 2 * 365 * 86_400.0
 _LONGEST_GAP_S: Final = 6 * 3600.0
-"""Longer spans, or longer usual gaps between ten or more arrivals, come from a smaller unit."""
+"""The largest plausible median gap between ten or more arrivals. A longer gap, or a span above
+`_LONGEST_SPAN_S`, implies a smaller time unit.
+"""
 _LATE_START_S: Final = 1.0
 
 
 def seconds_of(table: Table, column: str, unit: str | None) -> Floats:
-    """Read a column of dates, or of numbers in `unit`, which defaults to seconds. Raises UserError."""
+    """Read a column of dates, or of numbers in `unit` (seconds by default), as seconds.
+
+    Raises:
+        UserError: If the values are invalid or do not fit `unit`.
+    """
     if table.has_dates(column):
         if unit is not None:
             raise UserError(
@@ -49,9 +55,15 @@ def seconds_of(table: Table, column: str, unit: str | None) -> Floats:
 def read_arrivals(
     table: Table, column: str, given: str | None, assumed: str = "s"
 ) -> tuple[Floats, list[str]]:
-    """Return arrival times in seconds, with a note on their unit unless the user or the column's name states it.
+    """Return a column's arrival times in seconds, and notes on how their unit was chosen.
 
-    given: the user's unit. Raises UserError if the column's name or its values contradict the `assumed` one.
+    There is a note only if the unit was assumed, or if `given` overrides the unit in the column's name.
+
+    Args:
+        given: The unit that the user configured, if any.
+
+    Raises:
+        UserError: If the column's name or values contradict the `assumed` unit.
     """
     if table.has_dates(column):
         return seconds_of(table, column, given), []
@@ -78,7 +90,7 @@ def read_arrivals(
 
 
 def _named_unit(name: str) -> str | None:
-    """Return the unit in a name such as `arrival_ms`, `time (ms)` or `timeUnixNano`."""
+    """Return the time unit in a column name such as `arrival_ms`, `time (ms)` or `timeUnixNano`."""
     words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
     found = (
         unit for word in reversed(words) for unit, spelt in _SPELLINGS.items() if re.fullmatch(spelt, word)
@@ -101,7 +113,10 @@ def _check_values(table: Table, column: str, seconds: Floats, unit: str) -> None
 
 
 def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
-    """Convert the durations that are mapped to a column whose name has another unit, with a note for each."""
+    """Convert duration columns to seconds if their name in the file specifies another unit.
+
+    Return the new table and a note for each converted column.
+    """
     notes: list[str] = []
     for column in _DURATIONS:
         name = table.labels.get(column, column)
@@ -113,7 +128,7 @@ def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
 
 
 def rebased(arrival_s: Floats, notes: list[str]) -> Floats:
-    """Shift times so that the first is 0, unless the trace starts within its first second."""
+    """Shift arrival times to start at 0, unless the first arrival is within the first second."""
     first_s = float(np.min(arrival_s))
     if first_s <= _LATE_START_S:
         return arrival_s

@@ -1,4 +1,4 @@
-"""Finds the prefixes that prompts share from the hashes of their blocks, as in the `hash_ids` of Mooncake."""
+"""Detection of shared prompt prefixes from block hashes, such as Mooncake's `hash_ids`."""
 
 import numpy as np
 
@@ -9,13 +9,18 @@ from libra.workloads.table import Ints, Prefix
 
 
 class BlockHashes:
-    """The `hash_ids` column. Raises UserError if most rows have too many or too few blocks for their prompt."""
+    """An index of a trace's `hash_ids` column, for finding the prefixes that prompts share.
+
+    Raises:
+        UserError: If most rows have too many or too few blocks for their prompt length.
+    """
 
     def __init__(self, table: Table, prompt_tokens: Ints, block_tokens: int) -> None:
         self._offsets, self._ids = table.lists("hash_ids")
         self._prompt = prompt_tokens
         self._block_tokens = block_tokens
-        # A radix tree. A request owns the blocks from where it leaves all earlier requests to its end.
+        # A radix tree. Each request owns its blocks from the point where it diverges from all earlier
+        # requests.
         self._branches: dict[tuple[int, int, int], tuple[int, int]] = {}
         sizes = np.diff(self._offsets)
         misfits = (sizes > 0) & (np.abs(sizes - prompt_tokens / block_tokens) > 1)
@@ -37,7 +42,11 @@ class BlockHashes:
         return int(differing[0]) if len(differing) else length
 
     def link(self, row: int, chain: int) -> Prefix:
-        """Return what a row shares with the rows linked before it. Later rows will refer to it as `chain`."""
+        """Add a request to the index, and return the prefix that it shares with earlier requests.
+
+        Args:
+            chain: The id by which later prefixes will refer to this request's tokens.
+        """
         ids = self._of(row)
         parts: list[tuple[int, int]] = []
         owner, depth, tokens = -1, 0, 0

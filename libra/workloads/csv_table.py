@@ -1,4 +1,4 @@
-"""The first release's names for the table reader, which is now `libra.system.tables`."""
+"""Aliases of the table reader in `libra.system.tables`, for compatibility with the first release."""
 
 from pathlib import Path
 
@@ -9,5 +9,5 @@ CsvTable = Table
 
 
 def read_csv(path: Path) -> Table:
-    """Read all columns of a table. Raises `UserError` for what is not one."""
+    """Read all columns of a table file, raising `UserError` if it is not a valid table."""
     return read_table(path)

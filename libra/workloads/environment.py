@@ -1,7 +1,7 @@
-"""Real episodes: tasks that an environment of the executor plays, with tools that run.
+"""The workload config for tasks that the executor runs in a real environment, with real tools.
 
-Nobody knows their lengths beforehand, so the simulator plays `simulated` in their place: a preset, a trace, or the
-record of an earlier run.
+Episode lengths are not known in advance, so the simulator uses the `simulated` workload instead: a preset, a
+trace or the record of an earlier run.
 """
 
 import re
@@ -19,16 +19,16 @@ from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
 
 _KEYS = {each.name for kind in (PresetWorkload, TurnTableWorkload, RunWorkload) for each in fields(kind)}
-_KEYS.remove("slots")  # A real job has its own.
+_KEYS.remove("slots")  # A training job sets `workload.slots` directly.
 
 
 def under_simulated(message: str) -> str:
-    """A workload's note or key, with its keys named as they are written under `workload.simulated`."""
+    """Rewrite `workload.<key>` as `workload.simulated.<key>` in a message or config key."""
     return re.sub(rf"(?<![\w/.-])workload\.(?=({'|'.join(_KEYS)})\b)", "workload.simulated.", message)
 
 
 def keys_under_simulated(error: UserError) -> UserError:
-    """Return a workload's error with its keys as they are written under `workload.simulated`."""
+    """Return the error with each `workload.<key>` rewritten as `workload.simulated.<key>`."""
     return changed(
         error, lambda part: replace(part, path=under_simulated(part.path)) if isinstance(part, Key) else part
     )
@@ -36,26 +36,29 @@ def keys_under_simulated(error: UserError) -> UserError:
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentWorkload:
-    """Tasks from a real environment."""
+    """A workload of tasks that run in a real environment."""
 
     kind: Literal["environment"] = "environment"
     environment: dict[str, Any] = field(default_factory=lambda: {"kind": "cipher"})
-    """The environment's `kind`, built in, `file.py:Class` or `package.module:Class`, and its settings."""
+    """The environment's settings and its `kind`: a built-in name, `file.py:Class` or `package.module:Class`."""
     max_prompts: int = 0
     """Maximum prompts in the run; 0 means no limit."""
     simulated: (
         Annotated[PresetWorkload | TurnTableWorkload | RunWorkload, Field(discriminator="kind")] | None
     ) = None
-    """The workload that the simulator plays in place of the environment, of kind `preset`, `turns` or `run`."""
+    """The workload that the simulator uses instead of the environment, of kind `preset`, `turns` or `run`."""
     shuffle: bool = True
-    """Give each epoch its own order of the tasks; false keeps that of the data."""
+    """Whether to reshuffle the tasks in each epoch; false keeps the dataset's order."""
     limits: EpisodeLimits | None = None
-    """Where simulated trajectories end. In a job with an `executor` block, Libra sets it to the real limits."""
+    """The turn and token limits for simulated trajectories. If the job has an `executor` block, Libra copies
+    the real limits here.
+    """
     slots: EpisodeSlots | None = None
-    """The [slots](waits.md) that tool calls and rewards wait for. Libra sets them from a built-in task's keys.
-    For your own environment or agent, state its limits here."""
+    """The [concurrency limits](waits.md) for tool calls and rewards. Libra derives them from a built-in
+    task's settings. For a custom environment or agent, set them here.
+    """
     evaluation: EvaluationLoad | None = None
-    """The evaluations that are simulated. Libra sets it from `executor.evaluation`, if that has `max_tasks`."""
+    """The evaluations to simulate. Libra derives them from `executor.evaluation` if it sets `max_tasks`."""
 
     def __post_init__(self) -> None:
         if self.max_prompts < 0:
@@ -69,11 +72,11 @@ class EnvironmentWorkload:
 
 
 def prompt_limit(workload: object) -> int | None:
-    """Return the number of prompts after which a run's supply ends, or None for no limit."""
+    """Return the maximum number of prompts that the workload supplies, or None if unlimited."""
     return (workload.max_prompts or None) if isinstance(workload, EnvironmentWorkload) else None
 
 
 def episode_slots(workload: object) -> EpisodeSlots | None:
-    """Return the slots of a workload's tools and rewards, if it has any."""
+    """Return a workload's concurrency limits for tool calls and rewards, or None."""
     has_slots = isinstance(workload, EnvironmentWorkload | PresetWorkload | TurnTableWorkload | RunWorkload)
     return workload.slots if has_slots else None

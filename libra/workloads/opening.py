@@ -1,4 +1,4 @@
-"""From a workload's configuration to its source, and to the files that it is read from."""
+"""Functions that open a workload config as a source of trajectories and list its input files."""
 
 from collections.abc import Callable, Iterable
 from copy import copy
@@ -34,7 +34,7 @@ from libra.workloads.table import Chunk, Floats, Ints, TurnData, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts_beside
 
 WorkloadConfig = PresetWorkload | TurnTableWorkload | RequestTraceWorkload | RunWorkload | EnvironmentWorkload
-"""Every kind of workload; `kind` tells them apart."""
+"""The union of all workload configs, discriminated by `kind`."""
 _Noted = (
     TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
 )
@@ -49,11 +49,17 @@ def open_workload(
     trained_groups: int | None = None,
     episode: EpisodeLimits | None = None,
 ) -> WorkloadSource:
-    """The source of `config`.
+    """Create the source of trajectories that a workload config describes.
 
-    seed: of the run. n_samples: trajectories of a group. base_dir: what relative paths start from. trained_groups:
-    those that the run trains on; with None, traces and earlier runs keep their own groups. episode: the limits of
-    the real job that it stands in for. Raises `UserError` for a file that cannot be played.
+    Args:
+        n_samples: The number of trajectories per group.
+        base_dir: The base for relative paths.
+        trained_groups: The number of groups that the run trains on. If None, traces and earlier runs keep
+            their recorded groups.
+        episode: The episode limits of the training job being simulated.
+
+    Raises:
+        UserError: If a file cannot be used as a workload.
     """
     match config:
         case PresetWorkload():
@@ -64,7 +70,7 @@ def open_workload(
             return _limited(RequestTraceSource(config, base_dir=base_dir), config, episode)
         case TurnTableWorkload() | RunWorkload():
             trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
-            # Copies would change the load of a trace with arrival times.
+            # Padding groups with copies would change the load of a trace with arrival times.
             if trained_groups and config.regroup and trace.supply is Supply.PULL:
                 trace = _regrouped(trace, n_samples)
             return _limited(trace, config, episode)
@@ -129,7 +135,7 @@ def _regrouped(trace: WorkloadSource, n_samples: int) -> WorkloadSource:
 
 
 def trace_of(source: WorkloadSource) -> WorkloadSource:
-    """Return the reader or generator beneath a source's limits, epochs and new groups."""
+    """Unwrap a source's truncation, epoch, regrouping and sampling layers to get the base source."""
     while isinstance(source, LimitedSource | RegroupedSource | SampledSource):
         source = source.trace
     return source
@@ -150,13 +156,14 @@ def _recorded_turns(trace: WorkloadSource) -> list[Chunk] | list[TurnData]:
 
 
 def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
-    """Return the output tokens and tool latencies of a trace's turns, or of a sample of a preset's.
+    """Return the per-turn output tokens and tool latencies of a trace, or of a sample of a preset.
 
-    The text names the sample. It is None for a source of another class, which only the run may read.
+    The third item is a phrase that describes the sample, if any. Return None for an empty source, or for any
+    other source class, which only the run itself may read.
     """
     trace = trace_of(source)
     if isinstance(trace, SyntheticSource):
-        parts = [copy(trace).chunk(trace.num_chunks - 1)]  # where a drift has gone furthest
+        parts = [copy(trace).chunk(trace.num_chunks - 1)]  # Drift is largest in the last chunk.
         sample = f" in a sample of {parts[0].num_trajectories} trajectories"
     elif isinstance(trace, TurnTableSource | RequestTraceSource | RecordedSource | RunSource):
         parts, sample = _recorded_turns(trace), ""
@@ -170,10 +177,12 @@ def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
 
 
 class NamingSource:
-    """Passes a workload on, and gives the trajectory ids and source ids of each chunk to `on_names`.
+    """A wrapper around a workload source that reports each chunk's ids and lengths to callbacks.
 
-    on_chunk: hears of each chunk that the workload itself delivers. on_lengths: gets the output tokens of each of
-    its trajectories, by id.
+    Args:
+        on_names: Called with a chunk's (trajectory id, dataset id) pairs.
+        on_chunk: Called with each chunk from the wrapped source.
+        on_lengths: Called with those chunks' (trajectory id, output tokens) pairs.
     """
 
     def __init__(
@@ -188,7 +197,7 @@ class NamingSource:
         self._on_names, self._on_chunk, self._on_lengths = on_names, on_chunk, on_lengths
 
     def next_chunk(self) -> Chunk | None:
-        """The source's next chunk."""
+        """Return the wrapped source's next chunk, after calling the callbacks."""
         chunk = self.source.next_chunk()
         if chunk is None:
             return None
@@ -198,27 +207,30 @@ class NamingSource:
         return self.named(chunk)
 
     def named(self, chunk: Chunk) -> Chunk:
-        """Report a chunk's names, and return it."""
+        """Pass the chunk's (trajectory id, dataset id) pairs to `on_names`, and return the chunk."""
         self._on_names(zip(chunk.trajectory_id.tolist(), chunk.source_id, strict=False))
         return chunk
 
 
 def workload_notes(source: WorkloadSource) -> list[str]:
-    """What was assumed, filled in or left out when a trace or a run was read."""
+    """Return notes on what was assumed, filled in or omitted while reading the workload."""
     if isinstance(source, SyntheticSource):
         return source.episode_notes()
     return list(source.notes) if isinstance(source, _Noted) else []
 
 
 def workload_warnings(source: WorkloadSource) -> list[str]:
-    """Return what was made up or lost in reading a trace, which every result must say."""
+    """Return warnings about data invented or lost while reading a trace. Every result must show them."""
     trace = trace_of(source)
     return list(trace.warnings) if isinstance(trace, TurnTableSource) else []
 
 
 def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:
-    """The files whose bytes decide what the source plays; none for a preset, which is code, and for
-    real episodes, which nothing here plays."""
+    """Return the input files that determine a workload's simulated trajectories.
+
+    The list is empty for a preset, which counts as code, and for a real environment without a `simulated`
+    workload.
+    """
     match config:
         case EnvironmentWorkload() if config.simulated is not None:
             return workload_files(config.simulated, base_dir=base_dir)

@@ -1,11 +1,12 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Workloads as Parquet: the exogenous columns of a run, written by one world and played by either.
+"""Parquet storage for workloads, shared by the simulator and the real executor.
 
-`write_chunks` then `RunSource` gives equal chunks: same values (nan included), same boundaries (a row group a
-chunk), same tool names. Columns are named as the fields of `Chunk`. A reader asks for those by name, so a
-table may carry more columns. Files hold no times, so equal workloads are equal bytes.
+Only scheduler-independent columns are stored. `RunSource` reads back exactly what `write_chunks` wrote: the
+same values (including NaN), chunk boundaries (one row group per chunk) and tool names. Columns are named
+after the fields of `Chunk` and read by name, so extra columns are allowed. The files contain no timestamps,
+so equal workloads give identical bytes.
 """
 
 import json
@@ -47,45 +48,52 @@ TURN_COLUMNS = (
     "payload_tokens",
 )
 _OPTIONAL = ("forked_tokens", "data_source")
-"""Further columns of the trajectories, in workloads that have them."""
+"""Per-trajectory columns that only some workloads have."""
 _FLOATS = {"arrival_s", "start_latency_s", "reward", "tool_latency_s"}
 _METADATA_KEY = b"libra.workload"
 
 
 @dataclass(frozen=True)
 class RunWorkload:
-    """The workload of an earlier run."""
+    """A workload that replays the trajectories of an earlier run."""
 
     kind: Literal["run"] = "run"
     path: str = ""
     """The run's directory, relative to the experiment file."""
     max_new_tokens: int | None = None
-    """Response limit: the output tokens, summed over its turns, at which a trajectory is truncated."""
+    """Maximum output tokens per trajectory, summed over its turns. Longer trajectories are truncated."""
     max_context_tokens: int | None = None
     """Context length at which a trajectory is truncated; null means no limit."""
     num_epochs: int = 1
-    """Passes over the trace, each in the same order."""
+    """Number of passes over the trace, each in the same order."""
     regroup: bool = True
-    """With a trainer, split recorded groups or fill them with copies to `n_samples`; false lets the batch vary."""
+    """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or padding them
+    with copies; false lets the batch size vary.
+    """
     order: Literal["file", "sample"] = "file"
-    """Play groups in the recorded order, or [sample](../workloads.md#seeds-and-epochs) them with the run's seed,
-    which is the default of sweeps and searches. Arrival times keep their order."""
+    """The order of groups: `file` keeps the recorded order, and `sample`
+    [samples](../workloads.md#seeds-and-epochs) them with the run's seed. Sweeps and searches default to
+    `sample`. A run with arrival times always keeps its order.
+    """
     slots: EpisodeSlots | None = None
-    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
-    `workload.slots`, and rejects them under `workload.simulated`."""
+    """The [concurrency limits](waits.md) for tool calls and rewards; null means no limit. A training job must
+    set them in `workload.slots`, not under `workload.simulated`.
+    """
 
     def __post_init__(self) -> None:
-        """Raise `UserError` for a missing path or a limit out of its domain."""
+        """Raise `UserError` if the path is missing or a limit is out of range."""
         check_limits(self)
         if not self.path:
             raise UserError("missing; name the directory of a run", key="workload.path")
 
 
 def write_chunks(chunks: Iterable[Chunk], directory: Path, *, supply: Supply = Supply.PULL) -> None:
-    """Write `turns.parquet` and `trajectories.parquet` into `directory` (made where absent).
+    """Write a workload to `turns.parquet` and `trajectories.parquet`, creating `directory` if needed.
 
-    Both appear whole or not at all. Holds one chunk at a time. Raises `ValueError` where chunks disagree on
-    `tool_names`, for those are written once.
+    Each file is written atomically. Only one chunk is kept in memory at a time.
+
+    Raises:
+        ValueError: If the chunks differ in `tool_names`, which is stored only once.
     """
     directory.mkdir(parents=True, exist_ok=True)
     finals = [directory / "trajectories.parquet", directory / "turns.parquet"]
@@ -115,7 +123,10 @@ def write_chunks(chunks: Iterable[Chunk], directory: Path, *, supply: Supply = S
 
 
 class RunSource:
-    """Plays the workload in `path` (or in its `workload` folder) as it was written."""
+    """A workload source that reads back the Parquet files written by `write_chunks`.
+
+    The files may be in `config.path` or in its `workload` subfolder.
+    """
 
     def __init__(self, config: RunWorkload, *, base_dir: Path) -> None:
         root = base_dir / config.path
@@ -137,7 +148,7 @@ class RunSource:
         self._next = 0
 
     def next_chunk(self) -> Chunk | None:
-        """The next chunk as written, or `None` at the end."""
+        """Return the next stored chunk, or None at the end."""
         if self._next == self._turns.num_row_groups:
             return None
         fields: dict[str, Any] = {}

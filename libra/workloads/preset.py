@@ -1,7 +1,8 @@
-"""Workload presets: the distributions and rates of a family of agent tasks. Every entry must name its `source`.
+"""Workload presets, which give the distributions and rates of a family of agent tasks.
 
-A `Distribution` passes exactly through published percentiles, interpolating linearly between (z, log value) points.
-Correlating the normal variables z correlates quantities and keeps their marginals (a Gaussian copula).
+Every entry in a preset file must cite its `source`. A `Distribution` matches published percentiles exactly,
+interpolating linearly between (z-score, log value) points. Correlating the z-scores correlates the quantities
+while preserving their marginals (a Gaussian copula).
 """
 
 import math
@@ -21,15 +22,18 @@ from libra.system.bounded_yaml import load_shipped
 from libra.workloads.table import Floats
 
 _TAIL_Z = 6.0
-"""The outer segments are continued to this many standard deviations (1 draw in 10^9 lies beyond)."""
+"""The z-score to which the outer segments are extrapolated. One draw in 10^9 exceeds it."""
 _QUADRATURE_POINTS = 4096
 
 
 @dataclass(frozen=True)
 class Distribution:
-    """Positive values by rank: `points` are (z, natural log of the value), increasing in both.
+    """A distribution of positive values, whose logarithm is piecewise linear in the z-score.
 
-    Values are clipped to [minimum, maximum]; both in the unit of the quantity.
+    Values are clipped to [`minimum`, `maximum`], given in the quantity's own unit.
+
+    Attributes:
+        points: The (z-score, natural log of the value) knots, increasing in both.
     """
 
     points: tuple[tuple[float, float], ...]
@@ -40,7 +44,11 @@ class Distribution:
     def from_quantiles(
         cls, quantiles: Mapping[float, float], *, minimum: float, maximum: float
     ) -> "Distribution":
-        """Through `quantiles` (probability in (0, 1) to value > 0), the last slopes continued outwards."""
+        """Build a distribution that passes through `quantiles`, extrapolating the outermost slopes.
+
+        Args:
+            quantiles: A map from probabilities in (0, 1) to positive values.
+        """
         ranks = sorted(quantiles)
         if len(ranks) < 2 or not 0 < ranks[0] < ranks[-1] < 1:
             raise ValueError("give at least two quantiles with probabilities between 0 and 1")
@@ -55,23 +63,26 @@ class Distribution:
 
     @classmethod
     def lognormal(cls, median: float, sigma: float, *, minimum: float, maximum: float) -> "Distribution":
-        """Log-normal with this median and log standard deviation."""
+        """Build a log-normal distribution with the given median and log standard deviation."""
         y = math.log(median)
         points = ((-_TAIL_Z, y - sigma * _TAIL_Z), (_TAIL_Z, y + sigma * _TAIL_Z))
         return cls(points, minimum, maximum)
 
     @property
     def median(self) -> float:
-        """The value at rank one half."""
+        """The distribution's median."""
         return float(self.at(np.zeros(1))[0])
 
     def at(self, z: Floats) -> Floats:
-        """Values of the same rank as the standard normal values `z` (any shape)."""
+        """Map standard normal values `z`, of any shape, to this distribution's values at the same quantiles."""
         points = np.array(self.points)
         return np.clip(np.exp(np.interp(z, points[:, 0], points[:, 1])), self.minimum, self.maximum)
 
     def tailed(self, z: Floats, tail_weight: float) -> Floats:
-        """As `at`, with the log distance above the median multiplied by `tail_weight` (1: unchanged)."""
+        """Map standard normal values `z` to this distribution's values, with a rescaled upper tail.
+
+        The log distance above the median is multiplied by `tail_weight`, so 1 changes nothing.
+        """
         values = self.at(z)
         if tail_weight == 1.0:
             return values
@@ -79,11 +90,14 @@ class Distribution:
         return np.where(values > median, median * (values / median) ** tail_weight, values)
 
     def mean(self, tail_weight: float = 1.0) -> float:
-        """Mean of `tailed` under a standard normal latent (midpoint rule over ranks)."""
+        """Return the mean, with the upper tail rescaled by `tail_weight`, using the midpoint rule."""
         return float(self.tailed(_latent_grid(), tail_weight).mean())
 
     def scale_for(self, means: Floats, *, tail_weight: float, ceiling: float) -> Floats:
-        """Factors f for which min(f * value, ceiling) has these means (each well below `ceiling`)."""
+        """Return, for each target in `means`, the factor f that gives min(f * value, ceiling) that mean.
+
+        Each target must be well below `ceiling`.
+        """
         values = self.tailed(_latent_grid(), tail_weight)
         # The largest factor brings all but the smallest values to the ceiling.
         factors: Floats = np.geomspace(1e-4, 1e3, 256) * (ceiling / float(values.mean()))
@@ -93,22 +107,25 @@ class Distribution:
 
 @cache
 def _latent_grid() -> Floats:
-    """Standard normal values at equally spaced ranks."""
+    """Return standard normal quantiles at equally spaced probabilities."""
     inverse = NormalDist().inv_cdf
     return np.array([inverse((i + 0.5) / _QUADRATURE_POINTS) for i in range(_QUADRATURE_POINTS)])
 
 
 NO_TOOL = "none"
-"""Tool name of a turn that called no tool (a reply that the harness could not parse)."""
+"""The tool name for a turn without a tool call, such as a response that the harness could not parse."""
 
 
 @dataclass(frozen=True)
 class ToolSpec:
-    """One tool. mix: share of the turns that are not an episode's last.
+    """The call frequency, failure rates, latency and result size of one tool in a workload preset.
 
-    output_median_weight, output_sigma: log-normal weight by which a turn calling this tool takes its part of
-    the trajectory's output tokens. failure, timeout: rates (the rest succeeds). latency_s: of calls that do
-    not time out; a timeout takes `timeout_s`.
+    Attributes:
+        mix: The fraction of non-final turns that call this tool.
+        output_median_weight, output_sigma: The parameters of the log-normal weight that sets a calling turn's
+            fraction of the trajectory's output tokens.
+        failure, timeout: The rates of these outcomes. All other calls succeed.
+        latency_s: The latency of calls that do not time out. A timeout takes `timeout_s`.
     """
 
     name: str
@@ -124,15 +141,23 @@ class ToolSpec:
 
 @dataclass(frozen=True)
 class Preset:
-    """A family of trajectories.
+    """The statistical parameters from which synthetic trajectories of one task family are generated.
 
-    `tools[-1]` ends the episode. group_correlation: share of a latent's variance that the samples of a prompt
-    have in common. payload_correlation: share of the payload latent that a trajectory's calls have in common.
-    turns_output_correlation: of the latents of turns and output tokens of a trajectory. failure_lengthens:
-    typical remaining output after a failed call over that after a success, minus 1, among calls of one tool
-    that do not end the episode. published_drift: mean output tokens of a trajectory at the start and end of
-    a run, where the source states it. call_latency_factors: on the latency of a trajectory's first, second and
-    later tool calls; the last factor holds from there on.
+    Each quantity is derived from a standard normal latent variable.
+
+    Attributes:
+        turns_output_correlation: The correlation between the latents for a trajectory's turn count and output
+            tokens.
+        group_correlation: The fraction of each latent's variance shared by the samples of a prompt.
+        payload_correlation: The fraction of the tool result size latent's variance shared by a trajectory's
+            calls.
+        failure_lengthens: The ratio of typical remaining output after a failed call to that after a
+            successful call, minus 1, among non-final calls of one tool.
+        tools: The tools. The last one ends the episode.
+        published_drift: The mean output tokens per trajectory at the start and end of a run, if the source
+            reports them.
+        call_latency_factors: Latency multipliers for a trajectory's first, second and later tool calls. The
+            last one applies to all remaining calls.
     """
 
     name: str
@@ -153,14 +178,14 @@ class Preset:
 
 
 def preset_names() -> tuple[str, ...]:
-    """Names of the presets that come with the package, sorted."""
+    """Return the sorted names of the built-in workload presets."""
     files = resources.files("libra.workloads.presets").iterdir()
     return tuple(sorted(entry.name[: -len(".yaml")] for entry in files if entry.name.endswith(".yaml")))
 
 
 @cache
 def load_preset(name: str) -> Preset:
-    """The preset called `name`. Raises `UserError` for an unknown name."""
+    """Load a built-in workload preset, raising `UserError` if the name is unknown."""
     if name not in preset_names():
         known = f"{nearest_names(name, preset_names())} (`libra list presets` has all)"
         raise UserError(f"no preset {name!r}; {known}", key="workload.preset")
@@ -168,14 +193,14 @@ def load_preset(name: str) -> Preset:
 
 
 def _entries(name: str) -> dict[str, Any]:
-    """Read a preset's file. A variant takes the entries that it lacks from its `base`."""
+    """Read a preset's YAML file, inheriting any missing entries from its `base` preset."""
     text = resources.files("libra.workloads.presets").joinpath(f"{name}.yaml").read_text(encoding="utf-8")
     own = dict(cast("Mapping[str, Any]", load_shipped(text)))
     return _entries(own.pop("base")) | own if "base" in own else own
 
 
 def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
-    """A preset from the mapping of its file. Raises `ValueError` naming the entry at fault."""
+    """Build a preset from its parsed YAML, raising `ValueError` that names any invalid entry."""
     tools = tuple(_tool(f"tools[{i}]", entry) for i, entry in enumerate(data["tools"]))
     end = _tool("end", {**data["end"], "mix": 0.0})
     if abs(sum(tool.mix for tool in tools) - 1.0) > 0.002:

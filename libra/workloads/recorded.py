@@ -1,16 +1,7 @@
-# pyarrow and pandas ship no types: what comes out of them is unknown to the type checker in this file.
+# pyarrow and pandas have no type stubs, so the type checker cannot infer the types of their results.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportUnknownParameterType=false
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""A recorded run as a workload: its exogenous columns, whichever world wrote them.
-
-Trajectories whose episode came to its end are played again, with the lengths, tools and outcomes that they had;
-the others (dropped, or cut off by the end of the run) are left out and counted in `notes`. Attempts of one turn
-are put together: the prompt of the first, the tokens of all. What a record does not say is filled by a rule:
-
-- the samples of a group share the shortest of their first prompts, unless the run stored its shared prefixes;
-- a prompt shares all of the context before it, as far as it is long enough, unless an agent rewrote it;
-- a group has as many samples as came to their end.
-"""
+"""Replay of a recorded run, simulated or real, as a workload."""
 
 import json
 from pathlib import Path
@@ -36,9 +27,9 @@ _WHEN_SLOW = (
     DropReason.REQUEUED,
     DropReason.PROMPT_TOO_LONG,
 )
-"""The reasons for a drop that mostly meet long trajectories."""
+"""The drop reasons that mostly affect long trajectories."""
 _NOTABLE_SHARE = 0.01
-"""Of all prompt tokens, the share that lost prefixes must reach to be mentioned."""
+"""The fraction of prompt tokens in unrecorded shared prefixes above which a warning is given."""
 _TRAJECTORIES = [
     "trajectory_id",
     "group_id",
@@ -67,9 +58,12 @@ _TURNS = [
 
 
 def record_folder(directory: Path) -> Path:
-    """The directory itself, or the one attempt of a real run. Raises UserError if there are several.
+    """Return the folder with a run's record: `directory` itself, or the run's only attempt.
 
-    Attempts are not joined, because a resumed run repeats the prompts after its checkpoint.
+    Attempts are not merged, because a resumed run repeats the prompts after its checkpoint.
+
+    Raises:
+        UserError: If the run has several attempts or pipelines.
     """
     if (directory / "workload").is_dir() or (directory / "trajectories.parquet").is_file():
         return directory
@@ -88,25 +82,30 @@ def record_folder(directory: Path) -> Path:
 
 
 def is_recorded_run(directory: Path) -> bool:
-    """Whether the directory has a run's tables (and not a workload written by `write_chunks`).
+    """Return whether the directory contains a run record, rather than output of `write_chunks`.
 
-    Raises as `record_folder`.
+    Raises:
+        UserError: If the run has several attempts or pipelines.
     """
     return (record_folder(directory) / "events.parquet").is_file() and not (directory / "workload").is_dir()
 
 
 def num_finished(record: Path) -> int:
-    """Return how many trajectories of a record came to their end."""
+    """Return the number of completed trajectories in a run record."""
     places = pq.read_table(record / "trajectories.parquet", columns=["place"]).to_pandas()["place"]
     return int(places.isin(_ENDED).sum())
 
 
 def _lost_prefixes(turns: Any, trajectories: Any) -> str:
-    """What even a group's first sample found in the cache came from another group."""
+    """Return a warning if the run hit cross-group cached prefixes that a replay would lose, or "".
+
+    Tokens that were cached for every sample of a group, even the first, must have come from another group.
+    """
     firsts = turns[(turns["turn"] == 0) & (turns["output_tokens"] > 0)]
     firsts = firsts.merge(trajectories[["trajectory_id", "group_id"]], on="trajectory_id")
     lost = firsts.groupby("group_id")["cached_tokens"].min().sum()
-    total = turns.drop_duplicates(["trajectory_id", "turn"])["prompt_tokens"].sum()  # Chunks repeat a prompt.
+    # A turn generated in chunks repeats its prompt.
+    total = turns.drop_duplicates(["trajectory_id", "turn"])["prompt_tokens"].sum()
     if lost <= _NOTABLE_SHARE * total:
         return ""
     return (
@@ -116,9 +115,18 @@ def _lost_prefixes(turns: Any, trajectories: Any) -> str:
 
 
 class RecordedSource:
-    """See the module. Pull or push as the run was.
+    """A workload source that replays the completed trajectories of a recorded run.
 
-    lost_prefixes: a warning if groups shared prefixes that the record does not name, and otherwise empty.
+    Trajectories keep their lengths, tools and outcomes, and are pulled or pushed as in that run. Dropped and
+    unfinished trajectories are omitted and counted in `notes`. Multiple attempts at a turn are merged, using
+    the first prompt and the sum of the outputs. Missing information is filled in as follows:
+
+    - A group's samples share the shortest of their first prompts, unless the run stored its shared prefixes.
+    - A prompt shares the previous turn's whole context, up to its own length, unless an agent rewrote it.
+    - A group's size is its number of completed samples.
+
+    Attributes:
+        lost_prefixes: A warning if groups shared prefixes that the record does not identify, or "".
     """
 
     def __init__(self, directory: Path) -> None:
@@ -154,7 +162,11 @@ class RecordedSource:
         self.supply = Supply(supply.column("supply").drop_null()[0].as_py())
 
     def pace(self, *, has_trainer: bool) -> None:
-        """Let a simulated trainer pull the record of a verl job, whose arrivals only show when verl was ready."""
+        """Switch a recorded verl job to supplying prompts on demand, if a trainer is simulated.
+
+        Its recorded arrival times only show when verl was ready for more prompts. Other records are
+        unaffected.
+        """
         if not (self._directory / HOST_JOB_FILE).is_file():
             return
         self.notes += json.loads((self._directory / "manifest.json").read_bytes())["warnings"]
@@ -166,7 +178,7 @@ class RecordedSource:
             )
 
     def group_steps(self) -> dict[int, int]:
-        """Return each group's step: the one that trained it, or in a verl job the weights that finished it."""
+        """Return each group's train step or, for a verl job, the weight version that finished the group."""
         is_hosted = (self._directory / HOST_JOB_FILE).is_file()
         column = "version_last" if is_hosted else "train_step"
         rows = self._read("trajectories", ["group_id", column])
@@ -177,7 +189,7 @@ class RecordedSource:
         return steps.where(steps >= 0, steps.max()).astype(int).to_dict()
 
     def next_chunk(self) -> Chunk | None:
-        """The next groups, in order of trajectory id."""
+        """Return the next chunk of groups, in trajectory id order, or None at the end."""
         groups = self._groups[self._next : self._next + GROUPS_PER_CHUNK]
         if not len(groups):
             return None
@@ -211,7 +223,8 @@ class RecordedSource:
             prompt_id=rows["prompt_id"].to_numpy(np.int64),
             sample_index=rows["sample_index"].to_numpy(np.int64),
             group_size=rows.groupby("group_id")["group_id"].transform("size").to_numpy(np.int64),
-            # A pulled prompt is there from the start. Its recorded time only says when that run asked for it.
+            # Pulled prompts are available from the start. Their recorded times only show when they were
+            # fetched.
             arrival_s=rows["arrival_s"].to_numpy(np.float64) * (self.supply is Supply.PUSH),
             start_latency_s=np.nan_to_num(rows["start_latency_s"].to_numpy(np.float64)),
             reward=rows["reward"].to_numpy(np.float64),
@@ -231,7 +244,7 @@ class RecordedSource:
         )
 
     def _left_out(self, trajectories: Any, ended: Any) -> list[str]:
-        """Say which trajectories are not played, and whether the longest are among them."""
+        """Return notes on the omitted trajectories, with a caveat if they are likely the longest."""
         dropped = trajectories["place"].isin([Place.DROPPED.value, Place.SKIPPED.value])
         notes: list[str] = []
         if count := (~ended & ~dropped).sum():
@@ -265,7 +278,7 @@ class RecordedSource:
         return self._read("trajectories", ["data_source"])["data_source"].astype(object).fillna("")
 
     def _source_ids(self, trajectory_ids: Any) -> list[str]:
-        """The recorded source ids. Older records and real runs have none, and get their trajectory ids."""
+        """Return the recorded dataset ids, or the trajectory ids for older records and real runs."""
         names: list[str | None] = [None] * len(trajectory_ids)
         path = self._directory / "trajectories.parquet"
         if "source_id" in pq.read_schema(path).names:

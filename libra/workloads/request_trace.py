@@ -1,10 +1,6 @@
-"""Request traces as workloads: each request is a trajectory of one turn that arrives by itself.
+"""Request traces as workloads. Each request is a single-turn trajectory with its own arrival time.
 
-Shared prefixes come from `hash_ids`, exactly. A trace with only `reused_prefix_blocks` says how many leading blocks
-of a prompt had been seen before, not in which request. Then the link is a heuristic: the request reuses the latest
-earlier one with one block more than that (a conversation's previous prompt, whose last block was not full), else the
-latest of those with the fewest blocks that suffice. Links compose: what the earlier request had itself from others is
-taken from there, so all users of one system prompt end at the same chain.
+Shared prefixes are derived exactly from `hash_ids`, or else estimated by `link_prefixes`.
 """
 
 from bisect import bisect_left, insort
@@ -29,32 +25,32 @@ REQUESTS_PER_CHUNK = 1024
 
 @dataclass(frozen=True)
 class RequestTraceWorkload:
-    """A request trace on disk."""
+    """A workload that replays a file of timed inference requests."""
 
     kind: Literal["requests"] = "requests"
     path: str = ""
     """The trace in any [known format](formats.md), relative to the experiment file."""
     rate_scale: float = 1.0
-    """Factor on the arrival rate."""
+    """Multiplier for the arrival rate."""
     limit: int | None = None
     """Read only this many requests from the start of the file; null means all."""
     block_tokens: int = BLOCK_TOKENS
-    """Tokens of a block in `hash_ids` or `reused_prefix_blocks`. Left at its default, it is 16 for Bailian."""
+    """Tokens per block in `hash_ids` or `reused_prefix_blocks`. If left at its default, Bailian traces use 16."""
     columns: dict[str, str] = field(default_factory=dict[str, str], hash=False)
-    """The file's name or dotted path for each of Libra's columns, as in `{prompt_tokens: usage.input}`."""
+    """A map from Libra's column names to the file's names or dotted paths, as in `{prompt_tokens: usage.input}`."""
     time_unit: TimeUnit | None = None
     """Unit of numeric arrival times; null means milliseconds for Mooncake and otherwise seconds."""
     rebase_times: bool = True
-    """Shift a trace that starts after its first second so that it starts at 0."""
+    """Whether to shift arrival times to start at 0 if the first arrival is later than 1 s."""
     max_new_tokens: int | None = None
-    """Response limit: the output tokens, summed over its turns, at which a trajectory is truncated."""
+    """Maximum output tokens per trajectory, summed over its turns. Longer trajectories are truncated."""
     max_context_tokens: int | None = None
     """Context length at which a trajectory is truncated; null means no limit."""
     num_epochs: int = 1
-    """Passes over the trace, each in the same order."""
+    """Number of passes over the trace, each in the same order."""
 
     def __post_init__(self) -> None:
-        """Raise `UserError` for a value out of its domain."""
+        """Raise `UserError` if a setting is invalid."""
         check_limits(self)
         if not self.path:
             raise UserError("missing; name the file of the request trace", key="workload.path")
@@ -67,9 +63,13 @@ class RequestTraceWorkload:
 
 
 class RequestTraceSource:
-    """The requests of a trace in order of arrival. `notes` says what was filled in.
+    """A workload source that yields a trace's requests in arrival order.
 
-    trace: the file's content, if it has been read already.
+    Args:
+        trace: The parsed file, if it has already been read.
+
+    Attributes:
+        notes: Messages about values that were filled in.
     """
 
     supply = Supply.PUSH
@@ -101,7 +101,7 @@ class RequestTraceSource:
         self._next = 0
 
     def turn_data(self) -> TurnData:
-        """All requests at once, for statistics."""
+        """Return the columns of all requests at once, for computing statistics."""
         num = self._num
         zeros = np.zeros(num, dtype=np.int64)
         return TurnData(
@@ -119,7 +119,7 @@ class RequestTraceSource:
         )
 
     def next_chunk(self) -> Chunk | None:
-        """The next requests, at most 1,024, or `None` at the end."""
+        """Return the next chunk of up to 1,024 requests, or None at the end."""
         start, stop = self._next, min(self._next + REQUESTS_PER_CHUNK, self._num)
         if start == stop:
             return None
@@ -154,7 +154,11 @@ class RequestTraceSource:
 
 
 def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
-    """Arrival times, prompt and output tokens [n], and notes. Raises `UserError` for a wrong cell."""
+    """Return each request's arrival time, prompt tokens and output tokens, plus any notes.
+
+    Raises:
+        UserError: If a cell is invalid.
+    """
     time_column = table.first_of(*TIME_COLUMNS)
     table.require(*(["t"] if time_column is None else []), "prompt_tokens", "output_tokens")
     column = time_column or "t"
@@ -176,7 +180,13 @@ def read_requests(table: Table) -> tuple[Floats, Ints, Ints, list[str]]:
 def link_prefixes(
     table: Table, prompt: Ints, output: Ints, block_tokens: int, notes: list[str]
 ) -> list[Prefix]:
-    """Prefix of each request by the heuristic of this module; empty without `reused_prefix_blocks`."""
+    """Estimate the prefix that each request shares with earlier ones, from `reused_prefix_blocks`.
+
+    That column gives the number n of leading blocks seen before, but not in which request. The parent is
+    assumed to be the latest request with n + 1 blocks (a conversation's previous prompt, whose last block was
+    partial), or else the latest of the shortest requests with at least n blocks. Links are transitive, so all
+    requests with one system prompt resolve to the same origin. Without the column, all prefixes are empty.
+    """
     num = len(prompt)
     if "reused_prefix_blocks" not in table.columns:
         return [()] * num
@@ -209,7 +219,7 @@ def link_prefixes(
 
 
 def _taken(inherited: Prefix, parent: int, tokens: int) -> Prefix:
-    """The first `tokens` tokens of a request's context: first what it inherited, then its own chain."""
+    """Return the first `tokens` tokens of request `parent`: its inherited prefix, then its own tokens."""
     parts: list[tuple[int, int]] = []
     for chain, length in inherited:
         take = min(length, tokens)

@@ -1,8 +1,8 @@
-"""Generates synthetic trajectories from a preset, in chunks, at about a microsecond a turn.
+"""Generation of synthetic trajectories from a preset, in chunks, at about a microsecond per turn.
 
-Each chunk has its own random streams, so it does not depend on earlier chunks. A prompt keeps its properties across
-epochs. A trajectory's outputs sum to its drawn length within one token a turn, unless the context limit cuts it. Each
-prompt is the previous prompt plus its output and tool payload.
+Each chunk has its own random streams, so it is independent of earlier chunks. A prompt keeps its properties
+across epochs. A trajectory's outputs sum to its sampled length, within one token per turn, unless the context
+limit truncates it. Each turn's prompt is the previous prompt plus its output and tool result.
 """
 
 import math
@@ -31,7 +31,7 @@ _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("succ
 
 @dataclass(frozen=True)
 class Turns:
-    """Columns of `Chunk` that have one entry a turn, and `first_turn`."""
+    """The per-turn columns of a workload `Chunk`, plus the offset of each trajectory's first turn."""
 
     first_turn: Ints
     prompt_tokens: Ints
@@ -56,11 +56,15 @@ def draw_turns(
     payload_factor: Floats | None = None,
     latency_factor: Floats | None = None,
 ) -> Turns:
-    """Turns of n trajectories; all arguments with a trajectory axis have shape [n].
+    """Sample the output lengths and tool calls of every turn, for a batch of trajectories.
 
-    output: output tokens of the whole trajectory. payload_latent: standard normal, what a trajectory's
-    payloads have in common. payload_factor, latency_factor: on its tool calls. The number and order of draws depend
-    on `num_turns` only.
+    Array arguments have one entry per trajectory. The number and order of random draws depend only on
+    `num_turns`.
+
+    Args:
+        output: The total output tokens.
+        payload_latent: A standard normal value shared by the sizes of a trajectory's tool results.
+        payload_factor, latency_factor: Multipliers for tool result sizes and tool latencies.
     """
     first = np.concatenate([[0], np.cumsum(num_turns)])
     owner = np.repeat(np.arange(len(num_turns)), num_turns)
@@ -95,7 +99,7 @@ def draw_turns(
 def _split(
     preset: Preset, rng: np.random.Generator, tool: Ints, output: Ints, first: Ints, owner: Ints
 ) -> tuple[Ints, Ints]:
-    """Output tokens of each turn, and what its trajectory still generates after it."""
+    """Split each trajectory's output among its turns, and return each turn's and the remaining tokens."""
     sigma = np.array([spec.output_sigma for spec in preset.tools])
     scale = np.array([spec.output_median_weight for spec in preset.tools])
     weight = scale[tool] * np.exp(sigma[tool] * rng.standard_normal(len(tool)))
@@ -111,12 +115,12 @@ def _split(
 def _statuses(
     preset: Preset, rng: np.random.Generator, tool: Ints, remaining: Ints, failure_lengthens: float
 ) -> Ints:
-    """Outcome of each call.
+    """Sample each tool call's outcome, correlating failures with longer remaining output.
 
-    A failure goes with longer remaining output: the log odds of failing rise with x = log remaining tokens at
-    slope log(1 + failure_lengthens) / var(x), which puts the mean of x after a failure that much above the mean
-    after a success (two normal classes of equal variance: linear discriminant). The intercept is widened by
-    the logistic-normal factor sqrt(1 + 0.346 slope^2 var) to keep each tool's own rate.
+    The log odds of failure rise with x = log(remaining tokens), with slope log(1 + failure_lengthens) /
+    var(x). The mean of x after a failure then exceeds that after a success by log(1 + failure_lengthens), as
+    in linear discriminant analysis of two normal classes with equal variance. The intercept is scaled by the
+    logistic-normal factor sqrt(1 + 0.346 slope^2 var) to preserve each tool's failure rate.
     """
     bad = np.array([spec.failure + spec.timeout for spec in preset.tools])
     timeout_share = np.array([spec.timeout for spec in preset.tools]) / np.maximum(bad, 1e-300)
@@ -129,7 +133,7 @@ def _statuses(
         slope = math.log1p(failure_lengthens) / variance
         p = np.clip(chance[open_ended], 1e-12, 1 - 1e-12)
         intercept = np.log(p / (1 - p)) * math.sqrt(1 + 0.346 * slope * slope * variance)
-        log_odds = np.clip(intercept + slope * (x - x.mean()), -700, 700)  # exp stays finite
+        log_odds = np.clip(intercept + slope * (x - x.mean()), -700, 700)  # Keeps `exp` finite.
         tilted = 1 / (1 + np.exp(-log_odds))
         certain = (chance[open_ended] == 0) | (chance[open_ended] == 1)
         chance[open_ended] = np.where(certain, chance[open_ended], tilted)
@@ -138,7 +142,7 @@ def _statuses(
 
 
 def _cut(turns: Turns, max_context_tokens: int) -> Turns:
-    """End each trajectory where its context would exceed the cap; the last call is then the episode's end."""
+    """Truncate trajectories at the context limit, moving each episode-ending call to the last kept turn."""
     fits: npt.NDArray[np.bool_] = turns.prompt_tokens + turns.output_tokens <= max_context_tokens
     if fits.all():
         return turns
@@ -146,7 +150,7 @@ def _cut(turns: Turns, max_context_tokens: int) -> Turns:
     output = np.where(fits, turns.output_tokens, max_context_tokens - turns.prompt_tokens)
     keep = output >= 1
     kept = np.add.reduceat(keep.astype(np.int64), first[:-1])
-    # Contexts grow along a trajectory, so the kept turns lead it and the call of the old last turn moves up.
+    # Contexts only grow, so the kept turns are the leading ones. The final call moves to the last of them.
     old_last, new_last = first[1:] - 1, first[:-1] + kept - 1
     call = np.arange(len(keep))
     call[new_last] = old_last
@@ -166,7 +170,10 @@ def _cut(turns: Turns, max_context_tokens: int) -> Turns:
 
 
 def _finish(turns: Turns) -> Turns:
-    """With `prefix_tokens`: the whole first prompt (shared in the group), then the previous context."""
+    """Fill in `prefix_tokens` with the previous turn's context length.
+
+    A first turn gets its whole prompt, which the group shares.
+    """
     prefix = np.empty_like(turns.prompt_tokens)
     prefix[1:] = (turns.prompt_tokens + turns.output_tokens)[:-1]
     starts = turns.first_turn[:-1]
@@ -187,30 +194,38 @@ GROUPS_PER_CHUNK = 64
 _CHUNKS = ChunkCache()
 _NUM_LATENTS = 5
 _DRIFT_KNOTS = 257
-"""Points of the run at which the drift's factor is solved; between them it is a straight line."""
+"""The number of points in the run at which the length multiplier is solved. It is interpolated linearly
+between them.
+"""
 _LARGEST_MEAN = 0.9
-"""Of the room for output: beyond it nearly every trajectory would be cut and a mean says little."""
+"""The largest allowed mean output length, as a fraction of the output capacity. Above it, nearly every
+trajectory would be truncated, so the mean would say little.
+"""
 _LARGEST_FACTOR = 1000
 
 
 @dataclass(frozen=True)
 class Drift:
-    """Linear changes from the first group of a run to its last. Means allow approximately for the token limits."""
+    """A linear change in output lengths or tool behavior from a run's first group to its last.
+
+    The means approximately account for truncation by the token limits.
+    """
 
     from_mean_tokens: float | None = None
     """Mean output tokens per trajectory in the first group; null keeps output lengths constant."""
     to_mean_tokens: float | None = None
     """Mean output tokens per trajectory in the last group."""
     payload_factor: float = 1.0
-    """Factor that tool outputs reach in the last group; longer ones add more to training than to rollout."""
+    """Multiplier for tool result sizes, reached in the last group. Longer results slow training more than rollout."""
     tool_latency_factor: float = 1.0
-    """Factor that tool latencies reach in the last group; they add only to rollout."""
+    """Multiplier for tool latencies, reached in the last group. It affects only rollout."""
     over_groups: int | None = None
-    """Groups over which the changes run, after which they stay; null means those that the run trains on, or all
-    of the workload without a trainer."""
+    """Number of groups over which the values change before they stay constant; null means the groups that the
+    run trains on, or the whole workload if there is no trainer.
+    """
 
     def __post_init__(self) -> None:
-        """Raise `UserError` for a value out of its domain, one mean without the other, or no change at all."""
+        """Raise `UserError` if a value is out of range, only one mean is set, or no change is specified."""
         for name in ("payload_factor", "tool_latency_factor"):
             if not 0 <= getattr(self, name) <= _LARGEST_FACTOR:
                 raise UserError(
@@ -236,41 +251,44 @@ class Drift:
 
 @dataclass(frozen=True)
 class PresetWorkload:
-    """A synthetic workload."""
+    """A synthetic workload, generated from a built-in preset."""
 
     kind: Literal["preset"] = "preset"
     preset: str = "terminal_agent"
     """Name of the preset, as `python -m sim list presets` shows it."""
     num_prompts: int = 1024
-    """Prompts (groups) of one epoch."""
+    """Number of prompts (groups) per epoch."""
     num_epochs: int = 1
-    """Passes over the prompts, each in a new order and with new trajectories."""
+    """Number of passes over the prompts, each in a new order and with new trajectories."""
     length_scale: float = 1.0
-    """Factor on the output tokens of every trajectory."""
+    """Multiplier for the output tokens of every trajectory."""
     tail_weight: float = 1.0
-    """Factor on the log distance of output lengths above the median; 0 removes the tail."""
+    """Multiplier for how far output lengths exceed the median, on a log scale; 0 removes the tail."""
     drift: Drift | None = None
-    """Change of output lengths, tool outputs or tool latencies over the run; its means replace `length_scale`."""
+    """A gradual change in output lengths, tool result sizes or tool latencies over the run. Its means replace
+    `length_scale`.
+    """
     max_context_tokens: int | None = None
     """Context length at which trajectories are truncated; null keeps the preset's."""
     group_correlation: float | None = None
-    """Share of variance that the samples of a prompt have in common; null keeps the preset's."""
+    """Fraction of the variance shared by the samples of a prompt; null keeps the preset's value."""
     failure_lengthens: float | None = None
     """Relative increase in remaining length after a failed tool call; null keeps the preset's."""
     reward_probability: float | None = None
     """Probability that a trajectory earns a reward; null keeps the preset's."""
     max_new_tokens: int | None = None
-    """Response limit: the output tokens, summed over its turns, at which a trajectory is truncated."""
+    """Maximum output tokens per trajectory, summed over its turns. Longer trajectories are truncated."""
     slots: EpisodeSlots | None = None
-    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
-    `workload.slots`, and rejects them under `workload.simulated`."""
+    """The [concurrency limits](waits.md) for tool calls and rewards; null means no limit. A training job must
+    set them in `workload.slots`, not under `workload.simulated`.
+    """
     tool_time_scale: float = 1.0
-    """Factor on the duration of every tool call and reward."""
+    """Multiplier for the duration of every tool call and reward computation."""
     start_time_scale: float = 1.0
-    """Factor on the time that every environment takes to start."""
+    """Multiplier for every environment's startup time."""
 
     def __post_init__(self) -> None:
-        """Raise `UserError` for a value out of its domain or a contradiction."""
+        """Raise `UserError` if a setting is out of range or conflicts with another."""
         preset = load_preset(self.preset)
         if self.num_prompts < 1:
             raise UserError(f"must be at least 1, got {self.num_prompts}", key="workload.num_prompts")
@@ -307,10 +325,15 @@ class PresetWorkload:
 
 
 class SyntheticSource:
-    """The trajectories of a `PresetWorkload` in groups of `n_samples` under one seed.
+    """A workload source that generates seeded trajectories from a preset, in groups of `n_samples`.
 
-    trained_groups: those that a run trains on, which a drift spans by default. `drift_groups` is that span, or 0
-    where nothing changes. episode: the limits of the real job that the preset stands in for.
+    Args:
+        trained_groups: The number of groups that the run trains on, which is the default span of
+            `config.drift`.
+        episode: The episode limits of the training job being simulated.
+
+    Attributes:
+        drift_groups: The number of groups that the drift spans, or 0 if nothing drifts.
     """
 
     supply = Supply.PULL
@@ -341,18 +364,18 @@ class SyntheticSource:
 
     @property
     def num_chunks(self) -> int:
-        """Chunks of the whole run."""
+        """The total number of chunks over all epochs."""
         return self._num_blocks * self._config.num_epochs
 
     def next_chunk(self) -> Chunk | None:
-        """The next chunk in order, or `None` at the end."""
+        """Return the next chunk of trajectories, or None at the end."""
         if self._next == self.num_chunks:
             return None
         self._next += 1
         return self.chunk(self._next - 1)
 
     def chunk(self, index: int) -> Chunk:
-        """Chunk `index` in [0, num_chunks), whatever was asked for before."""
+        """Return the chunk at `index`, in [0, `num_chunks`). The result does not depend on earlier calls."""
         key = self._config, self._seed, self._n_samples, self.drift_groups, self.episode, self._redraw, index
         return _CHUNKS.get(key, partial(self._draw, index))
 
@@ -394,7 +417,10 @@ class SyntheticSource:
         return truncated(drawn, self._config, self.episode)
 
     def episode_notes(self) -> list[str]:
-        """Say what the real job's limits cut from the last chunk, where a drift has gone furthest."""
+        """Return notes on how much output the training job's episode limits truncate.
+
+        The sample is the last chunk, where drift is largest.
+        """
         if self.episode is None:
             return []
         whole = copy(self)
@@ -403,10 +429,10 @@ class SyntheticSource:
         return [f"in a sample of the preset, {note}" for note in notes]
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
-        """Return the chunk of a group with the same prompts and new trajectories, others for each `draw`."""
+        """Resample the chunk that contains `group_id`: the same prompts, with new trajectories per `draw`."""
         epoch, position = divmod(group_id, self._config.num_prompts)
         index = epoch * self._num_blocks + position // GROUPS_PER_CHUNK
-        if group_id > self._groups(index)[0][-1]:  # The epoch's short block came before it.
+        if group_id > self._groups(index)[0][-1]:  # The epoch's short block came earlier.
             index += 1
         if (index, draw) not in self._redrawn:
             other = copy(self)
@@ -415,12 +441,12 @@ class SyntheticSource:
         return self._redrawn[index, draw]
 
     def difficulties(self) -> list[float]:
-        """Return each prompt's quantile by how rarely its samples are rewarded, from 0 for the easiest to 1."""
+        """Return each prompt's difficulty quantile, from 0 (most often rewarded) to 1 (least often)."""
         latents = np.concatenate([self._shared(block)[:, 4] for block in range(self._num_blocks)])
         return [NormalDist().cdf(latent) for latent in latents[: self._config.num_prompts].tolist()]
 
     def _groups(self, index: int) -> tuple[Ints, Ints, int]:
-        """Group ids and prompt ids of a chunk, and the block of its prompts."""
+        """Return a chunk's group ids, its prompt ids and the index of its block of prompts."""
         epoch, position = divmod(index, self._num_blocks)
         if epoch != self._order[0]:
             rng = stream(self._seed, "workload.order", epoch)
@@ -430,19 +456,22 @@ class SyntheticSource:
         block = int(order[position])
         num_prompts = self._config.num_prompts
         missing = self._num_blocks * GROUPS_PER_CHUNK - num_prompts
-        # The last block is short; the chunks that follow it in this epoch start that much earlier.
+        # The last block of prompts is short, so the chunks after it in this epoch start that much earlier.
         after_short = bool(np.any(order[:position] == self._num_blocks - 1)) if missing else False
         start = epoch * num_prompts + position * GROUPS_PER_CHUNK - (missing if after_short else 0)
         size = min(GROUPS_PER_CHUNK, num_prompts - block * GROUPS_PER_CHUNK)
         return start + np.arange(size), block * GROUPS_PER_CHUNK + np.arange(size), block
 
     def _shared(self, block: int) -> Floats:
-        """Latents of a block's prompts, [64, 5]: first prompt, turns, output, payload, reward."""
+        """Return the standard normal latent variables for a block of prompts, with shape [64, 5].
+
+        The columns are first prompt length, turn count, output length, tool result size and reward.
+        """
         rng = stream(self._seed, "workload.prompt", block)
         return rng.standard_normal((GROUPS_PER_CHUNK, _NUM_LATENTS))
 
     def _latents(self, index: int, shared: Floats) -> Floats:
-        """Latents of the chunk's trajectories, [groups * n_samples, 5], alike within a group."""
+        """Return per-trajectory latent variables, correlated within groups, as [groups * n_samples, 5]."""
         rho = self._config.group_correlation
         rho = self._preset.group_correlation if rho is None else rho
         own = stream(self._seed, "workload.sample", index, *self._redraw).standard_normal(
@@ -451,7 +480,7 @@ class SyntheticSource:
         return math.sqrt(rho) * np.repeat(shared, self._n_samples, axis=0) + math.sqrt(1 - rho) * own
 
     def _reward_threshold(self) -> float:
-        """Latent below which a trajectory is rewarded."""
+        """Return the standard normal value below which a trajectory is rewarded."""
         chance = self._config.reward_probability
         chance = self._preset.reward_probability if chance is None else chance
         if chance in (0.0, 1.0):
@@ -480,11 +509,11 @@ class SyntheticSource:
         )
 
     def _progress(self, group_id: Ints) -> Floats:
-        """From 0 for the first group of the run to 1 for the last of the drift."""
+        """Return each group's progress through the drift, from 0 at the first group to 1 at the last."""
         return np.minimum(group_id / max(1, self.drift_groups - 1), 1.0)
 
     def _scale(self, group_id: Ints) -> Floats:
-        """Factor on output tokens for each trajectory."""
+        """Return the output length multiplier for each trajectory."""
         if self._drift_scales is None:
             return np.full(len(group_id), self._config.length_scale)
         return np.interp(self._progress(group_id), np.linspace(0, 1, _DRIFT_KNOTS), self._drift_scales)
@@ -503,7 +532,7 @@ def _drift_groups(config: PresetWorkload, trained_groups: int | None) -> int:
 
 
 def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
-    """Factor on output tokens at equally spaced points of the run, or `None` without drift."""
+    """Return output length multipliers at evenly spaced points of the run, or None if lengths do not drift."""
     drift = config.drift
     if drift is None or drift.from_mean_tokens is None or drift.to_mean_tokens is None:
         return None
@@ -532,5 +561,5 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
 
 
 def _tokens(values: Floats) -> Ints:
-    """Rounded, at least 1."""
+    """Round values to integers of at least 1."""
     return np.maximum(np.rint(values), 1).astype(np.int64)

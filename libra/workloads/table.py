@@ -1,11 +1,11 @@
-"""A workload: what the world will do, whatever the scheduler decides. Columns only, no behaviour.
+"""The columnar data types that describe a workload independently of any scheduling decision.
 
-These are the exogenous columns: which trajectories there are, how long their prompts and outputs are, what
-their tools do and how long that takes. They are the same for every policy of a comparison. A policy never
-sees them; it sees the events that follow from them, as they happen.
+The columns give the trajectories, their prompt and output lengths, and their tool outcomes and latencies.
+They are identical for all policies in a comparison. Policies never see them directly, only the resulting
+events as they occur.
 
-A workload comes in chunks (`WorkloadSource.next_chunk`), so a run of a million trajectories holds only those
-in flight. Chunk boundaries are the source's own and do not depend on who asks, when or for how much.
+A workload is delivered in chunks (`WorkloadSource.next_chunk`), so a run of a million trajectories keeps only
+those in flight in memory. Chunk boundaries depend only on the source, never on the consumer.
 """
 
 from dataclasses import dataclass
@@ -20,30 +20,43 @@ Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 
 TOOL_STATUS_CODES = ("success", "failure", "timeout")
-"""`Chunk.tool_status` holds indices into this."""
+"""The tool call outcomes, indexed by `Chunk.tool_status`."""
 
 Prefix = tuple[tuple[int, int], ...]
-"""Leading context that a trajectory shares with others: (chain id, tokens taken from it), in order.
+"""The leading context that a trajectory shares with others, as ordered (chain id, token count) pairs.
 
-Chain ids: `-1 - group_id` for the prompt that the samples of a GRPO group share; a trajectory id for the
-context of that (earlier) trajectory's own part. What follows belongs to the trajectory's own chain."""
+A chain id identifies where the tokens come from: `-1 - group_id` for the prompt that a GRPO group shares, or
+an earlier trajectory's id for that trajectory's own tokens. Tokens after the prefix belong to the
+trajectory's own chain.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Some whole groups. n trajectories, m turns; turns of trajectory i are first_turn[i]:first_turn[i + 1].
+    """A batch of whole trajectory groups from a workload, stored as columns.
 
-    trajectory_id: unique over the run, increasing. group_size: samples in the group.
-    arrival_s: when it may start (push supply; 0 for pull). start_latency_s: environment start.
-    reward: nan where the workload has none. source_id: the data set's own name of the trajectory.
-    prompt_tokens: whole prompt of the turn. output_tokens: tokens to generate, at least 1.
-    prefix_tokens: leading tokens of this prompt equal to the context (prompt + output) of the previous turn;
-        for the first turn equal to the sum of the `prefix` entry.
-    tool: index into `tool_names`; what is called after the turn. The last turn's tool is the end of the
-        episode (reward computation, submission), its latency passes before the trajectory finishes.
-    tool_latency_s, tool_status (index into TOOL_STATUS_CODES), payload_tokens: of that call.
-    forked_tokens: for each trajectory, what is trained on besides its last context. None stands for zeros.
-    data_source: for each trajectory, the data set or environment of its prompt. None where the workload has none.
+    The fields before `first_turn` and the last two have one entry per trajectory. Those from `prompt_tokens`
+    to `payload_tokens` have one per turn.
+
+    Attributes:
+        trajectory_id: An increasing id, unique within the run.
+        group_size: The number of samples in the group.
+        arrival_s: The earliest start time, or 0 if prompts are pulled on demand.
+        start_latency_s: The environment's startup time.
+        reward: The reward, or NaN if unknown.
+        source_id: The trajectory's id in the dataset.
+        first_turn: Offsets, such that trajectory i has the turns `first_turn[i]:first_turn[i + 1]`.
+        prompt_tokens: The length of the turn's whole prompt.
+        output_tokens: The number of tokens to generate, at least 1.
+        prefix_tokens: The leading prompt tokens that match the previous turn's prompt plus output. For a
+            first turn, the total tokens in `prefix`.
+        tool: The tool called after the turn, as an index into `tool_names`. The last turn's call ends the
+            episode (reward computation or submission), and its latency elapses before the trajectory
+            finishes.
+        tool_latency_s, tool_status, payload_tokens: That call's latency, outcome (an index into
+            `TOOL_STATUS_CODES`) and result size.
+        forked_tokens: The tokens trained on in addition to the final context. None means all zeros.
+        data_source: The prompt's dataset or environment, or None if unknown.
     """
 
     trajectory_id: Ints
@@ -81,7 +94,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class TurnData:
-    """The columns of `Chunk` that statistics need, for a whole trace."""
+    """The subset of `Chunk` columns needed for statistics, covering a whole trace."""
 
     group_id: Ints
     arrival_s: Floats
@@ -97,10 +110,10 @@ class TurnData:
 
 
 class WorkloadSource(Protocol):
-    """Delivers a workload once, front to back."""
+    """A single-pass, ordered stream of a workload's trajectories, delivered in chunks."""
 
     supply: Supply
 
     def next_chunk(self) -> Chunk | None:
-        """The next chunk in order, or `None` at the end."""
+        """Return the next chunk of trajectories, or None at the end."""
         ...

@@ -1,16 +1,17 @@
-"""Reads an agent trace with one row for each turn as a workload.
+"""The workload reader for turn tables, which are agent traces with one row per turn.
 
-Tasks and rewards are in the same file or in a second table with one row for each trajectory. Every turn is played
-once for each repetition. Missing values are filled by these rules and counted in `notes`:
+Tasks and rewards come from the same file, or from a second table with one row per trajectory. Every turn is
+replayed once per repetition. Missing values are filled in by these rules and counted in `notes`:
 
-- no tool latency: 0 s. No outcome: success. No payload: the growth of the prompt that follows.
-- an output of 0 tokens counts as 1 (a turn generates at least one token).
-- without `shared_tokens`, a prompt shorter than the context before it was rewritten. Up to 2 tokens short is rounding
-  of a token estimate, so all of the prompt is shared; else if it is no shorter than the previous prompt, that prompt
-  is (the output was dropped, for example its reasoning); else the trajectory's first prompt is (compaction).
-- of rewards that differ between the turns of a trajectory, the last that is not 0 counts.
-- a prompt is known by its id and, if the table has one, its data source.
-- the samples of a group share the shortest of their first prompts.
+- Tool latency defaults to 0 s, the outcome to success, and the result size to the growth of the next prompt.
+- An output of 0 tokens counts as 1, because every turn generates at least one token.
+- Without `shared_tokens`, a prompt shorter than the previous context is considered rewritten. A shortfall of
+  up to 2 tokens is estimation error, so the whole prompt is shared. Otherwise, if it is at least as long as
+  the previous prompt, that prompt is shared (output such as reasoning was dropped). If shorter, the
+  trajectory's first prompt is shared (compaction).
+- If a trajectory's turns have different rewards, the last nonzero reward is used.
+- A prompt is identified by its id and, if present, its data source.
+- A group's samples share the shortest of their first prompts.
 """
 
 from collections.abc import Sequence
@@ -59,16 +60,20 @@ from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints, Prefix
 _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("success", "failure", "timeout"))
 _NO_TASKS = "no task column: every trajectory is its own prompt"
 _ROUNDING_TOKENS = 2
-"""Three counts estimated as characters / 4 and rounded each are together at most this far off."""
+"""The maximum combined rounding error of three token counts estimated as characters / 4."""
 
 
 @dataclass(frozen=True)
 class TurnColumns:
-    """All turns, trajectory by trajectory in order of first appearance, turns in order.
+    """The per-turn columns of a whole trace, sorted by trajectory (first appearance) and then by turn.
 
-    names [n]: trajectory ids of the file. first_turn [n + 1]. rows [m]: row of the file that each turn came
-    from. The other columns [m] are those of `Chunk`; `prefix_tokens` of first turns is 0. filled: how often
-    each rule was used.
+    Other columns are as in `Chunk`, except that `prefix_tokens` is 0 for first turns.
+
+    Attributes:
+        names: Each trajectory's id in the file.
+        first_turn: The offset of each trajectory's first turn, followed by the total.
+        rows: Each turn's row in the file.
+        notes: How often each rule for missing values was applied.
     """
 
     names: tuple[str, ...]
@@ -88,9 +93,13 @@ class TurnColumns:
 def read_columns(
     table: Table, *, tool_timeout_s: float | None, shared_tokens: Ints | None = None
 ) -> TurnColumns:
-    """Turns of `table`. Raises `UserError` for a cell, a duplicate or a hole that no rule covers.
+    """Parse a table with one row per turn into sorted columns, filling in missing values.
 
-    shared_tokens: see `Trace`.
+    Args:
+        shared_tokens: Each row's leading tokens known to match the previous prompt, or -1 (see `Trace`).
+
+    Raises:
+        UserError: If a cell is invalid, or a turn is duplicated or missing.
     """
     table.require("trajectory_id", "turn", "prompt_tokens", "output_tokens")
     names, first_turn, rows = _order(table)
@@ -133,7 +142,7 @@ def read_columns(
 
 
 def _order(table: Table) -> tuple[tuple[str, ...], Ints, Ints]:
-    """Trajectory names, first turns, and file rows sorted by trajectory and turn."""
+    """Return the trajectory ids, their first-turn offsets, and the rows sorted by trajectory and turn."""
     names, owner = table.codes("trajectory_id", required=True)
     turn = table.ints("turn")
     in_order = (np.diff(owner) > 0) | ((np.diff(owner) == 0) & (np.diff(turn) > 0))
@@ -170,7 +179,7 @@ def _order(table: Table) -> tuple[tuple[str, ...], Ints, Ints]:
 def _prefixes(
     prompt: Ints, output: Ints, first_turn: Ints, is_first: npt.NDArray[np.bool_], notes: list[str]
 ) -> Ints:
-    """Leading tokens shared with the context of the previous turn (0 for first turns)."""
+    """Estimate how many leading tokens each prompt shares with the previous context (0 for first turns)."""
     previous = np.concatenate([[0], prompt[:-1]])
     context = np.concatenate([[0], (prompt + output)[:-1]])
     opening = np.repeat(prompt[first_turn[:-1]], np.diff(first_turn))
@@ -219,7 +228,10 @@ def _payloads(
     is_first: npt.NDArray[np.bool_],
     notes: list[str],
 ) -> Ints:
-    """Recorded payload tokens (characters / 4), else the growth of the next prompt (0 after a last turn)."""
+    """Return each turn's tool result size in tokens, as recorded or estimated as characters / 4.
+
+    A missing size defaults to the growth of the next prompt, or 0 after a final turn.
+    """
     growth = np.concatenate([prompt[1:] - (prompt + output)[:-1], [0]])
     growth[:-1][is_first[1:]] = 0
     grown = np.maximum(growth, 0).astype(np.float64)
@@ -240,7 +252,7 @@ def _optional(table: Table, name: str, rows: Ints) -> Floats:
 
 
 def _tools(table: Table, column: str, rows: Ints) -> tuple[tuple[str, ...], Ints]:
-    """Tool names in order of first appearance in the file (empty: "none"), and the index of each row's."""
+    """Return the distinct tool names in file order, and each turn's index into them. Blanks are "none"."""
     texts, codes = table.codes(column)
     index: dict[str, int] = {}
     merged = np.array([index.setdefault(text or NO_TOOL, len(index)) for text in texts], dtype=np.int64)
@@ -254,7 +266,12 @@ def _note(notes: list[str], count: int, what: str) -> None:
 
 @dataclass(frozen=True)
 class TrajectoryFacts:
-    """By trajectory, [n]: prompt_id (0-based, by first appearance), reward (nan: unknown), arrival_s or `None`."""
+    """Per-trajectory metadata of a trace, with one array entry for each trajectory.
+
+    Attributes:
+        prompt_id: The prompt's number, from 0 in order of first appearance.
+        reward: The reward, or NaN if unknown.
+    """
 
     prompt_id: Ints
     reward: Floats
@@ -267,7 +284,12 @@ class TrajectoryFacts:
 def read_facts(
     table: Table, turns: TurnColumns, beside: Path | None, *, by_source: bool = True
 ) -> TrajectoryFacts:
-    """Facts of the trajectories of `table`, from it and from the trajectories table (`None`: look beside)."""
+    """Read each trajectory's prompt id, reward, arrival time and data source.
+
+    Args:
+        beside: A per-trajectory table for columns that `table` lacks. If None, look for one in the same
+            folder.
+    """
     own = _OwnColumns(table, turns)
     other = facts_beside(table.path) if beside is None else beside
     wanted = ("trajectory_id", *TASK_COLUMNS, *REWARD_COLUMNS, *SOURCE_COLUMNS * by_source)
@@ -297,7 +319,7 @@ def read_facts(
 
 
 class _OwnColumns:
-    """Columns of the turn table that are constant over a trajectory."""
+    """A reader for the per-trajectory values stored in the turn table itself."""
 
     def __init__(self, table: Table, turns: TurnColumns) -> None:
         self._table = table
@@ -305,7 +327,7 @@ class _OwnColumns:
         self._rows = turns.rows[turns.first_turn[:-1]]
 
     def text(self, names: tuple[str, ...]) -> Sequence[str] | None:
-        """First of these columns that is there, read at each first turn."""
+        """Return each trajectory's first-turn value of the first existing column in `names`, or None."""
         name = self._table.first_of(*names)
         if name is None:
             return None
@@ -314,7 +336,7 @@ class _OwnColumns:
         return [texts[code] for code in firsts]
 
     def rewards(self, notes: list[str]) -> Floats | None:
-        """Each trajectory's last reward that is not 0, or else 0, or nan if it has none."""
+        """Return each trajectory's last nonzero reward, 0 if all are zero, or NaN if it has none."""
         name = self._table.first_of(*REWARD_COLUMNS)
         if name is None:
             return None
@@ -330,7 +352,7 @@ class _OwnColumns:
         return np.where(last >= 0, values[last], high)
 
     def arrival(self) -> Floats | None:
-        """`arrival_s`, checked to be complete and in order of the file."""
+        """Return each trajectory's `arrival_s`, if present, checking that the times are complete and sorted."""
         if "arrival_s" not in self._table.columns:
             return None
         values = self._table.floats("arrival_s", required=True)[self._rows]
@@ -347,7 +369,7 @@ class _OwnColumns:
 
 
 def facts_beside(path: Path) -> Path | None:
-    """The trajectories table that stands beside a turn table, by its name."""
+    """Find a turn table's companion per-trajectory table, such as `x_trajs.csv` for `x_turns.csv`."""
     whole = Path(path.name.removesuffix(".gz")).stem
     stem = whole.removesuffix("_turns")
     names = [f"{stem}_trajs.csv", f"{stem}_trajectories.csv"]
@@ -395,55 +417,68 @@ GROUPS_PER_CHUNK = 64
 
 @dataclass(frozen=True)
 class TurnTableWorkload:
-    """A turn table on disk."""
+    """A workload that replays recorded agent trajectories from a table of turns or from logs."""
 
     kind: Literal["turns"] = "turns"
     path: str = ""
     """The trace in any [known format](formats.md), or a folder of logs, relative to the experiment file."""
     trajectories_path: str | None = None
-    """Table of rewards and groups; null looks for x_trajs.csv or x_trajectories.csv beside x_turns.csv."""
+    """A table of each trajectory's reward and group; null looks for x_trajs.csv or x_trajectories.csv next to
+    x_turns.csv.
+    """
     limit: int | None = None
     """Maximum trajectories, taken from the start; null means all."""
     repeat: int | None = None
-    """Copies of each trajectory in its recorded group. Null forms groups of `n_samples`, filled with repeats, or
-    plays each trajectory once if the table has `arrival_s`."""
+    """Number of copies of each trajectory in its recorded group. Null forms groups of `n_samples`, padded
+    with copies, or replays each trajectory once if the table has `arrival_s`.
+    """
     order: Literal["file", "shuffle", "sample"] = "file"
-    """Play groups in file order, shuffled with the run's seed, or [sampled](../workloads.md#seeds-and-epochs) with
-    it, which is the default of sweeps and searches. Arrival times keep their order under `sample`."""
+    """The order of groups: `file` keeps the file's order, `shuffle` shuffles them with the run's seed, and
+    `sample` [samples](../workloads.md#seeds-and-epochs) them with that seed. Sweeps and searches default to
+    `sample`, under which a trace with arrival times keeps its order.
+    """
     tool_timeout_s: float | None = None
     """Also count tool calls of at least this duration as timeouts."""
     columns: dict[str, str] = field(default_factory=dict[str, str], hash=False)
-    """The file's name or dotted path for each of Libra's columns, as in `{tool_latency_s: timing.tool}`."""
+    """A map from Libra's column names to the file's names or dotted paths, as in `{tool_latency_s: timing.tool}`."""
     tokenizer: str | None = None
-    """Tokenizer of text logs: a `tokenizer.json`, its folder or a hub id. Null takes the model's if it is at
-    hand, and otherwise estimates."""
+    """The tokenizer for text logs: a `tokenizer.json`, its folder or a hub id. Null uses the model's
+    tokenizer if available, and otherwise estimates token counts.
+    """
     time_unit: TimeUnit | None = None
     """Unit of numeric arrival times; null means seconds."""
     rebase_times: bool = True
-    """Shift a trace that starts after its first second so that it starts at 0."""
+    """Whether to shift arrival times to start at 0 if the first arrival is later than 1 s."""
     max_new_tokens: int | None = None
-    """Response limit: the output tokens, summed over its turns, at which a trajectory is truncated."""
+    """Maximum output tokens per trajectory, summed over its turns. Longer trajectories are truncated."""
     max_context_tokens: int | None = None
     """Context length at which a trajectory is truncated; null means no limit."""
     num_epochs: int = 1
-    """Passes over the trace, each with the same order and lengths."""
+    """Number of passes over the trace, each with the same order and lengths."""
     regroup: bool = True
-    """With a trainer, split recorded groups or fill them with copies to `n_samples`; false lets the batch vary."""
+    """Whether a run with a trainer resizes recorded groups to `n_samples`, by splitting them or padding them
+    with copies; false lets the batch size vary.
+    """
     tidy: bool = True
-    """Whether to [repair what trainers leave in a dump](formats.md#untidy-dumps). With false, as in old records,
-    every row is a rollout, the largest step is the batch, and a token is estimated as four characters."""
+    """Whether to [clean up a trainer's rollout dump](formats.md#untidy-dumps), such as by removing duplicate
+    and validation rollouts. If false, as in old run records, every row is a rollout, the largest step sets
+    the batch size, and a token is estimated as four characters.
+    """
     details: bool = True
-    """Read [sources, the times of starts and scoring, and an episode's summed usage](waits.md#what-a-dump-gives).
-    Old records have false."""
+    """Whether to read [data sources, startup and scoring times, and per-episode token
+    usage](waits.md#what-a-dump-gives). Old run records use false.
+    """
     slots: EpisodeSlots | None = None
-    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
-    `workload.slots`, and rejects them under `workload.simulated`."""
+    """The [concurrency limits](waits.md) for tool calls and rewards; null means no limit. A training job must
+    set them in `workload.slots`, not under `workload.simulated`.
+    """
     recorded_usage: bool = True
-    """Read the `usage` of every response in a Responses API log, such as NeMo Gym's. Old records have false, which
-    estimates most responses of a single turn from their text."""
+    """Whether to read the `usage` of every response in a Responses API log, such as NeMo Gym's. If false, as
+    in old run records, most single-turn response lengths are estimated from the text.
+    """
 
     def __post_init__(self) -> None:
-        """Raise `UserError` for a value out of its domain."""
+        """Raise `UserError` if a setting is invalid."""
         check_limits(self)
         if not self.path:
             raise UserError("missing; name the file of the turn table", key="workload.path")
@@ -465,11 +500,19 @@ def _copies_note(prompt_id: Ints, n_samples: int) -> list[str]:
 
 
 class TurnTableSource:
-    """The trajectories of a turn table, group by group. `notes` says what was filled in.
+    """A workload source that yields the trajectory groups of a trace with one row per turn.
 
-    Push supply where the table has `arrival_s`, else pull. trace: the file's content, if it has been read already.
-    format: the name of the file's format. labels: the file's own name of each column that was read.
-    trained_groups: those that the run trains on. warnings: what every result must say.
+    Trajectories arrive at their `arrival_s` if the table has that column, and are otherwise pulled on demand.
+
+    Args:
+        trace: The parsed file, if it has already been read.
+        trained_groups: The number of groups that the run trains on.
+
+    Attributes:
+        notes: Messages about values that were filled in.
+        warnings: Caveats that every result must show.
+        format: The name of the file's format.
+        labels: The file's own name for each column that was read.
     """
 
     def __init__(
@@ -547,7 +590,7 @@ class TurnTableSource:
         self._facts: TrajectoryFacts = read_facts(table, self._turns, facts_path, by_source=config.details)
 
     def _repaired(self, trace: Trace) -> Trace | None:
-        """Return the trace without the rollouts that its job did not generate for training, if it has any."""
+        """Return the trace without duplicate and validation rollouts, or None if there are none to remove."""
         turns, facts, table = self._turns, self._facts, trace.table
         if facts.arrival_s is not None or not trace.has_batches:
             return None
@@ -563,7 +606,7 @@ class TurnTableSource:
         return without_surplus(trace, rollouts, turns.rows, turns.first_turn)
 
     def _fit_to_run(self, config: TurnTableWorkload, n_samples: int, trained_groups: int | None) -> None:
-        """Say which of the trace's steps the run plays, and repeat formed groups if it needs more of them."""
+        """Note which recorded steps the run uses, and repeat inferred groups if the run needs more."""
         if trained_groups and self._steps is not None and self.supply is Supply.PULL:
             self.notes += share_notes(
                 self._steps[[each[0] for each in self._groups]], trained_groups, config.order
@@ -576,11 +619,15 @@ class TurnTableSource:
             )
 
     def _form_groups(self, n_samples: int) -> None:
-        """Copies of one row would give every replica the same lengths, and hide what a router is there to mend."""
+        """Group consecutive rollouts, for a trace without prompt ids.
+
+        Filling a group with copies of one rollout would give every replica the same lengths, hiding the
+        imbalance that a router should fix.
+        """
         steps = np.zeros_like(self._facts.prompt_id) if self._steps is None else self._steps
         if self._facts.data_source is None:
             groups = consecutive_groups(steps, n_samples)
-        else:  # A group has one source, and keeps its place among those of the others.
+        else:  # Group within each data source, and keep the groups in file order.
             runs = numbered(list(zip(steps.tolist(), self._facts.data_source, strict=True)))
             groups = numbered(consecutive_groups(runs, n_samples).tolist())
         self._facts = replace(self._facts, prompt_id=groups)
@@ -590,7 +637,7 @@ class TurnTableSource:
         )
 
     def _repeat_groups(self, n_samples: int) -> None:
-        """Let a table without prompt ids last for as many groups as it has rollouts."""
+        """Repeat the groups of a trace without prompt ids until there are as many groups as rollouts."""
         groups, num_rollouts = self._groups, int(self.recorded_sizes().sum())
         if len(groups) < num_rollouts:
             self._groups = (groups * n_samples)[:num_rollouts]
@@ -607,15 +654,18 @@ class TurnTableSource:
         return np.array([len(group) for group in self._groups], dtype=np.int64)
 
     def recorded_sizes(self) -> Ints:
-        """Return the size of each recorded group within the limit. A prompt has a group in each of its steps."""
+        """Return the size of each group as recorded, among the first `limit` trajectories.
+
+        A prompt forms a separate group in each train step.
+        """
         limit = self._arrangement[0].limit
         ids = self._group_ids(by_step=True) if self.supply is Supply.PULL else np.arange(len(self._start_s))
         return np.unique(ids[:limit], return_counts=True)[1]
 
     def step_size(self) -> int:
-        """Return the trajectories of the usual recorded train step, or 0 if the table has no steps.
+        """Return the typical number of trajectories per recorded train step, or 0 if there are no steps.
 
-        Where the steps are no batches, it is those of the median step.
+        If the recorded steps are not training batches, use the median.
         """
         sizes = np.sort(self._step_sizes())
         if not len(sizes):
@@ -636,7 +686,7 @@ class TurnTableSource:
         return self._turns.names
 
     def turn_data(self) -> TurnData:
-        """Each trajectory once, in its recorded group, for statistics."""
+        """Return the whole trace's columns for statistics, with each trajectory once, in its recorded group."""
         turns, facts = self._turns, self._facts
         num = len(turns.names)
         return TurnData(
@@ -654,7 +704,7 @@ class TurnTableSource:
         )
 
     def next_chunk(self) -> Chunk | None:
-        """The next groups, at most 64, or `None` at the end."""
+        """Return the next chunk of up to 64 groups, or None at the end."""
         groups = self._groups[self._next : self._next + GROUPS_PER_CHUNK]
         if not groups:
             return None
@@ -664,14 +714,14 @@ class TurnTableSource:
         return chunk
 
     def _group_ids(self, by_step: bool) -> Ints:
-        """Each trajectory's recorded group. Ids rise with the step, and then with the prompt's first row."""
+        """Return each trajectory's recorded group id, ordered by step (if `by_step`), then by first row."""
         prompt_id = self._facts.prompt_id if self._own_groups is None else self._own_groups
         if not by_step or self._steps is None:
             return prompt_id
         return np.unique(self._steps * (prompt_id.max() + 1) + prompt_id, return_inverse=True)[1]
 
     def _arrange(self, config: TurnTableWorkload, seed: int, n_samples: int) -> list[list[int]]:
-        """Trajectory rows of each group, in the order of the run."""
+        """Return each group's trajectory indices, with the groups in replay order."""
         limit = min(config.limit or len(self._turns.names), len(self._turns.names))
         if self._facts.arrival_s is not None:
             return [[row] * (config.repeat or 1) for row in range(limit)]

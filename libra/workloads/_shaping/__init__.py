@@ -1,1 +1,1 @@
-"""Fits any workload to a job: its groups, limits, prompt columns and shared prefixes."""
+"""Helpers that adapt a workload to a job: regrouping, limits, prompt columns and shared prefixes."""

@@ -1,4 +1,4 @@
-"""Ends simulated trajectories where a real job would end its episodes."""
+"""A training job's episode limits, applied to simulated trajectories."""
 
 from dataclasses import dataclass, fields
 
@@ -9,16 +9,21 @@ from libra.workloads.table import Chunk, Ints, TurnData
 
 @dataclass(frozen=True, slots=True)
 class EpisodeLimits:
-    """The limits of a real job's episodes. A simulated trajectory ends with the turn that reaches one."""
+    """A training job's turn and token limits per episode.
+
+    A simulated trajectory ends with the first turn that reaches a limit.
+    """
 
     max_turn_tokens: int | None = None
-    """Output tokens of one turn."""
+    """Maximum output tokens per turn."""
     max_turns: int | None = None
-    """Turns of an episode."""
+    """Maximum turns per episode."""
     max_prompt_tokens: int | None = None
-    """Prompt tokens of every turn but the first."""
+    """Maximum prompt tokens for every turn after the first."""
     max_context_tokens: int | None = None
-    """Prompt and output tokens of one turn. A first prompt that fills it is not shortened, so the run drops it."""
+    """Maximum prompt plus output tokens per turn. A first prompt that fills the context is not truncated, so
+    the run drops it.
+    """
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -27,7 +32,7 @@ class EpisodeLimits:
                 raise ValueError(f"{each.name} must be at least 1, or null for no limit, got {value}")
 
     def room_tokens(self, turns: Chunk | TurnData, prompt: Ints) -> Ints:
-        """Return how many tokens each turn may generate after its prompt, which is 0 for a turn that never begins."""
+        """Return each turn's output tokens capped by these limits, or 0 for a turn that cannot start."""
         starts = turns.first_turn[:-1]
         position = np.arange(len(prompt)) - np.repeat(starts, np.diff(turns.first_turn))
         room = turns.output_tokens.copy()

@@ -1,4 +1,4 @@
-"""Finds the groups whose rewards are all equal. They have no advantage, so the executor's trainer skips them."""
+"""Detection of groups with all-equal rewards, which have zero advantage and are skipped in training."""
 
 from collections.abc import Sequence
 from math import isnan
@@ -18,7 +18,7 @@ def are_equal(rewards: Sequence[float]) -> bool:
 
 
 def in_equal_groups(chunk: Chunk) -> NDArray[np.bool_]:
-    """Mark each trajectory of a chunk whose group has equal rewards."""
+    """Return a mask of the trajectories whose group's rewards are all equal."""
     rewards: dict[int, list[float]] = {}
     for group_id, reward in zip(chunk.group_id.tolist(), chunk.reward.tolist(), strict=True):
         rewards.setdefault(group_id, []).append(reward)
@@ -26,7 +26,10 @@ def in_equal_groups(chunk: Chunk) -> NDArray[np.bool_]:
 
 
 def computed_share(source: WorkloadSource, most: int) -> float:
-    """Return the share of tokens outside such groups, among about `most` first trajectories."""
+    """Return the fraction of tokens in groups with unequal rewards, which the trainer does not skip.
+
+    Only about the first `most` trajectories are read.
+    """
     count = computed = total = 0
     while count < most and (chunk := source.next_chunk()) is not None:
         last = chunk.first_turn[1:] - 1
@@ -38,7 +41,7 @@ def computed_share(source: WorkloadSource, most: int) -> float:
 
 
 def unequal_share(source: WorkloadSource, most: int) -> float:
-    """Return the share of trajectories outside such groups, among about `most` first ones."""
+    """Return the fraction of trajectories in groups with unequal rewards, among about the first `most`."""
     count = unequal = 0
     while count < most and (chunk := source.next_chunk()) is not None:
         unequal += int((~in_equal_groups(chunk)).sum())

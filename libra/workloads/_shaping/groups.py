@@ -1,4 +1,4 @@
-"""Sample a trace's own groups, and bring them to the size that a trainer asks for."""
+"""Sampling of a trace's recorded groups, and resizing them to the trainer's group size."""
 
 import re
 from collections import Counter
@@ -17,14 +17,19 @@ from libra.workloads.table import Chunk, Ints, WorkloadSource
 _GROUPS_PER_CHUNK = 64
 _STEP_NUMBER = re.compile(r"\d+([.,]0*)?")
 _UNPLAYED = 1 << 40
-"""Shared prefixes of trajectories that are not played get ids from here on, beyond those of any epoch."""
+"""The first id for shared prefixes that come from trajectories that are not replayed. It exceeds the ids of
+any epoch.
+"""
 
 
 def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> Ints | None:
-    """Return each trajectory's train step, counted from 0, or None if the table has none.
+    """Return each trajectory's train step, renumbered from 0, or None if the table has no train steps.
 
-    rows: the table's row of each turn. A `step` that changes within a trajectory counts an agent's steps instead.
-    notes: gets a line if only some of the steps are numbers.
+    A `step` column that changes within a trajectory counts agent steps, so it is ignored.
+
+    Args:
+        rows: Each turn's row in the table.
+        notes: Extended with a note if only some steps are numeric.
     """
     if not table.has("step"):
         return None
@@ -32,7 +37,7 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> 
     stray: list[str] = []
     try:
         steps = np.unique(table.floats("step", required=True), return_inverse=True)[1]
-    except UserError:  # Steps that are not numbers are in the order of the file.
+    except UserError:  # Non-numeric steps keep their file order.
         stray = _stray_step(table, labels, steps)
     own = steps[rows[first_turn[:-1]]]
     if (np.repeat(own, np.diff(first_turn)) != steps[rows]).any():
@@ -42,7 +47,11 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> 
 
 
 def _stray_step(table: Table, labels: list[str], codes: Ints) -> list[str]:
-    """Return a note on the first step that is not a number, if others are. codes: each row's index into `labels`."""
+    """Return a note on the first non-numeric step, if other steps are numeric.
+
+    Args:
+        codes: Each row's index into `labels`.
+    """
     is_number = np.array([_STEP_NUMBER.fullmatch(label) is not None for label in labels])
     if is_number.all() or not is_number.any():
         return []
@@ -55,7 +64,7 @@ def _stray_step(table: Table, labels: list[str], codes: Ints) -> list[str]:
 
 
 def recorded_groups(group_ids: Ints) -> list[list[int]]:
-    """Return the rows of each group, in the order of the ids."""
+    """Return the row indices of each group, sorted by group id."""
     members: dict[int, list[int]] = {}
     for row, group_id in enumerate(group_ids.tolist()):
         members.setdefault(group_id, []).append(row)
@@ -63,7 +72,7 @@ def recorded_groups(group_ids: Ints) -> list[list[int]]:
 
 
 def consecutive_groups(steps: Ints, size: int) -> Ints:
-    """Return a number for each row, which so many rows of a step share that follow one another."""
+    """Assign group ids so that every `size` consecutive rows of the same train step form a group."""
     order = np.argsort(steps, kind="stable")
     place = np.arange(len(steps)) - np.searchsorted(steps[order], steps[order])
     numbers = np.empty_like(steps)
@@ -72,7 +81,7 @@ def consecutive_groups(steps: Ints, size: int) -> Ints:
 
 
 def filled_groups(members: list[int], size: int) -> list[list[int]]:
-    """Split a prompt's samples into groups of `size`, and fill the last one with copies."""
+    """Split a prompt's samples into groups of `size`, padding the last group with copies."""
     padded = members + [members[i % len(members)] for i in range(-len(members) % size)]
     return [padded[start : start + size] for start in range(0, len(padded), size)]
 
@@ -85,10 +94,14 @@ def sampled_groups(
     steps: Ints | None = None,
     trained_groups: int | None = None,
 ) -> list[list[int]]:
-    """Draw groups without replacement. A prompt's second group comes after every prompt's first, and so on.
+    """Return a trace's groups in a random order, sampled without replacement.
 
-    A run that needs only some of the recorded steps gets whole ones instead, from all over the job.
-    prompt_id, steps: of each row. played: makes the groups of a run from the shuffled rows of a recorded group.
+    Every prompt's first group precedes any prompt's second group, and so on. If the run needs only some of
+    the recorded steps, whole steps are sampled instead, spread across the recorded job.
+
+    Args:
+        prompt_id, steps: Each row's prompt id and train step.
+        played: A function that turns a recorded group's shuffled rows into the groups to replay.
     """
     keys: list[float] = rng.random(len(prompt_id)).tolist()
     groups = [group for members in recorded for group in played(sorted(members, key=keys.__getitem__))]
@@ -105,19 +118,23 @@ def sampled_groups(
 
 
 def group_sizes(trace: WorkloadSource) -> Ints:
-    """Return the size of each group that is left in a trace."""
+    """Return the size of each remaining group in a trace, without consuming the trace."""
     sizes = [np.unique(chunk.group_id, return_counts=True)[1] for chunk in chunks_of(trace)]
     return np.concatenate(sizes) if sizes else np.zeros(0, dtype=np.int64)
 
 
 def size_range(sizes: Ints) -> str:
-    """Describe some sizes as `4` or `2 to 16`."""
+    """Format the range of `sizes` as text, such as `4` or `2 to 16`."""
     low, high = int(sizes.min()), int(sizes.max())
     return f"{low:,}" if low == high else f"{low:,} to {high:,}"
 
 
 class RegroupedSource:
-    """Plays a trace in groups of `n_samples`, with new trajectory and group ids. sizes: of its own groups."""
+    """A workload source that splits or pads a trace's groups to `n_samples`, assigning new ids.
+
+    Args:
+        sizes: The original group sizes.
+    """
 
     def __init__(self, trace: WorkloadSource, sizes: Ints, n_samples: int, notes: list[str]) -> None:
         self.supply, self.trace = trace.supply, trace
@@ -131,7 +148,7 @@ class RegroupedSource:
         self._next = 0
 
     def next_chunk(self) -> Chunk | None:
-        """The next chunk in order, or `None` at the end."""
+        """Return the next chunk of resized groups, or None at the end."""
         if self._next == len(self._chunks):
             return None
         self._next += 1
@@ -140,7 +157,7 @@ class RegroupedSource:
 
 def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
     chunks: list[Chunk] = []
-    chains: dict[int, int] = {}  # Shared prefixes name groups and trajectories, so they follow the new ids.
+    chains: dict[int, int] = {}  # Old to new ids, because shared prefixes refer to groups and trajectories.
     first_id = 0
     for chunk in chunks_of(trace):
         members: dict[int, list[int]] = {}
@@ -171,9 +188,10 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 
 
 class SampledSource:
-    """Plays the groups of a run in an order drawn by `sampled_groups`, with new trajectory and group ids.
+    """A workload source that replays a run's groups in a randomly sampled order, assigning new ids.
 
-    steps: of each recorded group, by its id.
+    Args:
+        steps: The train step of each recorded group, by group id.
     """
 
     def __init__(
@@ -198,14 +216,14 @@ class SampledSource:
             self._groups = recorded_groups(self._whole.group_id)
 
     def next_chunk(self) -> Chunk | None:
-        """The next groups, or `None` at the end."""
+        """Return the next chunk of sampled groups, or None at the end."""
         groups = self._groups[self._next : self._next + _GROUPS_PER_CHUNK]
         self._next += len(groups)
         return _taken(self._whole, np.concatenate(groups)) if groups else None
 
 
 def _joined(chunks: list[Chunk]) -> Chunk:
-    """Return the chunks of one run as a single chunk."""
+    """Concatenate a run's chunks into one."""
     columns: dict[str, Any] = {}
     for name in (field.name for field in fields(Chunk)):
         if isinstance(getattr(chunks[0], name), np.ndarray):
@@ -220,7 +238,7 @@ def _joined(chunks: list[Chunk]) -> Chunk:
 
 
 def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
-    """Give rising ids to a whole run whose groups have these sizes. What shared a prefix still shares it."""
+    """Assign increasing ids to a whole run with the given group `sizes`, preserving shared prefixes."""
     ids, group_ids = np.arange(chunk.num_trajectories), np.repeat(np.arange(len(sizes)), sizes)
     chains = dict(zip(chunk.trajectory_id.tolist(), ids.tolist(), strict=True))
     chains |= zip((-1 - chunk.group_id).tolist(), (-1 - group_ids).tolist(), strict=True)
@@ -232,7 +250,7 @@ def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
 
 
 def _taken(chunk: Chunk, rows: Ints) -> Chunk:
-    """Return these trajectories of a chunk, in this order."""
+    """Return a chunk with only the trajectories at `rows`, in that order."""
     counts = np.diff(chunk.first_turn)[rows]
     first_turn = np.concatenate([[0], np.cumsum(counts)])
     shift = np.repeat(chunk.first_turn[rows] - first_turn[:-1], counts)

@@ -1,6 +1,6 @@
-"""Truncate trajectories at a workload's token limits, and repeat a trace for several epochs.
+"""Truncation of trajectories at a workload's token limits, and repetition of a trace over epochs.
 
-A trajectory ends with the turn that reaches a limit, and its last call is then the episode's end.
+A trajectory ends with the first turn that reaches a limit, and its episode-ending call moves to that turn.
 """
 
 from collections.abc import Iterator
@@ -15,12 +15,12 @@ from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource
 
 _TOKEN_LIMITS: Final = {"max_new_tokens": 1, "max_context_tokens": 2}
-"""Each limit with its smallest value."""
+"""The minimum allowed value of each token limit."""
 _NO_LIMIT: Final = 2**62
 
 
 class Limits(Protocol):
-    """The settings that every simulated workload has."""
+    """The token limits and epoch count common to all simulated workload configs."""
 
     @property
     def max_new_tokens(self) -> int | None: ...
@@ -31,7 +31,7 @@ class Limits(Protocol):
 
 
 def check_limits(limits: Limits) -> None:
-    """Raise `UserError` for a limit that leaves nothing to play."""
+    """Raise `UserError` if a token limit or the epoch count is below its minimum."""
     for name, least in (*_TOKEN_LIMITS.items(), ("num_epochs", 1)):
         if (value := getattr(limits, name)) is not None and value < least:
             raise UserError(f"must be at least {least}, got {value}", key=f"workload.{name}")
@@ -48,13 +48,13 @@ def chunks_of(source: WorkloadSource) -> Iterator[Chunk]:
 
 
 def _sums_before(values: Ints, first_turn: Ints) -> Ints:
-    """For each turn, the sum over the earlier turns of its trajectory."""
+    """Return, for each turn, the sum of `values` over the earlier turns of its trajectory."""
     before = np.cumsum(values) - values
     return before - np.repeat(before[first_turn[:-1]], np.diff(first_turn))
 
 
 def _cut(turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None = None) -> tuple[Ints, Ints]:
-    """Return each turn's prompt and output tokens within the limits. A turn that is left out has no output."""
+    """Return each turn's prompt and output tokens after truncation. Removed turns have 0 output."""
     response, context = (min(getattr(limits, name) or _NO_LIMIT, _NO_LIMIT) for name in _TOKEN_LIMITS)
     first, output = turns.first_turn, turns.output_tokens
     prompt = turns.prompt_tokens.copy()
@@ -67,7 +67,7 @@ def _cut(turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None 
 
 
 def _played(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
-    """Return the first turns of the trajectories once they are cut, and the row of each remaining turn's call."""
+    """Return the first-turn offsets after truncation, and the index of each remaining turn's tool call."""
     starts, keep = turns.first_turn[:-1], output > 0
     num_kept = np.add.reduceat(keep.astype(np.int64), starts)
     call = np.arange(len(output))
@@ -78,7 +78,7 @@ def _played(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
 def turns_within(
     turns: Chunk | TurnData, limits: Limits | None, episode: EpisodeLimits | None = None
 ) -> tuple[Ints, Floats]:
-    """Return the output tokens and tool latencies of the turns that the limits leave."""
+    """Return the output tokens and tool latencies of the turns that remain after truncation."""
     if limits is None:
         return turns.output_tokens, turns.tool_latency_s
     output = _cut(turns, limits, episode)[1]
@@ -86,7 +86,10 @@ def turns_within(
 
 
 def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None) -> Chunk:
-    """Return the chunk within the limits. A first prompt that fills the context is cut to leave one token."""
+    """Return the chunk with its trajectories truncated to the limits.
+
+    A first prompt that fills the context is shortened to leave one output token.
+    """
     if not ((token_limits(limits) or episode) and chunk.num_trajectories):
         return chunk
     prompt, output = _cut(chunk, limits, episode)
@@ -116,7 +119,7 @@ def _leading(prefix: Prefix, num_tokens: int) -> Prefix:
 
 
 def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> list[str]:
-    """Count what the limits cut from a trace."""
+    """Return notes on how many trajectories and tokens the workload's token limits truncate."""
     num_cut = num_prompts = num_tokens = 0
     for turns in trace:
         prompt, output = _cut(turns, limits)
@@ -136,7 +139,7 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
 
 
 def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
-    """Say what a real job's limits cut, beyond the workload's own."""
+    """Return a note on how much a training job's episode limits truncate beyond the workload's limits."""
     num_trajectories = num_cut = num_tokens = num_lost = 0
     for turns in trace:
         whole = _cut(turns, limits)[1]
@@ -155,11 +158,14 @@ def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: 
 
 
 class LimitedSource:
-    """Play a trace `num_epochs` times within its token limits.
+    """A workload source that replays a trace `num_epochs` times, truncated to its token limits.
 
-    Each epoch has new trajectory and group ids and shares no prefix with another. Arrivals continue one mean gap
-    after the epoch before. trace: a source that has not been read from. epoch_size: the trajectories of one
-    epoch, or None until the second has begun.
+    Each epoch has new trajectory and group ids, and shares no prefixes with other epochs. Its arrivals start
+    one mean inter-arrival time after the previous epoch's.
+
+    Attributes:
+        trace: The underlying source, which must not have been read yet.
+        epoch_size: The number of trajectories per epoch, or None until the second epoch begins.
     """
 
     def __init__(
@@ -174,7 +180,7 @@ class LimitedSource:
         self._chunks = self._play()
 
     def next_chunk(self) -> Chunk | None:
-        """The next chunk in order, or `None` after the last epoch."""
+        """Return the next chunk of trajectories, or None after the last epoch."""
         return next(self._chunks, None)
 
     def _play(self) -> Iterator[Chunk]:

@@ -1,4 +1,4 @@
-"""Says in three lines how a trace was understood, so that a misreading shows at once."""
+"""A three-line summary of a parsed trace, which makes parsing mistakes easy to spot."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ from libra.workloads.table import Chunk, Ints, TurnData
 
 
 def overview(parts: Sequence[Chunk | TurnData]) -> list[str]:
-    """Return a line each for the groups, the turns and the lengths."""
+    """Return three summary lines for a trace: group sizes, turn counts and token lengths."""
     parts = [part for part in parts if len(part.group_id)]
     if not parts:
         return []

@@ -1,10 +1,11 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""The columns of each prompt that policies ask for in `prompt_columns`, as `TrajectoryArrived` carries them.
+"""Lookup of the dataset columns that policies request through `prompt_columns`.
 
-A preset has `source` and `difficulty`. A turn table has its own columns and those of its trajectories table, except
-those that tell the future. A recorded run has the ones that its policies asked for.
+`TrajectoryArrived` carries the values. A preset provides `source` and `difficulty`. A turn table provides its
+own columns and those of its trajectories table, except columns that reveal rollout outcomes. A recorded run
+provides the columns that its policies requested.
 """
 
 import json
@@ -37,7 +38,7 @@ Columns: TypeAlias = Mapping[str, Sequence[Any]]
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _BOOLEANS: Final = ("true", "false")
 _MISSING: Final = ("nan", "na", "n/a", "#n/a", "<na>", "null", "none")
-"""How programs write a missing value into a column of numbers or booleans."""
+"""Common spellings of a missing value in a numeric or boolean column."""
 _OUTCOMES: Final = tuple(
     name
     for name in (*COLUMNS["turns"], *REWARD_COLUMNS)
@@ -46,7 +47,7 @@ _OUTCOMES: Final = tuple(
 
 
 def missing_column(name: str, place: object, known: Iterable[str], fix: str) -> UserError:
-    """Return the error for a column that a policy asks for in vain."""
+    """Return the error for a column that a policy requests but the data lacks."""
     present = listed(list(known))
     return UserError(
         f"{place}: has no column {name!r} for a policy's prompt_columns (present: {present}); {fix}"
@@ -54,15 +55,15 @@ def missing_column(name: str, place: object, known: Iterable[str], fix: str) -> 
 
 
 def by_prompt(prompt_ids: Iterable[int], columns: Columns) -> Callable[[int], str]:
-    """Return a function from a prompt's id to its columns as JSON.
+    """Return a function that maps a prompt id to its column values as JSON.
 
-    A column of numerals becomes numbers, and one of `true` and `false` booleans.
+    Columns of numeric strings become numbers, and columns of `true` and `false` become booleans.
     """
     positions = {prompt_id: position for position, prompt_id in enumerate(prompt_ids)}
     typed = {name: _typed(cells) for name, cells in columns.items()}
 
     def columns_of(prompt_id: int) -> str:
-        position = positions.get(prompt_id)  # The planner's short simulations have prompts of their own.
+        position = positions.get(prompt_id)  # The planner's short simulations use other prompt ids.
         row = {name: None if position is None else cells[position] for name, cells in typed.items()}
         return json.dumps(row, default=str)
 
@@ -85,7 +86,11 @@ def _is_empty(cell: Any) -> bool:
 def workload_columns(
     config: WorkloadConfig, names: Sequence[str], seed: int, base_dir: Path
 ) -> Callable[[int], str]:
-    """Return the named columns of a simulated workload's prompts. Raises UserError for one that it lacks."""
+    """Return a function that maps a simulated workload's prompt id to the requested columns as JSON.
+
+    Raises:
+        UserError: If the workload lacks one of the columns.
+    """
     if isinstance(config, EnvironmentWorkload) and config.simulated is not None:
         config = config.simulated
     prompt_ids: Sequence[int] = ()
@@ -108,7 +113,7 @@ def workload_columns(
 def _of_turn_table(
     config: TurnTableWorkload, names: Sequence[str], base_dir: Path
 ) -> tuple[list[int], Columns]:
-    """A prompt has the cells in the first row of one of its trajectories."""
+    """Return a turn table's prompt ids and columns, using the first row of one trajectory per prompt."""
     source = TurnTableSource(config, seed=0, n_samples=1, base_dir=base_dir)
     own_names = [config.columns.get(name) or source.labels.get(name, name) for name in _OUTCOMES]
     for name in names:
@@ -140,7 +145,7 @@ def _of_turn_table(
 
 
 def _values(table: Table, column: str, rows: Sequence[int | None]) -> list[Any]:
-    """Return these cells with the types that the executor reads from such a file."""
+    """Return a column's values at `rows`, with the same types as the executor would read from the file."""
     stored = cast(Cells, table.columns).array(column).to_pylist()
     picked = [None if row is None else stored[row] for row in rows]
     if open_stream(table.path).container != "delimited":

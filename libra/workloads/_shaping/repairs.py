@@ -1,8 +1,8 @@
-"""Finds the rollouts of a trace that its job never generated for training: repeats, and those of validation.
+"""Detection of duplicate and validation rollouts in a trainer's rollout dump.
 
-Trainers leave them in ordinary runs. TRL logs its last table twice, logs a batch again for each step that reuses it,
-and logs validation like training. A resumed job writes the steps after its checkpoint a second time. Each rule needs
-the pattern that such a writer leaves, so an odd step of another kind stays as it is.
+Both occur in ordinary runs. TRL logs its last table twice, logs a batch again for each step that reuses it,
+and logs validation like training. A resumed job rewrites the steps after its checkpoint. Each rule matches
+only one such pattern, so other irregular steps are left unchanged.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,18 +17,22 @@ from libra.workloads.table import Ints
 
 _COMMON_SHARE: Final = 0.25
 _LEAST_LENGTHS: Final = 3
-"""Steps with fewer different rollouts may be equal by chance."""
+"""The minimum number of distinct rollouts for a match to count as a duplicate. Fewer may match by chance."""
 _MOST_CANDIDATES: Final = 3
 
 _Steps = dict[int, Ints]
-"""The rollouts of each step, in the order of the file."""
+"""The rollout indices of each train step, in file order."""
 
 
 @dataclass(frozen=True)
 class Rollouts:
-    """One entry for each rollout. steps: counted from 0. step_names: as the file has them, by that count.
+    """The per-rollout arrays used to detect duplicate and validation rollouts.
 
-    prompts: None if the trace has no ids. contents: equal for rollouts with the same prompt and lengths.
+    Attributes:
+        steps: The train step, renumbered from 0.
+        step_names: The file's label for each renumbered step.
+        prompts: The prompt id, or None if the trace has no ids.
+        contents: A hash of the prompt id and lengths.
     """
 
     steps: Ints
@@ -38,14 +42,14 @@ class Rollouts:
 
 
 def usual_size(sizes: Ints) -> int:
-    """Return the most frequent size. Of equally frequent ones it is the middle, or else the larger."""
+    """Return the most frequent size, breaking ties by the upper median of the tied sizes."""
     values, counts = np.unique(sizes, return_counts=True)
     frequent = values[counts == counts.max()]
     return int(frequent[len(frequent) // 2])
 
 
 def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str]]:
-    """Mark the rollouts to leave out, and say why."""
+    """Return a mask of the duplicate and validation rollouts, and messages explaining their removal."""
     order = np.argsort(rollouts.steps, kind="stable")
     numbers, starts = np.unique(rollouts.steps[order], return_index=True)
     steps: _Steps = dict(zip(numbers.tolist(), np.split(order, starts[1:]), strict=True))
@@ -69,7 +73,7 @@ def surplus(rollouts: Rollouts) -> tuple[npt.NDArray[np.bool_], list[str]]:
 
 
 def _batch_size(steps: _Steps) -> int:
-    """Return the smallest common size of a step. The last one may have been cut short, so it does not count."""
+    """Infer the batch size as the smallest common step size, ignoring the possibly incomplete last step."""
     sizes = np.array([len(rows) for rows in steps.values()])
     sizes = sizes[:-1] if len(sizes) > 1 else sizes
     values, counts = np.unique(sizes, return_counts=True)
@@ -83,7 +87,7 @@ def _oversized(steps: _Steps) -> Iterator[tuple[int, Ints, int]]:
 
 
 def _without_repeats(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """A table is logged again, whole or its last rows."""
+    """Return the steps in which all or the last rows were logged again, with the duplicates removed."""
     changed: _Steps = {}
     for step, rows, size in _oversized(steps):
         kept, done = [rows[:size]], size
@@ -98,7 +102,7 @@ def _without_repeats(steps: _Steps, rollouts: Rollouts) -> _Steps:
 
 
 def _num_repeated(before: Ints, after: Ints) -> int:
-    """Return how many of the first entries of `after` are the last ones of `before`."""
+    """Return the length of the overlap between the end of `before` and the start of `after`."""
     for start in np.flatnonzero(before == after[0]).tolist():
         tail = before[start:]
         is_telling = start == 0 or len(np.unique(tail)) >= _LEAST_LENGTHS
@@ -108,7 +112,10 @@ def _num_repeated(before: Ints, after: Ints) -> int:
 
 
 def _without_rewritten(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """The last rows of a step are a whole batch, and all earlier ones have its prompts."""
+    """Return the steps that were generated again after a resume, keeping only their last batch.
+
+    In such a step, the last rows form a whole batch that includes the prompts of all earlier rows.
+    """
     prompts = rollouts.prompts
     changed: _Steps = {}
     if prompts is None:
@@ -124,7 +131,10 @@ def _without_rewritten(steps: _Steps, rollouts: Rollouts) -> _Steps:
 
 
 def _without_reused(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """A step has the same rollouts as the one before. If all steps are alike, the table was made up that way."""
+    """Return the steps that repeat the previous step's rollouts, each mapped to no rows.
+
+    If all steps are identical, the table is assumed to be synthetic and nothing is returned.
+    """
     changed: _Steps = {}
     before = np.zeros(0, dtype=np.int64)
     for step, rows in steps.items():
@@ -136,14 +146,18 @@ def _without_reused(steps: _Steps, rollouts: Rollouts) -> _Steps:
 
 
 def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
-    """The same prompts end several steps, beyond their batch or in its place."""
+    """Return the steps that contain validation rollouts, with those rollouts removed.
+
+    Validation shows as the same prompts at the end of several steps, either after the training batch or
+    instead of it.
+    """
     prompts = rollouts.prompts
     if prompts is None:
         return {}
     pairs = np.unique(prompts * len(steps) + rollouts.steps)
     num_steps = np.bincount(pairs // len(steps))
     size = _batch_size(steps)
-    # Validation comes last in its step, so its prompts are among those that end the largest or most repeated steps.
+    # Validation comes last in a step, so try the final prompts of the largest or most repeated steps.
     ends = sorted(steps.values(), key=lambda rows: (len(rows), num_steps[prompts[rows[-1]]]), reverse=True)
     for last in list(dict.fromkeys(int(prompts[rows[-1]]) for rows in ends))[:_MOST_CANDIDATES]:
         own_steps = np.unique(rollouts.steps[prompts == last])
@@ -152,7 +166,8 @@ def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
         is_own = np.isin(pairs % len(steps), own_steps)
         in_all = np.bincount(pairs[is_own] // len(steps), minlength=len(num_steps)) == len(own_steps)
         is_validation = in_all & (num_steps == len(own_steps))
-        # An epoch may bring a training prompt back in just these steps, so the place beyond the batch counts first.
+        # A training prompt may recur in exactly these steps across epochs, so first check the rows beyond the
+        # batch.
         batches = {step: steps[step][:size] for step in own_steps.tolist()}
         beyond = [np.sort(prompts[steps[step][size:]]) for step in batches]
         is_one_set = len(beyond[0]) > 0 and all(np.array_equal(each, beyond[0]) for each in beyond)
@@ -165,7 +180,7 @@ def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
         is_last = all(not len(rows) or rows[0] == steps[step][0] for step, rows in kept.items())
         left = [len(rows) for rows in kept.values() if len(rows)]
         is_beside = bool(left) and min(left) >= size
-        # Epochs make all prompts recur alike, and they begin with the first step.
+        # With multiple epochs, all prompts recur equally often, starting from the first step.
         most_others = int(num_steps[~is_validation].max())
         is_instead = len(own_steps) >= most_others + 2 or (most_others == 1 and own_steps[0] > 0)
         if is_last and (is_beside or (is_instead and is_validation.sum() > 1)):

@@ -1,6 +1,7 @@
-"""The trajectories of a group that a policy has put back (`RequeueGroup`).
+"""Resampling of groups that a policy has requeued with `RequeueGroup`.
 
-A preset draws new ones for the same prompt. A trace has no others, so its group is played again as recorded.
+A preset generates new trajectories for the same prompt. A trace has no alternatives, so the group is replayed
+as recorded.
 """
 
 from collections.abc import Container
@@ -16,7 +17,7 @@ from libra.workloads.table import Chunk, WorkloadSource
 
 
 def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int) -> Chunk:
-    """Return a group of `chunk` alone, as it arrives after `draw` requeues."""
+    """Return the trajectories of group `group_id` after its `draw`-th requeue, as a separate chunk."""
     if isinstance(source, NamingSource):
         return source.named(sample_again(source.source, chunk, group_id, draw))
     if isinstance(source, SyntheticSource):
@@ -26,7 +27,7 @@ def sample_again(source: WorkloadSource, chunk: Chunk, group_id: int, draw: int)
 
 
 def group_of(chunk: Chunk, group_id: int) -> Chunk:
-    """Return one group of a chunk as a chunk of its own."""
+    """Extract one group from a chunk, as a separate chunk."""
     rows: list[int] = np.flatnonzero(chunk.group_id == group_id).tolist()
     members = slice(rows[0], rows[-1] + 1)
     first_turn = chunk.first_turn[members.start : members.stop + 1]
@@ -42,7 +43,7 @@ def group_of(chunk: Chunk, group_id: int) -> Chunk:
 
 
 class Resampler:
-    """Keeps the chunks whose groups may be requeued, and counts how often each was."""
+    """A supplier of trajectories for requeued groups, which tracks each group's chunk and requeue count."""
 
     def __init__(self, source: WorkloadSource) -> None:
         self._source = source
@@ -51,18 +52,18 @@ class Resampler:
         self._newest: Chunk | None = None
 
     def keep(self, chunk: Chunk) -> None:
-        """Note the chunk that the source has just delivered."""
+        """Store the source's latest chunk, so that its groups can be requeued later."""
         self._chunks.update(dict.fromkeys(chunk.group_id.tolist(), chunk))
         self._newest = chunk
 
     def keep_only(self, group_ids: Container[int]) -> None:
-        """Forget all other groups, except those of the newest chunk, which may not have arrived yet."""
+        """Forget all groups except `group_ids` and those of the newest chunk, which may not have arrived yet."""
         self._chunks = {
             key: chunk for key, chunk in self._chunks.items() if key in group_ids or chunk is self._newest
         }
         self._draws = {key: draw for key, draw in self._draws.items() if key in self._chunks}
 
     def again(self, group_id: int) -> Chunk:
-        """Return the group's next trajectories."""
+        """Count one more requeue of the group, and return the trajectories for its next attempt."""
         draw = self._draws[group_id] = self._draws.get(group_id, 0) + 1
         return sample_again(self._source, self._chunks[group_id], group_id, draw)

@@ -1,7 +1,7 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""The file of a run that says which first prompts share a prefix across groups, which its events do not."""
+"""Storage of the prompt prefixes shared across groups, which a run's events do not record."""
 
 from array import array
 from pathlib import Path
@@ -15,18 +15,18 @@ from libra.workloads.table import Chunk, Prefix
 
 PREFIXES_FILE: Final = "shared_prefixes.parquet"
 _COLUMNS: Final = ("trajectory_id", "chain", "tokens")
-"""A row for each entry of a trajectory's `Prefix`, in order."""
+"""The file's columns. There is one row per entry of a trajectory's `Prefix`, in order."""
 
 
 class SharedPrefixes:
-    """Collects the prefixes of the chunks that a run plays."""
+    """A collector of each trajectory's shared prompt prefix, for saving with the run record."""
 
     def __init__(self) -> None:
         self._rows = array("q")
         self._crosses_groups = False
 
     def add(self, chunk: Chunk) -> None:
-        """Note a chunk's prefixes."""
+        """Record the shared prefix of each trajectory in a chunk."""
         ids = zip(chunk.trajectory_id.tolist(), chunk.group_id.tolist(), chunk.prefix, strict=True)
         for trajectory_id, group_id, prefix in ids:
             for chain, tokens in prefix:
@@ -34,7 +34,7 @@ class SharedPrefixes:
                 self._crosses_groups |= chain != -1 - group_id
 
     def content(self) -> bytes | None:
-        """Return the file, or None if only the samples of a group share a prefix."""
+        """Serialize the prefixes as Parquet, or return None if none is shared across groups."""
         if not self._crosses_groups:
             return None
         columns = {name: pa.array(self._rows[i::3], pa.int64()) for i, name in enumerate(_COLUMNS)}
@@ -44,7 +44,11 @@ class SharedPrefixes:
 
 
 def read_prefixes(directory: Path) -> dict[int, Prefix] | None:
-    """Return a run's prefixes by trajectory id, or None if it has no such file. Raises UserError."""
+    """Return a run's shared prefixes by trajectory id, or None if it did not store any.
+
+    Raises:
+        UserError: If the file is unreadable.
+    """
     path = directory / PREFIXES_FILE
     if not path.is_file():
         return None

@@ -1,4 +1,4 @@
-"""Tells the prompts of a table's data sources apart, and notices sources whose groups have other sizes."""
+"""Handling of traces with several data sources: prompt id collisions and differing group sizes."""
 
 from collections.abc import Sequence
 
@@ -11,13 +11,17 @@ _MOST_NAMED = 6
 
 
 def numbered(keys: Sequence[object]) -> Ints:
-    """Return a number for each key, counting up in the order of their first appearance."""
+    """Encode keys as integers, numbered from 0 in order of first appearance."""
     index: dict[object, int] = {}
     return np.array([index.setdefault(key, len(index)) for key in keys], dtype=np.int64)
 
 
 def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[str]) -> Ints:
-    """Return ids that differ between sources. notes: gets a line if that tells any prompts apart."""
+    """Return new prompt ids that are unique across data sources.
+
+    Args:
+        notes: Extended with a note if any id occurs in several sources.
+    """
     own = numbered(list(zip(prompt_id.tolist(), sources, strict=True)))
     first_rows = np.unique(own, return_index=True)[1]
     if num_shared := int(np.count_nonzero(np.bincount(prompt_id[first_rows]) > 1)):
@@ -26,9 +30,12 @@ def prompts_by_source(prompt_id: Ints, sources: Sequence[str], notes: list[str])
 
 
 def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int) -> list[str]:
-    """Return a line if the sources' usual groups differ in size, with the shares that `n_samples` gives them.
+    """Return a warning if the data sources differ in their typical group size.
 
-    group_ids, sources: of each recorded trajectory.
+    The warning shows how regrouping to `n_samples` changes each source's fraction of the rollouts.
+
+    Args:
+        group_ids, sources: Each recorded trajectory's group and data source.
     """
     _, first_rows, sizes = np.unique(group_ids, return_index=True, return_counts=True)
     of_group = np.array(sources, dtype=object)[first_rows]

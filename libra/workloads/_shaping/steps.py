@@ -1,4 +1,4 @@
-"""Chooses which recorded steps a short run plays, and says what share of the job they are."""
+"""Selection of the recorded train steps to replay in a run that is shorter than the trace."""
 
 import numpy as np
 
@@ -6,17 +6,22 @@ from libra.workloads.table import Ints
 
 
 def num_played(steps: Ints, trained_groups: int | None) -> int | None:
-    """Return how many recorded steps hold the groups of a run, or None if it needs all. steps: of each group."""
+    """Return how many recorded train steps supply `trained_groups` groups, or None if all are needed.
+
+    Args:
+        steps: Each group's train step.
+    """
     sizes = np.unique(steps, return_counts=True)[1]
     needed = -(-(trained_groups or 0) * len(sizes) // len(steps))
     return needed if 0 < needed < len(sizes) else None
 
 
 def sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
-    """Return when each group's step is played.
+    """Sample a replay order for the recorded train steps, and return each group's position in it.
 
-    One step is drawn from each of `count` equal stretches of the job, and these come first, in their own order. So a
-    run meets the job's early and late lengths, and its history precedes it. The others follow, should more be needed.
+    One step is sampled from each of `count` equal segments of the job. These come first, in chronological
+    order, so a run sees both early and late lengths, and its history comes from earlier steps. The other
+    steps follow, in case more are needed.
     """
     ranks = np.unique(steps, return_inverse=True)[1]
     num_steps = int(ranks.max()) + 1
@@ -27,7 +32,11 @@ def sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
 
 
 def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str]:
-    """Return a note if the run plays only some of the recorded steps. steps: of each group."""
+    """Return a note if the run replays only some of the recorded train steps.
+
+    Args:
+        steps: Each group's train step.
+    """
     if trained_groups is None or (count := num_played(steps, trained_groups)) is None:
         return []
     share = f"the run plays {trained_groups / len(steps):.0%} of the recorded rollouts"

@@ -1,4 +1,4 @@
-"""Checks the shape of a trace of any format: what to leave out, how large its steps are, and which ones are odd."""
+"""Trace cleanup for any format: removing non-training rollouts and checking train step sizes."""
 
 from dataclasses import replace
 
@@ -10,17 +10,21 @@ from libra.workloads.table import Ints
 
 
 def contents_of(first_turn: Ints, prompt_tokens: Ints, output_tokens: Ints, prompts: Ints | None) -> Ints:
-    """Return a number for each rollout that is equal for the same prompt and lengths, and all but never otherwise."""
+    """Hash each rollout's prompt id and lengths, for finding duplicates. Collisions are very rare."""
     starts = first_turn[:-1]
     parts = [prompt_tokens[starts], np.add.reduceat(output_tokens, starts), np.diff(first_turn)]
     contents = np.zeros(len(starts), dtype=np.int64) if prompts is None else prompts
     for part in parts:
-        contents = contents * 1_000_003 + part  # An overflow does no harm.
+        contents = contents * 1_000_003 + part  # Overflow is harmless in a hash.
     return contents
 
 
 def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: Ints) -> Trace | None:
-    """Return the trace without repeats and validation, or None if it has none. rows: the table's row of each turn."""
+    """Return the trace without duplicate and validation rollouts, or None if it has none.
+
+    Args:
+        rows: Each turn's row in the table.
+    """
     is_surplus, reasons = surplus(rollouts)
     if not reasons:
         return None
@@ -34,7 +38,7 @@ def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: In
 
 
 def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
-    """Return the rollouts of each step, with its short groups filled to the usual size."""
+    """Return the rollout count of each train step, counting short groups at the most common group size."""
     _, first, sizes = np.unique(groups, return_index=True, return_counts=True)
     filled = np.maximum(sizes, np.bincount(sizes).argmax())
     totals = np.bincount(steps[first], weights=filled).astype(np.int64)
@@ -42,7 +46,7 @@ def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
 
 
 def odd_steps(sizes: Ints) -> list[str]:
-    """Return a warning if some steps are not as large as the usual one."""
+    """Return a warning if any train step's rollout count differs from the most common count."""
     usual = usual_size(sizes)
     odd = sizes[sizes != usual]
     if not len(odd):

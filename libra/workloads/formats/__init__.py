@@ -1,1 +1,4 @@
-"""Detects a trace's format by its content and converts it to Libra's own columns. Start at `detect.read_trace`."""
+"""Readers that detect a trace's format from its content and convert it to Libra's columns.
+
+The entry point is `detect.read_trace`.
+"""

@@ -1,4 +1,4 @@
-"""Rewrites the logs of agents as OpenAI-style messages: Claude Code, ATIF, the Responses API, and request logs."""
+"""Conversion of Claude Code, ATIF, Responses API and request logs to OpenAI-style messages."""
 
 import hashlib
 import json
@@ -21,13 +21,13 @@ READ_KEYS: Final = (
     *("schema_version", "steps", "agent", "responses_create_params", "response", "instructions"),
     *("session_id", "conversation_id"),
 )
-"""Of a record, besides those of the column mapping."""
+"""The keys to read from each log record, in addition to those in the column mapping."""
 
 _CLAUDE_KEYS: Final = frozenset(("sessionId", "leafUuid", "parentUuid", "snapshot", "parent_tool_use_id"))
 
 
 def agent_format(record: Any) -> str | None:
-    """Return the name of the record's format if it is one of this module's."""
+    """Return the log record's format name if it is Claude Code, ATIF or Responses API, or else None."""
     if not isinstance(record, dict):
         return None
     is_stream = value_at(record, "subtype") == "init" and value_at(record, "session_id")
@@ -48,7 +48,7 @@ def agent_format(record: Any) -> str | None:
 
 
 def _at(record: Any, path: str) -> Any:
-    """Like `value_at`, and through JSON texts, as Parquet and CSV files hold them."""
+    """Return the value at a dotted path, decoding JSON strings as stored in Parquet and CSV files."""
     found = value_at(record, path)
     first, _, rest = path.partition(".")
     return decoded(value_at(decoded(value_at(record, first)), rest) if found is None and rest else found)
@@ -63,9 +63,14 @@ def _kind(item: Any) -> str:
 
 
 def claude_sessions(entries: Iterable[Any], seen: set[str]) -> dict[str, list[_Json]]:
-    """Return the messages of each session and subagent. seen: the lines read so far, which a resumed session repeats.
+    """Group Claude Code log entries into one message list per session or subagent.
 
-    A response is logged as one line for each of its blocks, all with the same id. Only the last has the final usage.
+    A response is logged as one line per content block, all with the same id. Only the last line has the final
+    usage.
+
+    Args:
+        seen: The UUIDs of the entries read so far, updated in place. A resumed session repeats earlier
+            entries.
     """
     sessions: dict[str, list[_Json]] = {}
     responses: dict[str, _Json] = {}
@@ -100,7 +105,11 @@ def claude_sessions(entries: Iterable[Any], seen: set[str]) -> dict[str, list[_J
 
 
 def from_atif(record: _Json) -> _Json:
-    """Return the record with `messages`. Raises BadMessage."""
+    """Return an ATIF agent trajectory with its steps converted to OpenAI-style `messages`.
+
+    Raises:
+        BadMessage: If a step has no source.
+    """
     messages: list[_Json] = []
     for number, step in enumerate(_list(record, "steps"), 1):
         if not isinstance(source := value_at(step, "source"), str):
@@ -128,11 +137,14 @@ def _as_result(result: Any) -> _Json:
 
 
 def from_responses(record: _Json, *, keeps_usage: bool = True) -> _Json:
-    """Return the record with `messages`. Assistant messages in its input are part of the prompt.
+    """Return a Responses API log record with its input and output converted to chat `messages`.
+
+    Assistant messages in the input count as part of the prompt.
 
     Args:
-        keeps_usage: Remove the items' `type`. A message that keeps it is joined a second time when it is read,
-            which drops every message's `usage` and `is_demo`. Only the replay of an old record needs that.
+        keeps_usage: Whether to preserve token usage by removing each item's `type`. Messages with a `type`
+            are merged again when read, which drops every message's `usage` and `is_demo`. False is only
+            needed to replay old run records.
     """
     request = _at(record, "responses_create_params") or record
     response = _at(record, "response") or record
@@ -146,7 +158,7 @@ def from_responses(record: _Json, *, keeps_usage: bool = True) -> _Json:
         prompt = [{"role": "user", "content": given}]
     output = with_items_joined(_list(response, "output"))
     replies = [message for message in output if value_at(message, "role") == "assistant"]
-    if len(replies) == 1 and not replies[0].get("usage"):  # With more, it is their sum or the last one's.
+    if len(replies) == 1 and not replies[0].get("usage"):  # With several, it is their sum or the last one's.
         replies[0]["usage"] = value_at(response, "usage")
     read = {"system": value_at(request, "instructions"), "tools": _list(request, "tools")}
     rest = {key: value for key, value in record.items() if key not in ("input", "output")}
@@ -155,7 +167,7 @@ def from_responses(record: _Json, *, keeps_usage: bool = True) -> _Json:
 
 
 def _as_count(value: Any) -> Any:
-    """Return a whole number that was saved as `1200.0` or `"1200"` as an integer, and any other value as it is."""
+    """Convert a whole number stored as `1200.0` or `"1200"` to an int, leaving other values unchanged."""
     whole = re.fullmatch(r"(\d{1,15})(\.0*)?", str(value).strip())
     return int(whole[1]) if whole else value
 
@@ -165,7 +177,7 @@ def _without_type(item: Any) -> Any:
 
 
 def with_items_joined(items: list[Any]) -> list[Any]:
-    """Turn the Responses API's items into messages. Consecutive items of the model make one assistant message."""
+    """Convert Responses API items to chat messages, merging consecutive model outputs into one message."""
     items = [each for item in items for each in (_list(item, "output") if _is_response(item) else [item])]
     if not any(_kind(item) == "message" or (_kind(item) and not is_message(item)) for item in items):
         return items
@@ -211,7 +223,12 @@ def _assistant_message(items: list[_Json]) -> _Json:
 
 @dataclass
 class _Chain:
-    """The newest row of a session, and the session's messages so far. num_given: those that the row itself has."""
+    """A conversation being reassembled from the rows of a request log.
+
+    Attributes:
+        record: The conversation's latest row.
+        num_given: The number of messages in that row.
+    """
 
     number: int
     record: _Json
@@ -221,12 +238,12 @@ class _Chain:
 
 
 def session_of(record: Any) -> str:
-    """Return the id of the session that a row belongs to, or ""."""
+    """Return a log record's session or conversation id, or "" if it has none."""
     return text_of(value_at(record, "session_id") or value_at(record, "conversation_id"))
 
 
 def reply_of(record: Any, messages: list[Any]) -> _Json | None:
-    """Return the reply to a row that logs one request, whose `messages` are only its prompt."""
+    """Return the assistant's response from a log record whose `messages` contain only the prompt, or None."""
     if not messages or value_at(messages[-1], "role") == "assistant":
         return None
     response = _at(record, "response")
@@ -245,9 +262,9 @@ def reply_of(record: Any, messages: list[Any]) -> _Json | None:
 def joined_sessions(
     rows: Iterable[tuple[int, Any, list[Any] | None]],
 ) -> Iterator[tuple[int, Any, list[Any] | None]]:
-    """Join rows that repeat their session's history into one record each, so that every request is one turn.
+    """Merge log rows that repeat a conversation's history into one record, with one turn per request.
 
-    Rows come and go with their number and their messages.
+    Both input and output items are (row number, record, messages) tuples.
     """
     chains: list[_Chain] = []
     by_history: dict[bytes, _Chain] = {}
@@ -272,7 +289,7 @@ def joined_sessions(
 
 
 def _digests(session: str, messages: list[Any]) -> list[bytes]:
-    """Return a digest of each beginning of the messages."""
+    """Return a hash of each prefix of the message list."""
     digest, found = hashlib.sha256(ascii(session).encode()), list[bytes]()
     for message in messages:
         said = value_at(message, "role"), text_of(value_at(message, "content") or value_at(message, "value"))
@@ -282,7 +299,10 @@ def _digests(session: str, messages: list[Any]) -> list[bytes]:
 
 
 def _extend(chain: _Chain, record: _Json, given: list[Any], *, is_request: bool) -> None:
-    """Append a row's new messages. The first of them is usually the reply to the previous request."""
+    """Append a log row's new messages to a conversation.
+
+    The first new message is usually the response to the previous request.
+    """
     new = [dict(each) for each in given[chain.num_given :]]
     if chain.has_reply:
         reply = chain.messages[-1]
@@ -292,5 +312,5 @@ def _extend(chain: _Chain, record: _Json, given: list[Any], *, is_request: bool)
         delay_ms = value_at(record, "delay")
         times = [0, delay_ms] if delay_ms is not None else times
         if new and "output_length" in reply and all(isinstance(each, int | float) for each in times):
-            reply["timestamp"], new[-1]["timestamp"] = (each / 1000 for each in times)  # AIPerf's are in ms.
+            reply["timestamp"], new[-1]["timestamp"] = (each / 1000 for each in times)  # AIPerf logs ms.
     chain.messages += [each | {"is_demo": True} for each in new] if is_request else new

@@ -1,4 +1,4 @@
-"""The released calls that read prompts and completions. The reader itself is in `_rollouts/`."""
+"""Compatibility wrappers around the prompt and completion reader in `_rollouts/`."""
 
 from typing import Any
 
@@ -11,10 +11,14 @@ from libra.workloads.formats.tokens import TokenCounter
 
 
 def conversation(prompt: Any, completion: Any, preamble: str = "") -> list[Message]:
-    """Return the messages of a rollout. Raises BadMessage."""
+    """Convert a rollout's prompt and completion to messages, raising `BadMessage` if malformed."""
     return Texts(TokenCounter(None)).messages(prompt, completion, preamble)
 
 
 def turns_of_tokens(record: Any, estimated: list[Turn]) -> list[Turn] | None:
-    """Return the turns of a slime sample from its token ids, or None if it has none. Raises BadMessage."""
+    """Derive the turns of a slime sample from its token ids, or return None if it has no ids.
+
+    Raises:
+        BadMessage: If the sample is malformed.
+    """
     return slime.counted_turns(record, estimated)

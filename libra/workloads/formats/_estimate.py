@@ -1,8 +1,9 @@
-"""Estimates the tokens of a text from its words, digits and punctuation.
+"""Token count estimation without a tokenizer, based on words, digits and punctuation.
 
-Four characters make a token only in prose: formulas need about twice as many tokens. Here each byte counts by its own
-kind and that of the byte before it. The weights are a least-squares fit to Qwen's tokenizer on dialogue,
-documentation, arithmetic, LaTeX, Python, JSON and Chinese. `benchmarks.token_estimate` scores them on other text.
+Four characters per token holds only for prose; formulas need about twice as many tokens. Instead, each byte
+is weighted by its character class and that of the previous byte. The weights are a least-squares fit to
+Qwen's tokenizer on dialogue, documentation, arithmetic, LaTeX, Python, JSON and Chinese.
+`benchmarks.token_estimate` evaluates them on other text.
 """
 
 import re
@@ -12,7 +13,7 @@ from typing import Final
 import numpy as np
 
 _INNER, _LETTER, _CAPITAL, _DIGIT, _SPACE, _NEWLINE, _MARK, _ACCENTED, _WIDE = range(9)
-"""The kinds of bytes. The last two begin a character of two bytes, and a longer one, such as a Chinese one."""
+"""The byte classes. `_ACCENTED` starts a two-byte UTF-8 character, and `_WIDE` a longer one, as in Chinese."""
 _NUM_KINDS: Final = 9
 _ASCII: Final = {
     string.ascii_lowercase: _LETTER,
@@ -34,9 +35,9 @@ def _kind_of(byte: int) -> int:
 
 
 def _hundredths(before: int, kind: int) -> int:
-    """Return what a byte adds, in hundredths of a token."""
+    """Return the weight, in hundredths of a token, of a byte of class `kind` after one of class `before`."""
     if kind in (_LETTER, _CAPITAL):
-        # A mark often shares its token with the word after it.
+        # Punctuation often shares a token with the following word.
         in_word = {_LETTER: 1, _CAPITAL: 1, _MARK: 58}.get(before, 98)
         return in_word + 4 * (kind == _CAPITAL)
     if kind == _DIGIT:  # Each digit is a token, and so is a space before it.
@@ -56,7 +57,7 @@ _WEIGHTS: Final = bytes(_hundredths(*divmod(pair, _NUM_KINDS)) for pair in range
 
 
 def estimated_tokens(text: str) -> float:
-    """Return about how many tokens a text has. The number is not rounded, so that those of parts add up."""
+    """Estimate the number of tokens in a text. The result is unrounded, so estimates of parts add up."""
     text, num_special = _SPECIAL_TOKEN.subn(" ", text)
     kinds = np.frombuffer((b" " + text.encode(errors="replace")).translate(_KINDS), np.uint8)
     pairs = kinds[:-1] * _NUM_KINDS + kinds[1:]

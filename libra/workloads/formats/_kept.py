@@ -1,10 +1,11 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""Keeps the record of a log that has been parsed, so that every cell, worker and command reads its text only once.
+"""A disk cache of parsed logs, so that simulations, workers and commands need not parse them again.
 
-A record lies under a hash of the log's files, the options, the tokenizer and the reader's own source. It holds counts
-and ids, and no text beyond what its notes quote. One that is damaged or cannot be written costs only time.
+Entries are keyed by a hash of the log files, the options, the tokenizer and the reader's source code. They
+contain counts and ids, and no text except what their notes quote. A corrupt or unwritable entry only costs
+time.
 """
 
 import hashlib
@@ -30,27 +31,30 @@ from libra.workloads.formats.trace import ReadOptions, Trace
 _MOST_BYTES: Final = 2**30
 _DIGEST_BYTES: Final = 32
 _SETTLED_NS: Final = 2 * 10**9
-"""A file that changed more recently than this may change again without getting another time stamp."""
+"""The minimum file age for memoizing its hash. A newer file may change again without its timestamp changing."""
 _digests: Final[dict[Path, tuple[tuple[int, ...], str]]] = {}
 
 
 def kept_trace(path: Path, files: Sequence[Path], options: ReadOptions, parse: Callable[[], Trace]) -> Trace:
-    """Return the kept record of a log's files, or else parse them and keep that. Raises what `parse` does."""
+    """Return the cached trace for the log files, or call `parse` and cache its result.
+
+    Exceptions from `parse` propagate.
+    """
     try:
         place = _place(path, files, options)
-    except (OSError, RuntimeError):  # The parser says what is wrong with a file.
+    except (OSError, RuntimeError):  # Let the parser report the problem.
         return parse()
     with suppress(OSError, ValueError, LookupError):
         return _loaded(place, path)
     trace = parse()
     with suppress(OSError):
-        if _place(path, files, options) == place:  # A running job may have written meanwhile.
+        if _place(path, files, options) == place:  # A running job may have changed the files.
             _store(place, trace)
     return trace
 
 
 def _place(path: Path, files: Sequence[Path], options: ReadOptions) -> Path:
-    # Paths count too, since they give steps, ids, and the places that notes name.
+    # Paths are part of the key, because steps, ids and the locations in notes derive from them.
     parts = [_reader_digest(), str(path), asdict(options), _tokenizer_digest(options.tokenizer)]
     parts += [(str(file), _digest(file)) for file in files]
     name = hashlib.sha256(json.dumps(parts, default=dict).encode()).hexdigest()
@@ -58,7 +62,7 @@ def _place(path: Path, files: Sequence[Path], options: ReadOptions) -> Path:
 
 
 def _digest(file: Path) -> str:
-    """Return the hash of a file's bytes. A process hashes a file again only if its status has changed."""
+    """Return the SHA-256 of a file, memoized per process until the file's `stat` data changes."""
     status = file.stat()
     stamp = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     if file in _digests and _digests[file][0] == stamp:
@@ -109,7 +113,7 @@ def _store(place: Path, trace: Trace) -> None:
 
 
 def _loaded(place: Path, path: Path) -> Trace:
-    """Raise OSError if there is no record, and ValueError if it is damaged."""
+    """Load a cached trace, raising `OSError` if the entry is missing and `ValueError` if it is corrupt."""
     stored = place.read_bytes()
     digest, content = stored[:_DIGEST_BYTES], stored[_DIGEST_BYTES:]
     if hashlib.sha256(content).digest() != digest:
@@ -130,7 +134,7 @@ def _loaded(place: Path, path: Path) -> Trace:
 
 
 def _prune(folder: Path) -> None:
-    """Remove the oldest records beyond `_MOST_BYTES`. The newest always stays."""
+    """Delete the oldest cache entries until the total fits `_MOST_BYTES`, always keeping the newest."""
     records = [(each.stat(), each) for each in folder.glob("*.record")]
     records.sort(key=lambda each: each[0].st_mtime_ns, reverse=True)
     total_bytes = 0

@@ -1,23 +1,23 @@
-"""Finds fixed marks in a long text, so that a regular expression need only start where it can match.
+"""Fast search for literal markers in long text, to skip to where a regex can match.
 
-A pattern that begins with an optional part is tried at every character, which is a hundred times slower.
+A regex that begins with an optional part is tried at every character, which is a hundred times slower.
 """
 
 import re
 
 
 class Marks:
-    """Some fixed words."""
+    """A set of literal strings, compiled for fast searching in long text."""
 
     def __init__(self, *words: str) -> None:
-        # A pattern is fast only if all its matches begin with the same character.
+        # A regex is fast only if all its matches begin with the same character.
         self._patterns = {
             initial: re.compile("|".join(re.escape(word) for word in words if word[0] == initial))
             for initial in {word[0] for word in words}
         }
 
     def first_in(self, text: str, start: int = 0) -> int:
-        """Return where the first of the words stands from `start` on, or the text's length if none does."""
+        """Return the index of the first marker at or after `start`, or `len(text)` if there is none."""
         first = len(text)
         for initial, pattern in self._patterns.items():
             candidate = text.find(initial, start, first)

@@ -1,6 +1,6 @@
-"""Reads a table with one row for each rollout as a turn table, under the names that people give such columns.
+"""Conversion of tables with one row per rollout into turn tables, accepting common column names.
 
-Where the names leave the meaning open, the error names the column and a mapping that settles it.
+If a name is ambiguous, the error identifies the column and suggests a mapping that resolves it.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -40,7 +40,7 @@ SYNONYMS: Final = {
     "step": ("step", "global_step", "train_step", "training_step", "rollout_step", "iteration", "epoch"),
     "reward": (*REWARD_COLUMNS, "score"),
 }
-"""Other names of Libra's columns. Libra's own comes first, and wins."""
+"""The accepted names for each of Libra's columns. Libra's own name comes first and takes precedence."""
 _MEANINGS: Final = {
     "prompt_tokens": "the prompt's tokens",
     "output_tokens": "the generated tokens",
@@ -53,12 +53,16 @@ def _spellings(ours: str, names: Collection[str]) -> list[str]:
 
 
 def has_column(ours: str, names: Collection[str]) -> bool:
-    """Whether one of these names means this column of Libra's."""
+    """Return whether `names` includes Libra's column `ours` or one of its synonyms."""
     return bool(_spellings(ours, names))
 
 
 def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
-    """Return the file's name for each column that it has and the mapping leaves open. Raises UserError."""
+    """Match Libra's columns that `mapping` does not cover to their synonyms in the file.
+
+    Raises:
+        UserError: If several of the file's columns could be the same length or prompt id column.
+    """
     taken = {folded(name) for name in mapping.values()}
     names = [name for name in file.names if folded(name) not in taken]
     found = {
@@ -77,7 +81,7 @@ def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
 
 
 def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
-    """Raise UserError if a length is missing, or if a column that was not read seems to name the prompts."""
+    """Raise `UserError` if a token count column is missing, or an unread column looks like a prompt id."""
     has_prompts = table.first_of(*TASK_COLUMNS) is not None
     if has_prompts and table.has(*TOKEN_COLUMNS):
         return
@@ -91,7 +95,10 @@ def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -
 
 
 def _guesses(table: Table, spare: Table) -> dict[str, str]:
-    """Guess the missing columns by their values. The samples of a prompt share its length, and differ in output."""
+    """Guess which unused columns in `spare` are the missing ones, based on their values.
+
+    A prompt's samples have the same prompt length but different output lengths.
+    """
     names = {name: spare.codes(name)[1] for name in spare.columns}
     counts = [name for name in names if _is_count(spare, name) and "total" not in folded(name)]
     task = table.first_of(*TASK_COLUMNS)
@@ -120,7 +127,7 @@ def _is_count(table: Table, name: str) -> bool:
 
 
 def is_same_within(keys: Ints, values: Ints) -> bool:
-    """Whether rows with the same key have the same value. keys: numbered from 0."""
+    """Return whether all rows with the same key have the same value. Keys must be numbered from 0."""
     last = np.zeros(keys.max() + 1, dtype=values.dtype)
     last[keys] = values
     return bool((last[keys] == values).all())
@@ -135,9 +142,13 @@ def _unclear(file: TableFile, what: str, mapping: Mapping[str, str]) -> UserErro
 
 
 def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple[Table, list[str]]:
-    """Return the table with each row as a trajectory of one turn, and notes. Raises UserError."""
+    """Convert a table of rollouts to single-turn trajectories, and return it with any notes.
+
+    Raises:
+        UserError: If an id is blank, or the rows may be turns rather than rollouts.
+    """
     if task := table.first_of(*TASK_COLUMNS):
-        table.codes(task, required=True)  # A spreadsheet's merged cells would split the groups.
+        table.codes(task, required=True)  # Blanks from merged spreadsheet cells would split groups.
     rows = np.arange(table.num_rows)
     added = {"turn": np.zeros_like(rows), "trajectory_id": rows}
     if table.has("trajectory_id"):
@@ -159,18 +170,21 @@ def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple
 
 
 def _pairs(first: Ints, second: Ints) -> Ints:
-    """Number the distinct pairs of two columns of codes."""
+    """Encode each row's (`first`, `second`) pair of integer codes as a single integer code."""
     return np.unique(first * (second.max() + 1) + second, return_inverse=True)[1]
 
 
 def _prompts(table: Table, task: str) -> Ints:
-    """Number the rows' prompts, each of which is known by its source and its id."""
+    """Return an integer code for each row's prompt, identified by its data source and id."""
     ids, source = table.codes(task)[1], table.first_of(*SOURCE_COLUMNS)
     return ids if source is None else _pairs(ids, table.codes(source)[1])
 
 
 def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
-    """An id may number a prompt's samples. If its rows differ in their prompts, they may be turns instead."""
+    """Raise `UserError` if rows with a repeated trajectory id may be turns rather than rollouts.
+
+    Repeats are allowed if the id just numbers a prompt's samples, so that the rows have equal prompt lengths.
+    """
     if task := table.first_of(*TASK_COLUMNS):
         ids = _pairs(ids, _prompts(table, task))
     if task and is_same_within(ids, table.ints("prompt_tokens")):
@@ -191,7 +205,7 @@ def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str
 
 
 def _ids_by_step(table: Table) -> Ints | None:
-    """Return new prompt ids if the table numbers its prompts anew in each step."""
+    """Return globally unique prompt ids if the table restarts its ids in each train step, or else None."""
     task = table.first_of(*TASK_COLUMNS)
     if task is None or not table.has("step"):
         return None

@@ -1,4 +1,4 @@
-"""Lets a file with a few spoilt cells or records be read: they are named and counted. Many refuse the file."""
+"""Tolerance for malformed cells and records: a few are skipped and reported, but many reject the file."""
 
 import re
 from typing import Final
@@ -13,23 +13,23 @@ from libra.workloads.formats.trace import REWARD_COLUMNS, TOKEN_COLUMNS
 MISSING_WORDS: Final = frozenset(("", "nan", "-nan", "none", "null", "na", "n/a", "#n/a", "<na>"))
 _FEW: Final = 0.05
 _NUMERAL: Final = re.compile(r"[+]?\d[\d\s.,']*(e[+-]?\d+)?|[.,]\d+", re.I)
-"""A cell like this is never skipped. If it is no count, as in `1,250`, it can be read in two ways."""
+"""Matches number-like cells, which are never skipped. One that fails to parse, such as `1,250`, is ambiguous."""
 
 
 class Faults:
-    """Counts one kind of fault, and keeps the first."""
+    """A counter for one kind of parse error, which also keeps the first error."""
 
     def __init__(self) -> None:
         self.count = 0
         self._first: UserError | None = None
 
     def add(self, error: UserError, count: int = 1) -> None:
-        """Count a fault, or several of which this is the first."""
+        """Record `count` parse errors, of which `error` is the first."""
         self.count += count
         self._first = self._first or error
 
     def excused(self, total: int, what: str) -> list[str]:
-        """Return a line on the faults, if there are any. Raises the first unless they are few among `total`."""
+        """Return a summary line if there were errors, but raise the first if they exceed 5 % of `total`."""
         if self._first is None:
             return []
         if self.count > _FEW * total:
@@ -38,7 +38,11 @@ class Faults:
 
 
 def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
-    """Return a turn table without the trajectories that lack a length, with notes and warnings. Raises UserError."""
+    """Drop trajectories with non-numeric token counts, and return the table, notes and warnings.
+
+    Raises:
+        UserError: If too many token counts or rewards are malformed.
+    """
     table, notes = _with_sound_rewards(table)
     errors: list[UserError] = []
     is_spoilt = np.zeros(table.num_rows, dtype=np.bool_)
@@ -48,7 +52,7 @@ def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
         except UserError as error:
             is_spoilt |= _is_no_numeral(table, name)
             errors.append(error)
-    if not is_spoilt.any():  # Reading the turns refuses what is left.
+    if not is_spoilt.any():  # Any remaining errors are raised when the turns are read.
         return table, notes, []
     owners = (
         table.codes("trajectory_id")[1] if table.has("trajectory_id", "turn") else np.arange(table.num_rows)
@@ -65,7 +69,7 @@ def _is_no_numeral(table: Table, name: str) -> npt.NDArray[np.bool_]:
 
 
 def _with_sound_rewards(table: Table) -> tuple[Table, list[str]]:
-    """Empty the cells that say that a reward is missing, and a few others that are no number."""
+    """Blank out reward cells that denote a missing value, and other non-numeric ones if there are few."""
     name = table.first_of(*REWARD_COLUMNS)
     if name is None or _reward_error(table, name) is None:
         return table, []

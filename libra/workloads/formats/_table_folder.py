@@ -1,7 +1,7 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer the types of its results.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""Reads a folder of tables with the same columns, such as a CSV file for each step, as one table."""
+"""A reader that treats a folder of tables, such as one CSV file per train step, as a single table."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -20,7 +20,7 @@ from libra.workloads.formats._rollouts.folders import step_of
 
 
 class _Line(int):
-    """A line of one of the files, which a message shows with that file's name."""
+    """A line number that includes its file's name when formatted in a message."""
 
     file = ""
 
@@ -29,7 +29,11 @@ class _Line(int):
 
 
 class TableFolder(TableFile):
-    """The columns are those of the first file. Raises UserError for a file that has others."""
+    """A folder of table files with the same columns, read as a single table.
+
+    Raises:
+        UserError: If a file's columns differ from the first file's.
+    """
 
     def __init__(self, folder: Path, paths: Sequence[Path], known: Collection[str]) -> None:
         self._files = [TableFile(path, known) for path in paths]
@@ -51,7 +55,7 @@ class TableFolder(TableFile):
         limit: int | None = None,
         row_filter: Callable[[], RowFilter] | None = None,
     ) -> Table:
-        """Read the files one after the other. Without a column `step`, their names give one if they can."""
+        """Read and concatenate the files, inferring a missing `step` column from their names if possible."""
         tables: list[Table] = []
         left = limit
         for file in self._files:
@@ -79,12 +83,12 @@ class TableFolder(TableFile):
 
 
 def _joined(tables: Sequence[Table], name: str) -> Any:
-    """Return a column as text, since its type may differ between the files."""
+    """Concatenate a column across tables as strings, since its type may differ between files."""
     return pa.concat_arrays([cast(Cells, each.columns).strings(name).cast(pa.string()) for each in tables])
 
 
 def _repeats_ids(tables: Sequence[Table]) -> bool:
-    """Whether the files number their trajectories anew."""
+    """Return whether any trajectory id occurs in more than one file."""
     ids = [each.codes("trajectory_id")[0] for each in tables]
     return len({name for names in ids for name in names}) < sum(map(len, ids))
 

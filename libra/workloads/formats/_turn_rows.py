@@ -1,4 +1,4 @@
-"""Refuses a table that would be read as one rollout a row, although its rows look like the turns of an agent."""
+"""A check that rejects a table of rollouts if its rows look like agent turns instead."""
 
 import re
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from libra.system.tables.table import Ints, Table
 from libra.workloads.formats.trace import MAPPING_HINT, TASK_COLUMNS
 
 _NUM_ROWS: Final = 4096
-"""So many rows show how a table is made."""
+"""The number of leading rows inspected to infer a table's structure."""
 _TURN: Final = re.compile(r"(turn|round)(id|idx|index|no|num|number)?")
 _EPISODE: Final = re.compile(
     r"(episode|traj|trajectory|rollout|session|conversation|dialog|dialogue)(id|idx|index)?"
@@ -23,7 +23,11 @@ _FEWEST_PAIRS: Final = 4
 
 
 def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
-    """Raise UserError, with both readings, if a column numbers turns or the rows of an id have growing prompts."""
+    """Raise `UserError` if a table's rows may be agent turns rather than whole rollouts.
+
+    The signs are a column that numbers turns, or growing prompts among rows with the same id. The error
+    explains how to select either interpretation.
+    """
     task = table.first_of(*TASK_COLUMNS)
     names = [*table.unused, *(table.labels[name] for name in (task, "step") if name and name in table.labels)]
     if not table.unused and not (task and table.has("step")):
@@ -33,7 +37,7 @@ def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) 
     try:
         prompts = table.ints("prompt_tokens")
     except UserError:
-        return  # Reading the turns names the cell.
+        return  # The invalid cell is reported when the turns are read.
     tasks = table.codes(task)[1] if task else np.zeros_like(prompts)
     counters = {name: values for name in head.columns if (values := _counter(head, name)) is not None}
     named = next((name for name in counters if _TURN.fullmatch(folded(name))), None)
@@ -41,7 +45,7 @@ def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) 
     for name in dict.fromkeys([*episodes, *table.unused, *head.columns]):
         ids = tasks * head.num_rows + head.codes(name)[1] if head.has(name) else tasks
         for counter, turns in counters.items():
-            # Alone, a prompt's id and the step are those of a job whose prompts get longer.
+            # Growth by prompt id and step alone just means that the job's prompts get longer.
             is_read = not (find_name(name, table.unused) or find_name(counter, table.unused))
             if counter != name and not is_read and _grows(ids, turns, prompts):
                 raise _two_readings(file, mapping, name, counter)
@@ -52,7 +56,7 @@ def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) 
 
 
 def _counter(table: Table, name: str) -> Ints | None:
-    """Return the column if it counts from 0 or 1 without gaps."""
+    """Return a column's values if they count from 0 or 1 without gaps, or else None."""
     with suppress(UserError):
         values = table.ints(name)
         if values.min() <= 1 and 1 < len(np.unique(values)) == np.ptp(values) + 1:
@@ -61,12 +65,12 @@ def _counter(table: Table, name: str) -> Ints | None:
 
 
 def _grows(ids: Ints, turns: Ints, prompts: Ints) -> bool:
-    """Whether the rows of an id follow one another, and nearly always have a longer prompt than the one before."""
+    """Return whether rows with the same id have distinct turn numbers and nearly always growing prompts."""
     order = np.lexsort((turns, ids))
     is_same = np.diff(ids[order]) == 0
     if is_same.sum() < max(_FEWEST_PAIRS, len(ids) / 10) or (np.diff(turns[order])[is_same] == 0).any():
         return False
-    # A single id is a whole table that is sorted by length.
+    # With only one id, the table is merely sorted by length.
     return not is_same.all() and bool(np.mean(np.diff(prompts[order])[is_same] > 0) > 0.95)
 
 
