@@ -1,8 +1,8 @@
-"""The sections and fields of an experiment file.
+"""The schema of an experiment's YAML config.
 
-One file serves the simulator and the executor. Each ignores the blocks of the other (`sim:`, `sweep:`, `executor:`).
-A component's settings are a frozen dataclass beside it; this module assembles them and checks the rules that span
-several components.
+The simulator and the executor read the same file, and each ignores the other's blocks (`sim:`, `sweep:`,
+`executor:`). Each component defines its settings in a frozen dataclass next to its code. This module
+assembles those dataclasses and checks the rules that span several components.
 """
 
 from dataclasses import dataclass, field, replace
@@ -47,7 +47,10 @@ from libra.policies.registry import kinds, may_set_priorities
 from libra.workloads.opening import WorkloadConfig
 
 MAX_NUM_SEQS: Final = 65_536
-"""Cost tables hold an entry for each batch size up to `max_num_seqs`; engines run hundreds of sequences."""
+"""The upper limit on `max_num_seqs`.
+
+Cost tables have an entry for each batch size up to `max_num_seqs`. Real engines run hundreds of sequences.
+"""
 MAX_NODES: Final = 100_000
 MAX_CLUSTER_GPUS: Final = 1_000_000
 
@@ -57,33 +60,42 @@ class EngineConfig:
     """Scheduler settings of the serving engines, with the names and defaults of vLLM."""
 
     max_num_seqs: int = 256
-    """Maximum sequences per engine step; with `dp`, on each rank."""
+    """Maximum sequences per engine step. With `dp`, the limit is per rank."""
     max_num_batched_tokens: int = 2048
-    """Maximum tokens per engine step; with `dp`, on each rank."""
+    """Maximum tokens per engine step. With `dp`, the limit is per rank."""
     block_size: int = 16
-    """Tokens of a KV block. For a model with recurrent layers, vLLM takes the least multiple that holds a state."""
+    """Tokens per KV cache block. For a model with recurrent layers, vLLM uses the smallest multiple of this
+    size that fits a recurrent state.
+    """
     enable_prefix_caching: bool = True
-    """Reuse the blocks of a known prefix."""
+    """Reuse cached KV blocks for requests that share a prefix."""
     scheduling_policy: Literal["fcfs", "priority"] = "fcfs"
-    """Queue order; `priority` serves the lowest `SubmitTurn.priority` first and needs a router that sets it."""
+    """The order of the engine's request queue. `priority` serves the lowest `SubmitTurn.priority` first, and
+    needs a router that sets priorities.
+    """
     kv_watermark_fraction: float = 0.0
-    """Share of the blocks that admitting a turn must leave free."""
+    """The fraction of KV cache blocks that must remain free when the engine admits a request."""
     keep_prefix_cache_on_load: bool = False
-    """Keep the old weights' KV cache across a weight load; otherwise turns in flight compute theirs again."""
+    """Keep the KV cache when new weights are loaded. Otherwise, in-flight turns recompute their cache."""
     enforce_eager: bool = False
     """Disable CUDA graphs."""
     kv_transfer: Literal["none", "copy"] = "none"
     """`copy` lets routers copy a KV cache between replicas; with `none` a migrated prefix is recomputed."""
     num_gpu_blocks_override: int | None = None
-    """Give every replica, or each of its `dp` ranks, a KV cache of this many blocks; null uses the free memory."""
+    """A fixed number of KV cache blocks for each replica, or for each of its `dp` ranks. With null, the cache
+    fills the free memory.
+    """
     quantization: Literal["auto", "none", "fp8"] = "auto"
-    """Precision of the engines' weights: as the checkpoint has them (`auto`), bfloat16 (`none`), or `fp8`, to which
-    engines round the trainer's weights at each sync."""
+    """The precision of the engines' weights: that of the checkpoint (`auto`), bfloat16 (`none`) or `fp8`.
+    With `fp8`, engines quantize the trainer's weights at each weight sync.
+    """
     kv_cache_dtype: Literal["auto", "fp8"] = "auto"
     """Precision of the KV cache: the checkpoint's, usually bfloat16 (`auto`), or `fp8`."""
     speculation: SpeculationConfig = field(default_factory=SpeculationConfig)
     num_redundant_experts: int = 0
-    """Further copies of a layer's experts in an engine with `dp`, so that its GPUs divide them; simulated only."""
+    """Extra expert copies per MoE layer in an engine with `dp`, so that the experts divide evenly among its
+    GPUs. Only the simulator supports this.
+    """
 
     def __post_init__(self) -> None:
         at_least(self, 1, "max_num_seqs", "max_num_batched_tokens", "block_size")
@@ -115,9 +127,13 @@ class EngineConfig:
         config: RolloutCostConfig,
         served: tuple[Gpu, Model] | None = None,
     ) -> dict[int, ReplicaCost]:
-        """The costs with these engines' KV cache, CUDA graphs and speculation. Raises UserError.
+        """Adjust replica cost models for the KV cache, CUDA graph and speculative decoding settings.
 
-        served: their GPU and model, which a trained draft needs.
+        Args:
+            served: The engines' GPU and model, which are needed for a trained draft model.
+
+        Raises:
+            UserError: If the settings cannot be applied, for example because the cache does not fit.
         """
         seqs, tokens, speculation = self.max_num_seqs, self.max_num_batched_tokens, self.speculation
         if served and speculation.enabled and speculation.is_trained:
@@ -138,7 +154,11 @@ class EngineConfig:
         }
 
     def sized(self, costs: dict[int, ReplicaCost], model: Model | None = None) -> dict[int, ReplicaCost]:
-        """The costs with `num_gpu_blocks_override` applied. Raises UserError if that cache does not fit."""
+        """Return the replica cost models with their KV capacity set by `num_gpu_blocks_override`.
+
+        Raises:
+            UserError: If a cache of that size does not fit.
+        """
         if self.num_gpu_blocks_override is None:
             return costs
         sized: dict[int, ReplicaCost] = {}
@@ -160,12 +180,15 @@ DEFAULT_KINDS: Final[dict[str, str]] = {
     "recovery": "give_up_or_restart",
     "routing": "load_balance",
 }
-"""The policy of each role where its section names none: a section may give one field and leave the rest."""
+"""The default policy for each role, used if its config section sets only other fields or none."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """The machines that trainer and replicas share. A replica lies on one node, or in simulations on whole nodes."""
+    """The size of the GPU cluster that the trainer and the rollout replicas share.
+
+    A replica must fit on one node, except in simulations, where it may span several whole nodes.
+    """
 
     num_nodes: int = 1
     """Number of nodes; at most 100,000, with 1,000,000 GPUs in all."""
@@ -183,27 +206,31 @@ class ClusterConfig:
 
     @property
     def num_gpus(self) -> int:
-        """All GPUs."""
+        """The total number of GPUs in the cluster."""
         return self.num_nodes * self.gpus_per_node
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceConfig:
-    """`count` replicas of `tp` x `dp` GPUs each."""
+    """A group of `count` identical rollout replicas, each with `tp` x `dp` GPUs."""
 
     tp: int
     """Tensor-parallel size."""
     count: int = 1
-    """Number of replicas of this size. With `max_count` in its place, as many of them as fit beside the trainer."""
+    """Number of replicas of this size. Give `max_count` instead to get as many as fit beside the trainer, up
+    to that number.
+    """
     dp: int = 1
-    """Data-parallel attention ranks of `tp` GPUs each, over all of which a MoE model's experts are spread."""
+    """Number of data-parallel attention ranks per replica, each with `tp` GPUs. A MoE model's experts are
+    sharded across all ranks.
+    """
 
     def __post_init__(self) -> None:
         at_least(self, 1, "tp", "count", "dp")
 
     @property
     def num_gpus(self) -> int:
-        """GPUs of one replica."""
+        """The number of GPUs per replica."""
         return self.tp * self.dp
 
     def __str__(self) -> str:
@@ -212,19 +239,21 @@ class InstanceConfig:
 
 @dataclass(frozen=True, slots=True)
 class HeterogeneousRolloutConfig:
-    """The rollout pool."""
+    """Settings of the rollout pool: its replicas, their engines and the router."""
 
     instances: tuple[InstanceConfig, ...]
-    """The replicas at the start."""
+    """The rollout replicas at the start of the run."""
     max_model_len: int = 40960
-    """Longest trajectory in tokens."""
+    """Maximum trajectory length in tokens."""
     gpu_memory_utilization: float = 0.9
-    """Share of a GPU that its engine takes; with `colocate`, of the memory that the idle trainer leaves."""
+    """The fraction of each GPU's memory that its engine uses. With `colocate`, it is a fraction of the memory
+    that the idle trainer leaves free.
+    """
     engine: EngineConfig = field(default_factory=EngineConfig)
     scheduling: dict[str, Any] = field(default_factory=dict[str, Any])
-    """The router: `scheduler_type` (default `load_balance`) and its own fields."""
+    """The request router: its `scheduler_type` (default `load_balance`) and that router's settings."""
     enabled: bool = True
-    """Allow replicas of different TP sizes, at the start and in plans."""
+    """Allow replicas of different TP sizes, both initially and in the planner's plans."""
 
     def __post_init__(self) -> None:
         at_least(self, 2, "max_model_len")
@@ -264,12 +293,12 @@ class HeterogeneousRolloutConfig:
             )
 
     def tp_list(self) -> list[int]:
-        """GPUs of each replica, in order. Without `dp`, that is its TP degree."""
+        """Return the GPU count of each replica, in order. Without `dp`, this is its TP size."""
         return [instance.num_gpus for instance in self.instances for _ in range(instance.count)]
 
     @property
     def attention_dp(self) -> AttentionDp:
-        """Pairs of GPUs and data-parallel ranks, of the replicas that have several."""
+        """The (GPU count, DP size) pairs of the replicas that use data-parallel attention."""
         return tuple(sorted({(each.num_gpus, each.dp) for each in self.instances if each.dp > 1}))
 
 
@@ -282,11 +311,11 @@ class PoliciesConfig:
     training: dict[str, Any] = field(default_factory=dict[str, Any])
     """The policy that starts train steps and weight syncs."""
     planning: dict[str, Any] = field(default_factory=dict[str, Any])
-    """The policy that changes the GPU split."""
+    """The policy that reallocates GPUs between rollout and training."""
     recovery: dict[str, Any] = field(default_factory=dict[str, Any])
     """The policy that handles failures."""
     seed: int | None = None
-    """Seed of every policy's `rng`; null takes the run's `seed`, which also draws the workload."""
+    """Seed of every policy's `rng`. With null, policies use the run's `seed`, which also seeds the workload."""
 
     def __post_init__(self) -> None:
         if self.seed is not None and self.seed < 0:
@@ -295,7 +324,7 @@ class PoliciesConfig:
 
 @dataclass(frozen=True, slots=True)
 class ExperimentConfig:
-    """Settings that the simulator and the executor share."""
+    """The top-level experiment settings, shared by the simulator and the executor."""
 
     name: str
     """Name used for run folders and reports."""
@@ -307,14 +336,18 @@ class ExperimentConfig:
     seed: int = 0
     """Seed of all random streams."""
     hardware_config: str | dict[str, Any] = "A800"
-    """The GPU: a catalogue name (`python -m sim list hardware`), a mapping of its figures, or a file of them."""
+    """The GPU type: a catalogue name (`python -m sim list hardware`), a mapping of its specs, or a file with
+    those specs.
+    """
     model_arch_config: str | dict[str, Any] = "Qwen3-14B"
     """The model to simulate: a catalogue name, a hub id, a `config.json` or its folder (relative to the experiment
     file), or a mapping of that file's keys."""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     train_gpus: int = 0
-    """GPUs for training; 0 runs rollouts only. `{at_least: N}` adds those that the replicas leave, in multiples of N
-    and of the trainer's TP x PP x CP, unless its DP size is given or the planner's keys name a size for it."""
+    """Number of training GPUs; 0 runs rollouts only. With `{at_least: N}`, the trainer also takes the GPUs
+    that the replicas leave free, keeping its size a multiple of N and of its TP x PP x CP. It does not grow
+    if its DP size is given or the planner's keys specify its size.
+    """
     trainer: TrainerLayoutConfig = field(default_factory=TrainerLayoutConfig)
     total_steps: int = 100
     """Number of train steps."""
@@ -325,35 +358,41 @@ class ExperimentConfig:
     max_concurrent_rollouts: int = 64
     """Maximum trajectories in flight."""
     max_head_offpolicyness: int = 4
-    """Staleness bound: the largest age of a trained token, in trainer versions. With `max_batches_ahead` it may be
-    null or `none`, which is stored as 1,000,000."""
+    """The staleness bound: the maximum age of a trained token, in trainer versions. If `max_batches_ahead` is
+    set, the bound may be null or `none`, which is stored as 1,000,000.
+    """
     sync_interval: int = 1
-    """Train steps between weight publications."""
+    """Train steps between weight syncs."""
     partial_rollout: bool = True
     """Let turns in flight continue across a weight load."""
     rollout_weight_reload_strategy: Literal["parallel", "serial"] = "parallel"
-    """Whether replicas load weights together or in turn."""
+    """Whether replicas load new weights all at once or one at a time."""
     global_resource_planner: PlannerConfig = field(default_factory=PlannerConfig)
     policies: PoliciesConfig = field(default_factory=PoliciesConfig)
     cost: CostConfig = field(default_factory=CostConfig)
     colocate: bool = False
-    """The trainer takes turns with the first replicas on their GPUs, `train_gpus` in all; any others are dedicated to
-    rollout."""
+    """Alternate training and rollout on the same GPUs. The trainer shares the first replicas' GPUs,
+    `train_gpus` in total, and any other replicas are dedicated to rollout.
+    """
     stream_training: bool = False
     """Accumulate gradients as groups complete, instead of waiting for the whole batch; the update is the same."""
     start_ahead: StartAheadConfig = field(default_factory=StartAheadConfig)
     streaming_rule: Literal["large_parts", "small_parts"] = "large_parts"
-    """How a colocated trainer streams. `small_parts` is the rule of version 0.5, which also keeps one replica awake
-    until the last reward is known."""
+    """The rule that schedules streaming training on a colocated trainer. `small_parts` is the rule of version
+    0.5, which also keeps one replica awake until the last reward is known.
+    """
     max_batches_ahead: float | None = None
-    """Work that may start beyond the batch of the next step, in batches, rounded down to whole groups; null means
-    `max_head_offpolicyness`."""
+    """How many batches rollout may start beyond the next train step's batch, rounded down to whole groups.
+    With null, the limit is `max_head_offpolicyness`.
+    """
     colocated_engines: EngineMode = "auto"
-    """What engines on the trainer's GPUs do during its step: `sleep` frees their memory, and `pause` keeps it, which
-    is quicker. `auto` leaves that to `trainer.plan_memory`, and sleeps without it."""
+    """What colocated engines do during a train step: `sleep` frees their memory, and `pause` keeps it, which
+    is faster. `auto` lets `trainer.plan_memory` decide, and means `sleep` if that is off.
+    """
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "name", " ".join(self.name.strip("\n").splitlines()))  # as of `name: >`
+        # YAML's `name: >` leaves newlines in the value.
+        object.__setattr__(self, "name", " ".join(self.name.strip("\n").splitlines()))
         at_least(self, 0, "seed", "train_gpus", "max_head_offpolicyness")
         if not 0 <= (ahead := self.max_batches_ahead or 0) <= NO_AGE_LIMIT:
             raise UserError(f"must lie between 0 and {NO_AGE_LIMIT:,}, got {ahead:g}", key=AHEAD)
@@ -526,16 +565,17 @@ class ExperimentConfig:
                 raise ValueError(f"{key}: {error}") from None
 
     def _check_catalogue(self) -> None:
-        """GPU and model are known, and the model fits on every TP degree."""
+        """Check that the GPU and model are known, and that the model fits at every replica's TP size."""
         rollout = self.heterogeneous_rollout
         self._check_names()
-        _ = self.model  # A LoRA target is reported under its own key.
+        _ = self.model  # Called first, so that a bad LoRA target is reported under its own key.
         if (speculation := rollout.engine.speculation).enabled and speculation.is_trained:
             try:
                 require_head(self.model, speculation.method)
             except UserError as error:
                 raise ValueError(f"heterogeneous_rollout.engine.{error}") from None
-        self.colocation_cost()  # a trainer that does not fit is reported under its own key
+        # Called first, so that a trainer that does not fit is reported under its own key.
+        self.colocation_cost()
         try:
             costs = self.rollout_costs()
         except UserError as error:
@@ -558,7 +598,7 @@ class ExperimentConfig:
 
     @property
     def block_tokens(self) -> int:
-        """Tokens of the blocks in which the engines cache. Where the replicas' sizes differ in that, the largest."""
+        """The effective KV cache block size in tokens, or the largest if it differs between replicas."""
         rollout, model = self.heterogeneous_rollout, self.model
         return max(
             block_tokens(model, each.num_gpus, rollout.engine.block_size) for each in rollout.instances
@@ -566,7 +606,11 @@ class ExperimentConfig:
 
     @property
     def model(self) -> Model:
-        """The priced model, in the precision and layout of the engines and with its adapter. Raises UserError."""
+        """The model used for cost estimates, with the engines' precision, layout and LoRA adapter.
+
+        Raises:
+            UserError: If the model or its adapter is invalid.
+        """
         model, engine = find_model(self.model_arch_config), self.heterogeneous_rollout.engine
         model = model.with_lora(self.trainer.lora)
         if attention_dp := self.heterogeneous_rollout.attention_dp:
@@ -584,10 +628,15 @@ class ExperimentConfig:
         *,
         dedicated: bool = False,
     ) -> dict[int, ReplicaCost]:
-        """Cost of a replica by TP degree, from what `config` names in place of `cost.rollout`. Raises UserError.
+        """Return the cost model of a rollout replica for each TP size.
 
-        further: TP degrees beside those that the run begins with; one source then has to price all of them.
-        dedicated: in a colocated run, of replicas that leave no memory to the trainer.
+        Args:
+            config: Settings to use instead of `cost.rollout`.
+            further: TP sizes to include besides the initial ones. One cost source must then cover them all.
+            dedicated: In a colocated run, model the replicas that reserve no memory for the trainer.
+
+        Raises:
+            UserError: If a replica does not fit or cannot be modeled.
         """
         rollout = self.heterogeneous_rollout
         utilization = rollout.gpu_memory_utilization
@@ -607,17 +656,20 @@ class ExperimentConfig:
         return rollout.engine.applied(costs, config, (find_gpu(self.hardware_config), model))
 
     def sync_cost(self) -> SyncCost:
-        """Cost of moving weights from the trainer to the engines. Raises UserError."""
+        """Return the cost model of weight syncs from the trainer to the engines. Raises UserError."""
         gpu, model = find_gpu(self.hardware_config), self.model
         return SyncCost(gpu, model, self.cost.sync, self.cluster.gpus_per_node, self.cluster.num_nodes == 1)
 
     def transition_cost(self) -> TransitionCost:
-        """Cost of changes of the cluster. Raises UserError."""
+        """Return the cost model of reconfiguring the cluster during a run. Raises UserError."""
         decoupled = self.global_resource_planner.decouple_communication_domains
         return TransitionCost(self.sync_cost(), self.cost.transition, decoupled)
 
     def colocation_cost(self) -> ColocationCost | None:
-        """Cost of taking turns on the GPUs; None without `colocate`. Raises UserError."""
+        """Return the cost model of switching shared GPUs between rollout and training.
+
+        Returns None without `colocate`. Raises UserError if the trainer does not fit.
+        """
         if not self.colocate:
             return None
         memory, min_tp, dedicated = self.memory_plan(), self._shared_sizes[0], bool(self.dedicated_replicas)
@@ -625,27 +677,33 @@ class ExperimentConfig:
 
     @property
     def _shared_sizes(self) -> tuple[int, ...]:
-        """The sizes of the replicas on a colocated trainer's GPUs, rising."""
+        """The distinct GPU counts of the replicas that are colocated with the trainer, ascending."""
         dedicated = self.dedicated_replicas
         sizes = self.heterogeneous_rollout.tp_list()
         return tuple(sorted({size for i, size in enumerate(sizes) if i not in dedicated}))
 
     @property
     def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
-        """The replicas of a colocated run that are not on the trainer's GPUs."""
+        """The ids of the replicas in a colocated run that do not share GPUs with the trainer."""
         return (
             dedicated_replicas(self.heterogeneous_rollout.tp_list(), self.train_gpus) if self.colocate else ()
         )
 
     def migration_cost(self) -> MigrationCost | None:
-        """Cost of a `MigrateTrajectory`, for policies and for the simulated world; None where none is allowed."""
+        """Return the cost model of KV cache migration, or None if migration is disabled.
+
+        Both the policies and the simulator use it for `MigrateTrajectory`.
+        """
         return MigrationCost(self.sync_cost(), self.cost.migration) if self.kv_transfer else None
 
     def train_layout(self) -> TrainLayout:
-        """How the training pool shares the model. Raises UserError where nothing that `trainer` allows fits.
+        """Return the trainer's parallel layout.
 
-        The memory of a real job is checked later: by the simulator, or by the executor against the model and the GPUs
-        that it finds.
+        For real training jobs, memory is checked later: by the simulator, or by the executor against the
+        actual model and GPUs.
+
+        Raises:
+            UserError: If no layout that `trainer` allows fits.
         """
         return self.memory_plan().layout
 
@@ -655,7 +713,10 @@ class ExperimentConfig:
         model: Model | None = None,
         pool: TrainerPool | None = None,
     ) -> MemoryPlan:
-        """How the job uses the memory of the trainer's GPUs. The arguments replace its own. Raises UserError."""
+        """Plan the trainer's parallel layout and the memory use of its GPUs.
+
+        Each argument overrides the experiment's own value. Raises UserError if nothing fits.
+        """
         trainer, model, pool = trainer or self.trainer, model or self.model, pool or self.trainer_pool
         place = "train_gpus" if trainer == TrainerLayoutConfig() else "trainer"
         if trainer.implementation != "libra":
@@ -669,7 +730,7 @@ class ExperimentConfig:
 
     @property
     def engine_memory(self) -> EngineMemory:
-        """What the job says about the memory of colocated engines."""
+        """The settings that determine the memory use of colocated engines."""
         rollout = self.heterogeneous_rollout
         return EngineMemory(
             mode=self.colocated_engines,
@@ -681,34 +742,40 @@ class ExperimentConfig:
         )
 
     def require_trainer_fits(self) -> None:
-        """The simulator's check of a real job's memory, which `train_layout` leaves out. Raises UserError."""
+        """Raise UserError if Libra's own trainer would not fit in GPU memory.
+
+        The simulator calls this because `train_layout` skips the check for real training jobs.
+        """
         if self.training and self.trainer.implementation == "libra":
             choose_layout(self.running_trainer, self.model, self.trainer_pool, "trainer")
 
     @property
     def trainer_pool(self) -> TrainerPool:
-        """The GPUs that train."""
+        """The training pool's GPU type, GPU counts and maximum sequence length."""
         gpu, longest = find_gpu(self.hardware_config), self.heterogeneous_rollout.max_model_len
         return TrainerPool(gpu, self.train_gpus, self.cluster.gpus_per_node, longest)
 
     @property
     def running_trainer(self) -> TrainerLayoutConfig:
-        """`trainer` as it runs, with a colocated optimizer where the memory plan puts it. Raises UserError."""
+        """The effective `trainer` settings, including any optimizer offload planned for colocation.
+
+        Raises UserError if no layout fits.
+        """
         if self.colocate and self.train_layout().optimizer_offload_fraction:
             return with_offloaded_optimizer(self.trainer)
         return self.trainer
 
     @property
     def batches_ahead(self) -> float:
-        """The work that may start beyond the batch of the next step, whichever key limits it."""
+        """The number of batches that rollout may start beyond the next train step's batch."""
         return batches_ahead(self)
 
     @property
     def training(self) -> bool:
-        """Whether there is a trainer."""
+        """Whether the run has a trainer, as opposed to running rollouts only."""
         return self.train_gpus > 0
 
     @property
     def kv_transfer(self) -> bool:
-        """Whether a policy may ask for `MigrateTrajectory`."""
+        """Whether policies may copy KV caches between replicas with `MigrateTrajectory`."""
         return self.heterogeneous_rollout.engine.kv_transfer != "none"

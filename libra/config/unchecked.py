@@ -1,4 +1,7 @@
-"""Looks into a document that is not validated yet. What is malformed counts as absent: validation names it later."""
+"""Accessors for a config tree that has not been validated yet.
+
+Malformed values are treated as absent, since validation reports them later.
+"""
 
 from typing import Any, Final, cast
 
@@ -11,7 +14,7 @@ _ROUTER: Final = "heterogeneous_rollout.scheduling"
 
 
 def value_at(document: Document, dotted: str) -> Any:
-    """The value itself, no copy; None where there is none."""
+    """Return the config value at a dotted key path, without copying it, or None if it is absent."""
     node: Any = document.tree
     for key in dotted.split("."):
         node = cast(Tree, node).get(key) if isinstance(node, dict) else None
@@ -19,17 +22,17 @@ def value_at(document: Document, dotted: str) -> Any:
 
 
 def origin_at(document: Document, dotted: str) -> Origin:
-    """See `Document.origin`."""
+    """Return where the config value at a dotted key path was set, such as a file and line."""
     return document.origin(tuple(dotted.split(".")))
 
 
 def router_defaults(document: Document) -> dict[str, Any]:
-    """The settings that the document's router has, with their defaults."""
+    """Return the default value of each setting of the configured router."""
     return defaults_of(document, "routing", f"{_ROUTER}.scheduler_type")
 
 
 def defaults_of(document: Document, role: Role, kind_key: str) -> dict[str, Any]:
-    """The settings of the policy that the document names at this key path, with their defaults."""
+    """Return the default value of each setting of the policy selected by the key `kind_key`."""
     folder = document.folder_of(tuple(kind_key.split(".")))
     fields = policy_fields(role, value_at(document, kind_key), folder)
     return {name: field.default for name, field in fields.items()}

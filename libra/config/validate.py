@@ -1,8 +1,8 @@
-"""Trees into frozen dataclasses, and pydantic's complaints into one line each.
+"""Validates config trees into frozen dataclasses, with one-line error messages.
 
-Validation is strict (a number in quotes is not a number) and knows every key: an unknown one is an error that
-names the nearest known key. It reads the tree as JSON, so lists become tuples and names become enums as the
-annotations say.
+Validation uses pydantic in strict mode, so a quoted number is not a number. An unknown key is an error that
+suggests the nearest known key. The tree is read as JSON, so lists become tuples and names become enums
+according to the annotations.
 """
 
 import dataclasses
@@ -27,7 +27,7 @@ from libra.workloads.environment import keys_under_simulated
 T = TypeVar("T")
 
 PRIVATE_BLOCKS: Final = ("sim", "executor", "sweep", "slurm")
-"""Blocks that only one program stores with its runs."""
+"""The top-level config blocks that belong to a single program, which stores them with its runs."""
 
 _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
@@ -58,7 +58,7 @@ _EXAMPLES: Final[dict[str | int, str]] = {
     "tp": "1",
     "function": "reward.py:score",
 }
-"""Values for the keys that have no default."""
+"""Example values to show in the error for a missing required key."""
 
 _RESPONSE_LIMIT = ("max_new_tokens", "workload.max_new_tokens", "simulated.max_new_tokens")
 _SYNONYMS: Final = {
@@ -74,13 +74,20 @@ _SYNONYMS: Final = {
     "model": ("model_arch_config", "model_path"),
     "gpu": ("hardware_config",),
 }
-"""Common names of settings, with the keys that they mean, relative to the sections in which they may be tried."""
+"""Common alternative names of settings, mapped to the keys to suggest for them.
+
+Each key is relative to a section in which a user might try the name.
+"""
 
 
 def validate(target: type[T], tree: Any, document: Document, place: KeyPath = ()) -> T:
-    """`tree`, found at `place` of the document, as an instance of the dataclass `target`.
+    """Validate a config subtree and return it as an instance of the dataclass `target`.
 
-    Raises UserError, which names each key that does not fit.
+    Args:
+        place: The key path of `tree` within `document`.
+
+    Raises:
+        UserError: If the tree is invalid. The error lists each invalid key.
     """
     model = _model_of(target)
     try:
@@ -91,14 +98,17 @@ def validate(target: type[T], tree: Any, document: Document, place: KeyPath = ()
         return cast(T, model.model_validate_json(text).root)  # type: ignore[attr-defined]
     except ValidationError as error:
         raise _explain(target, error.errors(include_url=False), document, place) from None
-    except UserError as error:  # from a dataclass's own checks
+    except UserError as error:  # Raised by a dataclass's own checks.
         is_real = document.section(("workload",)).tree.get("kind") == "environment"
         found = keys_under_simulated(error) if is_real else error
         raise UserError(found, place=document.origin(tuple(found.key.split(".")))) from None
 
 
 def take_private(tree: Tree, blocks: Mapping[str, type[Any]], document: Document) -> dict[str, Any]:
-    """Take the private blocks out of `tree`; those of `blocks`, validated. Raises UserError."""
+    """Remove the program-specific blocks, such as `sim:`, from `tree` and validate those in `blocks`.
+
+    Returns the validated blocks by name. Raises UserError if one is invalid.
+    """
     private: dict[str, Any] = {}
     for name in PRIVATE_BLOCKS:
         block = tree.pop(name, None)
@@ -109,18 +119,21 @@ def take_private(tree: Tree, blocks: Mapping[str, type[Any]], document: Document
 
 @cache
 def _model_of(target: type[Any]) -> type[BaseModel]:
-    """The validating model of a dataclass: made once, for making it costs far more than using it."""
+    """Return the pydantic model for a dataclass, cached because building costs far more than using it."""
     return create_model("Root", __config__=_STRICT, root=(target, ...))
 
 
 def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, place: KeyPath) -> UserError:
-    """Name each wrong key, unknown ones first. A union reports one key once for each of its members."""
+    """Convert pydantic's errors to a UserError that lists each invalid key once, unknown keys first.
+
+    For a union type, pydantic reports the same key once per member.
+    """
     found: dict[KeyPath, UserError] = {}
     meant: set[str] = set()
     for error in sorted(errors, key=lambda each: each["type"] != _UNKNOWN):
         container, path = _walk(target, tuple(error["loc"][1:]))
         is_reported = any(path[: len(known)] == known[: len(path)] for known in found)
-        # An unknown key often brings a "required" error for the one it was meant to be: name the typo.
+        # A misspelled key often also causes a "required" error for the intended key. Report only the typo.
         if is_reported or (error["type"] == "missing" and path[-1] in meant):
             continue
         if error["type"] == _UNKNOWN:
@@ -160,32 +173,41 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
 
 
 def _explain_check(error: ValueError, document: Document, path: KeyPath) -> UserError:
-    """A dataclass's own complaint. Where it begins with the name of a field, that field's line is the place."""
+    """Convert a ValueError from a dataclass's own checks to a UserError with a source location.
+
+    If the message starts with a field name, the location is that field's line.
+    """
     field, rest = named_field(error)
     full = (*path, *field.split("."))
-    if full in document.origins or full[-1] in document.section(full[:-1]).tree:  # A mapping has no lines.
+    # A config given as a mapping has no line numbers.
+    if full in document.origins or full[-1] in document.section(full[:-1]).tree:
         return UserError((Subject(_dotted(full)), rest), place=document.origin(full))
-    if not path and rest.startswith(": "):  # The experiment's own checks name whole paths.
+    if not path and rest.startswith(": "):  # Top-level checks use full key paths.
         return UserError((Subject(field), rest), place=document.source)
     return UserError(f"{field}{rest}", place=document.origin(path), key=_dotted(path))
 
 
 def named_field(error: ValueError) -> tuple[str, str]:
-    """Return the field that a config class refuses, and the rest of its complaint.
+    """Split a config class's error message into the invalid field's name and the remaining text.
 
-    A config class, the user's own included, names the field as the first word of a plain ValueError.
+    By convention, config classes, including users' own, raise a plain ValueError whose first word is the
+    field name.
     """
     field = str(error).partition(" ")[0].rstrip(":")
     return field, str(error)[len(field) :]
 
 
 def nearest_hint(key: str, known: Sequence[str]) -> str:
-    """`; did you mean x?`, or else the known keys or the nearest of them."""
+    """Return an error suffix that suggests the closest known key, or else lists known keys."""
     return _hint(key, _nearest(key, known), known)
 
 
 def hint_for(path: KeyPath, known: Sequence[str]) -> str:
-    """Like `nearest_hint`, but also recognise a training setting under another framework's name or section."""
+    """Return an error suffix that suggests what an unknown config key should have been.
+
+    Unlike `nearest_hint`, this also recognizes a training setting that has another framework's name or is in
+    the wrong section.
+    """
     return _hint(str(path[-1]), _meant(path, known), known)
 
 
@@ -209,7 +231,7 @@ def _meant(path: KeyPath, known: Sequence[str]) -> str:
 
 
 def _keys_of(section: type[Any], path: str) -> Iterator[str]:
-    """Yield the key path of every setting below a dataclass."""
+    """Yield the dotted key path of every leaf setting in a nested config dataclass."""
     for name, kind in get_type_hints(section).items():
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             yield from _keys_of(kind, f"{path}.{name}")
@@ -220,16 +242,20 @@ def _keys_of(section: type[Any], path: str) -> Iterator[str]:
 def _field_names(container: Any) -> list[str]:
     section = next(
         filter(dataclasses.is_dataclass, (*_members(container), container)), None
-    )  # may be optional
+    )  # The type may be optional.
     return [field.name for field in dataclasses.fields(section)] if section else []
 
 
 _UNION_LABELS = frozenset({"int", "float", "str", "bool", "none"})
-"""What pydantic puts into a path for a member of a union of plain types."""
+"""The labels that pydantic inserts into an error's path for the members of a union of plain types."""
 
 
 def _walk(target: Any, loc: KeyPath) -> tuple[Any, KeyPath]:
-    """The type that holds the last key of `loc`, and `loc` without the tags that pydantic puts in for unions."""
+    """Resolve a pydantic error location against the type `target`.
+
+    Returns:
+        The type that contains the last key of `loc`, and `loc` without pydantic's union tags.
+    """
     shown: list[str | int] = []
     current = _plain(target)
     container = current
@@ -292,7 +318,7 @@ def _short(value: Any) -> str:
 
 
 def at_least(config: object, least: int, *names: str) -> None:
-    """For a dataclass's own checks: raise ValueError where one of these fields is smaller."""
+    """Raise ValueError if any of the named fields of `config` is less than `least`."""
     for name in names:
         if getattr(config, name) < least:
             raise ValueError(f"{name} must be at least {least}, not {getattr(config, name)}")

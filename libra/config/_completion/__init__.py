@@ -1,1 +1,4 @@
-"""Fills in what an experiment leaves open. `job.py` has the one function that does so, and the order of its steps."""
+"""Fills in the settings that an experiment's config leaves unset.
+
+`job.py` has the single entry point and defines the order of the steps.
+"""

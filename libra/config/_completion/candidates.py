@@ -1,4 +1,4 @@
-"""Lists placements of trainer and replicas that agree with an experiment, and finds the first that fits."""
+"""Enumerates GPU placements of the trainer and rollout replicas, and checks whether they fit."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, combinations
@@ -25,21 +25,23 @@ Settings = dict[str, Any]
 
 
 def cluster_of(document: Document) -> ClusterConfig:
-    """Return the experiment's cluster. Raises UserError."""
+    """Validate and return the config's `cluster` section. Raises UserError if it is invalid."""
     return validate(ClusterConfig, value_at(document, "cluster") or {}, document, ("cluster",))
 
 
 def replica_sizes(cluster: ClusterConfig) -> tuple[list[int], list[int]]:
-    """Return the usual TP sizes within a node and those over whole nodes, each in ascending order."""
+    """Return two ascending lists of candidate TP sizes: within one node, and spanning whole nodes."""
     node = cluster.gpus_per_node
     within = [tp for tp in ROLLOUT_TP if node % tp == 0]
     return within, [nodes * node for nodes in (2, 4, 8) if nodes <= cluster.num_nodes]
 
 
 def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int]) -> Iterator[Settings]:
-    """Yield placements with replicas of these TP sizes: splits, then colocation, as far as `colocate` allows.
+    """Yield candidate GPU placements of the trainer and of replicas with the given TP sizes.
 
-    Equal replicas come first. Mixed ones follow for routers whose buckets need several sizes.
+    Placements with equal-sized replicas come first. Mixed sizes follow, for routers whose buckets need
+    several sizes. Within each group, disaggregated placements precede colocated ones, as far as `colocate`
+    allows either.
     """
     colocate = value_at(document, "colocate")
     if value_at(document, INSTANCES) is not None:
@@ -53,18 +55,18 @@ def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int])
             for replicas in _replicas(kinds, total - train_gpus):
                 yield {"train_gpus": train_gpus, INSTANCES: replicas}
         for replicas in () if colocate is False else _replicas(kinds, total):
-            # A colocated trainer has all the GPUs of the first replicas.
+            # A colocated trainer uses all the GPUs of the first replicas.
             shared = list(accumulate(each["tp"] for each in replicas for _ in range(each["count"])))
             if type(given) is not int or given in shared:
                 yield {"colocate": True, "train_gpus": given or shared[-1], INSTANCES: replicas}
 
 
 def _beside_given_replicas(document: Document, cluster: ClusterConfig) -> Iterator[Settings]:
-    """Yield the trainer on the GPUs that the replicas leave, or on a part of them, and then on the replicas' own."""
+    """Yield trainer placements for user-specified replicas: first on free GPUs, then colocated."""
     try:
         used = sum(gpus_of(each) * int(each.get("count", 1)) for each in value_at(document, INSTANCES))
     except (KeyError, TypeError, ValueError):
-        used = 1  # Validation reports them.
+        used = 1  # Validation reports the malformed replicas.
     colocate = value_at(document, "colocate")
     left = cluster.num_gpus - used
     for train_gpus in () if colocate is True else (left, *_trainer_sizes(document, cluster)):
@@ -75,7 +77,10 @@ def _beside_given_replicas(document: Document, cluster: ClusterConfig) -> Iterat
 
 
 def _trainer_sizes(document: Document, cluster: ClusterConfig) -> list[int]:
-    """Return the given size of a trainer on its own GPUs, or else sizes from about half of the cluster outwards."""
+    """Return the GPU counts to try for a disaggregated trainer.
+
+    This is `train_gpus` if it is set, or else several sizes, starting with about half of the cluster.
+    """
     given = value_at(document, "train_gpus")
     if type(given) is int:
         return [given]
@@ -88,23 +93,33 @@ def _trainer_sizes(document: Document, cluster: ClusterConfig) -> list[int]:
 
 
 def _replicas(kinds: Iterable[tuple[int, ...]], num_gpus: int) -> Iterator[list[dict[str, int]]]:
-    """Yield, for each set of TP sizes that has room, one replica of each larger size and the rest of the smallest."""
+    """Yield a replica list that fills `num_gpus` for each set of TP sizes that fits.
+
+    Each list has one replica of every larger size, and uses the smallest size for the remaining GPUs.
+    """
     for smallest, *larger in kinds:
         if (count := (num_gpus - sum(larger)) // smallest) > 0:
             yield [*({"tp": tp, "count": 1} for tp in reversed(larger)), {"tp": smallest, "count": count}]
 
 
 def tried(document: Document, settings: Mapping[str, Any]) -> Resolved:
-    """Return the experiment with those of these settings that it leaves open. Raises UserError."""
+    """Resolve a copy of the config with `settings` applied to its unset keys.
+
+    Raises UserError if the result is invalid.
+    """
     copy = document.copy()
-    # Of a placement that was merely tried, an error needs to explain only why the GPUs are shared.
+    # This is only a trial, so `colocate` is the only choice that errors need to attribute to Libra.
     fill(copy, {key: each for key, each in settings.items() if key != "colocate"}, document.source)
     fill(copy, settings, PLANNED)
     return resolve(copy, {})
 
 
 def fitting(document: Document, settings: Mapping[str, Any]) -> Settings:
-    """Return the settings, with fewer sequences in an engine if vLLM needs that. Raises UserError unless they fit."""
+    """Check that a placement fits in GPU memory and return its settings.
+
+    The result lowers `max_num_seqs` if vLLM would have too few cache blocks. Raises UserError if the
+    placement does not fit.
+    """
     experiment = tried(document, settings).experiment
     experiment.require_trainer_fits()
     if INSTANCES not in settings:
@@ -137,5 +152,5 @@ def fitting(document: Document, settings: Mapping[str, Any]) -> Settings:
             key=SEQUENCES,
             fix="or use more GPUs",
         )
-    # A running sequence takes at least two blocks, so half as many cost nothing, and allow for an estimate's error.
+    # A running sequence uses at least two blocks, so halving loses nothing and allows for estimation error.
     return {**settings, SEQUENCES: max(1, blocks // 2)} if blocks < 2 * wanted else dict(settings)

@@ -1,4 +1,4 @@
-"""Estimates the context that a real task needs, lists those that Libra may choose, and warns of a short one."""
+"""Estimates the context length that a task needs, and warns if the configured one is too short."""
 
 from contextlib import suppress
 from math import ceil, prod
@@ -14,13 +14,13 @@ from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig
 
 PROMPT_TOKENS: Final = 2048
-"""What a chosen context allows for the first prompt."""
+"""The tokens reserved for the initial prompt when Libra chooses the context length."""
 _CHARACTERS_PER_TOKEN: Final = 3
-"""Fewer than the four of English text, since code and logs take more tokens."""
+"""The assumed characters per token, below the four of English because code and logs are denser."""
 _SHORT_TURN_TOKENS: Final = 256
 _SHORT_RESULT_TOKENS: Final = 512
 _ALL_RESULTS_TOKENS: Final = 32_768
-"""Few of an episode's results reach their limit, so a chosen context allows at most this for all of them."""
+"""The most tokens reserved for all of an episode's tool results, since few reach their limit."""
 _TASKS: Final = "workload.environment"
 _OUTPUT: Final = ("sandbox.output_limit_bytes", 16_384)
 RESULT_LIMITS: Final = {
@@ -29,18 +29,24 @@ RESULT_LIMITS: Final = {
     "r2e_gym": (_OUTPUT,),
     "search_r1": (("num_hits", 3), ("max_hit_characters", 1000)),
 }
-"""The keys, with their defaults, whose product bounds a tool's result in characters. A test compares them with the
-environments."""
+"""For each task, the (key, default) pairs whose product is the maximum characters per tool result.
+
+A test compares them with the environments.
+"""
 _ONE_LINE_TOKENS: Final = 32
 
 _USUAL_MODEL_TOKENS: Final = 32_768
-"""Assumed for a model whose `config.json` is not at hand, as for a name of the catalogue."""
+"""The context length assumed if a model's `config.json` is unavailable, as for a catalogue name."""
 _SHORTER_MODELS: Final = {"SmolLM2": 8192, "Qwen2.5-Math": 4096, "Llama-3-": 8192, "Moonlight": 8192}
-"""The catalogue's models whose `max_position_embeddings` is less, by a part of their names on the hub."""
+"""The `max_position_embeddings` of catalogue models with short contexts, by hub name substring."""
 
 
 class TurnSizes(NamedTuple):
-    """The limits of an episode. is_known: they are a built-in task's, and not assumed."""
+    """An episode's limits on turns, tokens per turn and tokens per tool result.
+
+    Attributes:
+        is_known: Whether the limits come from a built-in task rather than being assumed.
+    """
 
     turns: int
     turn_tokens: int
@@ -49,22 +55,25 @@ class TurnSizes(NamedTuple):
 
     @property
     def roomy_tokens(self) -> int:
-        """A context for a first prompt, and for all turns and results at their limits."""
+        """A generous context length that fits the prompt and all turns and tool results at their limits.
+
+        The total for tool results is capped.
+        """
         results = min((self.turns - 1) * self.result_tokens, _ALL_RESULTS_TOKENS)
         return PROMPT_TOKENS + self.turns * self.turn_tokens + results
 
     @property
     def least_tokens(self) -> int:
-        """A context for short turns and results, of which one result is at its limit."""
+        """A minimal context length, assuming short turns and only one tool result of maximum length."""
         turns = self.turns * min(self.turn_tokens, _SHORT_TURN_TOKENS)
         return turns + self.result_tokens + (self.turns - 2) * min(self.result_tokens, _SHORT_RESULT_TOKENS)
 
 
 def turn_sizes(document: Document) -> TurnSizes | None:
-    """Return the sizes of a real job's episodes, or None if they have one turn, as far as Libra can tell."""
+    """Return the turn and token limits of a job's episodes, or None if they appear to be single-turn."""
     kind, limits = str(value_at(document, f"{_TASKS}.kind") or "cipher"), real_limits(document)
     turn_tokens = limits.max_turn_tokens or 0
-    if kind == "agent":  # Its limit on calls is a safeguard, and its calls need not share a context.
+    if kind == "agent":  # An agent's call limit is only a safeguard, and its calls need not share a context.
         return TurnSizes(2, turn_tokens, _ALL_RESULTS_TOKENS, is_known=False)
     if kind not in BUILT_IN:
         turns = given_size(document, f"{_TASKS}.max_turns")
@@ -84,14 +93,15 @@ def _result_tokens(document: Document, kind: str) -> int:
 
 
 def one_turn_context(document: Document) -> int:
-    """Return the context for a prompt and one turn."""
+    """Return the context length needed for a prompt and a single response."""
     return PROMPT_TOKENS + executor_settings(document).sampling.max_new_tokens
 
 
 def longer_contexts(document: Document) -> list[int]:
-    """Return the context that the task's turns need within the job's limits, and then its halves.
+    """Return candidate context lengths for a multi-turn task, longest first.
 
-    All are longer than that of one turn.
+    The first is what the task needs, capped by the job's limits. Each further one is half the previous. All
+    are longer than a single-turn context.
     """
     if (sizes := turn_sizes(document)) is None:
         return []
@@ -116,7 +126,7 @@ def short_context_warnings(document: Document) -> list[str]:
         return []
     try:
         sizes, context = turn_sizes(document), real_limits(document).max_context_tokens or 0
-    except UserError:  # Validation reports it.
+    except UserError:  # Validation reports the error.
         return []
     if sizes is None or not sizes.is_known or context >= sizes.least_tokens:
         return []
@@ -128,11 +138,11 @@ def short_context_warnings(document: Document) -> list[str]:
 
 
 def _model_tokens(document: Document) -> int:
-    """Return the longest context that the trained model allows."""
+    """Return the maximum context length of the model being trained."""
     name, priced = str(value_at(document, "executor.model_path")), value_at(document, "model_arch_config")
     assumed = next((tokens for part, tokens in _SHORTER_MODELS.items() if part in name), _USUAL_MODEL_TOKENS)
     with suppress(UserError):
-        if isinstance(priced, dict):  # The keys of a hub model outside the catalogue.
+        if isinstance(priced, dict):  # The config of a hub model that is not in the catalogue.
             assumed = ModelConfig(cast(dict[str, Any], priced), Path()).longest_context() or assumed
     with suppress(UserError):
         folder = document.folder_of(("executor", "model_path")) / name

@@ -1,7 +1,8 @@
-"""The defaults that depend on a job's form: whether it plays a table, and whether it names its replicas.
+"""Config defaults that depend on the job's category, or form.
 
-Released versions gave each form these defaults, so they must stay. `DEFAULTS` lists all of them. Every other value,
-including the simulated workload, is filled in by the same rules for every form.
+The form depends on whether the job replays recorded rollouts and whether it specifies its replicas. Released
+versions had these defaults, so they must not change. `DEFAULTS` lists them all. Every other value, including
+the simulated workload, follows the same rules for every form.
 """
 
 from contextlib import suppress
@@ -31,28 +32,30 @@ from libra.core.errors import UserError
 
 
 class Form(Enum):
-    """What a job states about its workload and its layout."""
+    """A job's category, which is based on its workload and layout and selects its defaults."""
 
     TABLE = auto()
-    """A job that trains on a table of rollouts or on a record."""
+    """A job with a trainer whose workload replays a rollout table or a run record."""
     REAL = auto()
-    """A job that trains a model on a real task, and names no replicas."""
+    """A job that trains a model on a real task and does not specify its rollout replicas."""
     REAL_DISAGGREGATED = auto()
-    """The same with `colocate: false`."""
+    """A job that trains on a real task with `colocate: false` and does not specify its replicas."""
     OTHER = auto()
-    """Any other job, such as a preset or a real job that names its replicas."""
+    """Any other job, such as a preset workload or a training job that specifies its replicas."""
 
 
 class Defaults(NamedTuple):
-    """The defaults of a form. If a field is false, its keys have the schema's defaults.
+    """Flags that select the special defaults for a category of job.
+
+    If a flag is false, its keys keep the schema's defaults.
 
     Attributes:
-        on_policy: The staleness bound is the lowest that `max_batches_ahead` and `sync_interval` permit.
-        full_concurrency: All trajectories that the staleness bound permits may be in flight.
-        table_sizes: The group size, batch size, steps and context are those of the table.
-        task_context: The context is what the task's turns need.
-        local_gpus: The hardware is this machine's.
-        colocated: The trainer shares the replicas' GPUs, unless `sync_interval` rules that out.
+        on_policy: Use the lowest staleness bound that `max_batches_ahead` and `sync_interval` permit.
+        full_concurrency: Allow as many trajectories in flight as the staleness bound permits.
+        table_sizes: Take the group size, batch size, steps and context length from the rollout table.
+        task_context: Use the context length that the task's turns need.
+        local_gpus: Use this machine's hardware.
+        colocated: Colocate the trainer with the replicas, unless `sync_interval` rules that out.
     """
 
     on_policy: bool = False
@@ -74,13 +77,13 @@ DEFAULTS: Final = {
 
 
 def form_of(document: Document, *, is_placed: bool) -> Form:
-    """Return the form of an experiment whose layout Libra has not filled in yet.
+    """Classify a job to select its defaults. Call this before its layout is filled in.
 
     Args:
-        is_placed: The experiment leaves nothing of its placement to Libra.
+        is_placed: Whether the config fully specifies its GPU placement.
 
     Raises:
-        UserError: If a real job lacks a key that Libra cannot choose.
+        UserError: If a training job lacks a key that Libra cannot choose.
     """
     if is_smallest_job(document):
         return Form.REAL_DISAGGREGATED if value_at(document, "colocate") is False else Form.REAL
@@ -89,20 +92,20 @@ def form_of(document: Document, *, is_placed: bool) -> Form:
 
 
 def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[str]:
-    """Fill in the form's defaults in place, and return notes on them.
+    """Fill in the defaults for the job's category, in place, and return notes for the user.
 
     Raises:
-        UserError: If the table or the trained model cannot be read.
+        UserError: If the rollout table or the trained model cannot be read.
     """
     defaults = DEFAULTS[form]
     notes = fill_from_table(document, is_placed=is_placed) if defaults.table_sizes else []
-    if notes is None:  # A record of requests that arrive at their own times has no sizes.
+    if notes is None:  # A record of requests with their own arrival times has no batch or group sizes.
         return []
     if defaults.local_gpus:
         fill_hardware(document)
     if defaults.on_policy:
         fill(document, {STALENESS: lowest_staleness(document)})
-    # A table job that limits its own concurrency keeps the router's default queue.
+    # A job that replays a table and sets its own concurrency keeps the router's default queue length.
     if defaults.full_concurrency and not (defaults.table_sizes and value_at(document, IN_FLIGHT) is not None):
         fill_concurrency(document)
     if defaults.colocated and size_of(document, "sync_interval") == 1:
@@ -115,7 +118,7 @@ def fill_defaults(document: Document, form: Form, *, is_placed: bool) -> list[st
 
 
 def _task_context(document: Document) -> int:
-    """Return the longest context that the task can use and with which the job still fits into memory."""
+    """Return the longest context length that the task can use and that still fits in GPU memory."""
     for context in longer_contexts(document):
         trial = document.copy()
         fill(trial, {CONTEXT: context})

@@ -1,8 +1,9 @@
-"""Turns any experiment into one complete, typed job. Every command and Python call of both packages comes here.
+"""Turns a partial experiment config into a complete, validated job.
 
-A front end only gathers what the user gave into a document: a file or a mapping, variables, assignments, policies
-and the point of a sweep. Nothing is filled in before that is done, so the way in which a value was given never
-changes the job. No step changes a value that the user gave.
+Every command and Python call of the simulator and the executor goes through this module. A front end first
+gathers all user input into a config tree: a file or mapping, environment variables, overrides, policies and
+the sweep point. Defaults are filled in only afterwards, so the job never depends on how a value was supplied.
+No step changes a value that the user set.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,14 +31,16 @@ from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 
 _SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
-"""Where a job is refused for the shape of its model."""
+"""The config sections whose validation errors can depend on the model's size."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """An experiment with every value. notes: lines for the user, on what was chosen and assumed.
+    """A validated experiment config with all values filled in.
 
-    document: the complete experiment in the user's own spelling, from which variants and files are made.
+    Attributes:
+        document: The complete config tree in the user's own spelling, used to derive variants and files.
+        notes: Messages for the user about what was chosen and assumed.
     """
 
     resolved: Resolved
@@ -53,9 +56,15 @@ def job_of(
     has_lengths: bool = False,
     stored: Mapping[str, Any] | None = None,
 ) -> Job:
-    """Complete and validate an experiment, which stays as it is. Its `sweep:` block is left out. Raises UserError.
+    """Fill in and validate a copy of an experiment config, ignoring its `sweep:` block.
 
-    blocks: the private blocks that the calling program stores. See `complete` for the others.
+    The keyword arguments are passed to `complete`.
+
+    Args:
+        blocks: The dataclass of each program-specific block, such as `sim:`, that the caller stores.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     document = given.copy()
     document.tree.pop("sweep", None)
@@ -66,7 +75,7 @@ def job_of(
     except UserError as error:
         if runs and error.key.startswith(
             _SIZED
-        ):  # The default model is priced if the trained one cannot be read.
+        ):  # If the trained model is unreadable, costs use the default model.
             require_trained_model(document)
         raise
 
@@ -80,14 +89,20 @@ def complete(
     stored: Mapping[str, Any] | None = None,
     choose_lengths: Callable[[Document], list[str]] = fill_episode_lengths,
 ) -> list[str]:
-    """Fill in the document in place, and return notes. A complete one stays as it is. Raises UserError.
+    """Fill in a config's unset values in place, and return notes for the user.
 
-    runs: the executor reads it, and so needs no lengths to simulate.
-    frees_trainer: a search or a plan is to size the trainer. Otherwise replicas without `train_gpus` or
-    `colocate` only roll out.
-    has_lengths: the caller brings lengths of its own, so no preset needs to stand in for real episodes.
-    stored: the configuration of the run that it resumes, whose choices stay.
-    choose_lengths: fills in `workload.simulated`. Sweeps that an earlier release began have another rule.
+    A config that is already complete is unchanged.
+
+    Args:
+        runs: Whether the config is for the executor, which needs no simulated trajectory lengths.
+        frees_trainer: Whether a search or plan will size the trainer. Otherwise, a job with replicas but
+            without `train_gpus` or `colocate` is rollout-only.
+        has_lengths: Whether the caller supplies trajectory lengths, so that no preset workload is needed.
+        stored: The config of the run being resumed, whose automatic choices are kept.
+        choose_lengths: Fills in `workload.simulated`. Sweeps begun by an earlier release use another rule.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     if document.stored:
         return []
@@ -98,9 +113,9 @@ def complete(
     fill_from_record(document)
     sample_long_record(document)
     fill_name(document)
-    warnings = [] if runs else check_task_keys(document)  # The executor asks the tasks themselves.
+    warnings = [] if runs else check_task_keys(document)  # The executor has the tasks check their own keys.
     warnings += [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
-    # A run that trains keeps a trainer, even if the job now names only its replicas.
+    # A resumed training run keeps its trainer, even if the new config specifies only replicas.
     frees_trainer = frees_trainer or bool(stored and stored.get("train_gpus"))
     is_placed = _is_placed(document, frees_trainer)
     form = form_of(document, is_placed=is_placed)
@@ -120,7 +135,10 @@ def complete(
 
 
 def _is_placed(document: Document, frees_trainer: bool) -> bool:
-    """Return whether nothing of the placement is left to Libra. Validation reports one that is malformed."""
+    """Return whether the config leaves no GPU placement for Libra to choose.
+
+    Validation reports a malformed placement later.
+    """
     train_gpus = value_at(document, "train_gpus")
     if "workload" not in document.tree or train_gpus == 0:
         return True

@@ -1,4 +1,4 @@
-"""Gives a job its name, and the model whose costs price it."""
+"""Fills in a job's name and the model architecture used for its cost estimates."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -22,7 +22,7 @@ _DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].defau
 
 
 def name_of(document: Document) -> str:
-    """Return the experiment's name, or else that of its file, or else that of its table."""
+    """Return the experiment's `name`, falling back to the name of its config file or workload file."""
     if document.tree.get("name") is not None:
         return str(document.tree["name"])
     if Path(document.source).suffix:
@@ -31,19 +31,25 @@ def name_of(document: Document) -> str:
 
 
 def fill_name(document: Document) -> None:
-    """Name an experiment that has no name."""
+    """Set a default `name` if the experiment has none."""
     fill(document, {"name": name_of(document)})
 
 
 def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, runs: bool) -> list[str]:
-    """Price the trained model unless `model_arch_config` is given. Returns warnings, and raises UserError.
+    """Default `model_arch_config`, used for cost estimates, to the trained model, and return warnings.
 
-    stored: the configuration of the run that it resumes. runs: the executor reads it. That compares the priced
-    model with the files that it loads, and reports a model that cannot be read.
+    Args:
+        stored: The config of the run being resumed.
+        runs: Whether the config is for the executor, which itself compares `model_arch_config` with the files
+            that it loads and reports an unreadable model.
+
+    Raises:
+        UserError: If the model cannot be read.
     """
     default_to_hub_model(document)
     if value_at(document, _PRICED) is None and stored and stored.get(_PRICED) == _DEFAULT_MODEL:
-        document.replace(_PRICED, _DEFAULT_MODEL, DEFAULT)  # Earlier versions priced that one.
+        # Earlier versions used the default model for costs.
+        document.replace(_PRICED, _DEFAULT_MODEL, DEFAULT)
     try:
         require_trained_model(document)
     except UserError:
@@ -53,7 +59,7 @@ def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, r
 
 
 def _price_approximately(document: Document) -> bool:
-    """Take an approximate shape for a model whose family is not listed, and return whether there is one."""
+    """Try to approximate the architecture of a model from an unknown family, and return success."""
     name, folder = value_at(document, _TRAINED), document.folder_of(("executor", "model_path"))
     base = name if is_hub_id(name, folder) else str((folder / name).resolve())
     with suppress(UserError):

@@ -1,4 +1,4 @@
-"""Places the trainer and the replicas of a job that leaves them open, as the planner finds best."""
+"""Uses the planner to choose a GPU placement for a job that does not specify one."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -32,7 +32,10 @@ from libra.planner.sharing import best_shared
 
 
 def fill_placement(document: Document) -> None:
-    """Fill in `colocate`, `train_gpus`, the replicas and the trainer's layout, where open. Raises UserError."""
+    """Fill in `colocate`, `train_gpus`, the replicas and the trainer's layout, if they are unset.
+
+    Raises UserError if no placement fits.
+    """
     cluster = cluster_of(document)
     within, across = replica_sizes(cluster)
     first = with_remedies(document, list(candidates(document, cluster, [*within, *across])))
@@ -45,17 +48,20 @@ def fill_placement(document: Document) -> None:
 
 
 def _plans(document: Document, first: Settings) -> Iterator[Settings]:
-    """Yield the planner's placements. They use the job's memory savings only if nothing fits without them."""
+    """Yield the planner's placements, preferring those planned without memory-saving settings."""
     if (reference := without_savings(document, tried(document, first).experiment)) is not None:
         yield from _planned(reference, first)
     yield from _planned(document, first)
 
 
 def _planned(document: Document, first: Settings) -> list[Settings]:
-    """Return the planner's best split and its best colocated plan, as far as the job allows them, the faster first.
+    """Return the best disaggregated and best colocated plans that the job allows, fastest first.
 
-    The seed and the router do not count, so that all cells of a sweep over those have the same setup. Only a
-    router's buckets do. first: any placement that fits.
+    Planning ignores the seed and the router, except for the router's buckets, so that all simulations in a
+    sweep over seeds or routers get the same placement.
+
+    Args:
+        first: Any placement that fits.
     """
     neutral = document.copy()
     neutral.replace("seed", 0, PLANNED)
@@ -64,7 +70,7 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
         resolved = with_mean_skipping(tried(neutral, first))
         sizes = workload_sizes(resolved)
         problem = with_best_layouts(resolved, problem_of(resolved), sizes)
-    except UserError:  # There are no lengths to plan with, or more GPUs than the planner takes.
+    except UserError:  # There are no trajectory lengths to plan with, or too many GPUs for the planner.
         return []
     if not callable(getattr(resolved.policies["routing"].config, "check_replicas", None)):
         problem = replace(problem, routing="evenly")
@@ -73,7 +79,7 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
         problem = replace(problem, constraints=replace(problem.constraints, train_gpus=train_gpus))
     found: list[tuple[float, Settings]] = []
     if colocate is not True:
-        with suppress(UserError):  # No split fits.
+        with suppress(UserError):  # No disaggregated plan fits.
             split = solve(problem, sizes)
             found.append((split.prediction.step_s, plan_settings(split.plan)))
     if colocate is not False and not train_gpus and (shared := best_shared(problem, sizes)):
@@ -83,7 +89,10 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
 
 
 def placement_note(document: Document) -> str:
-    """Return the note that says which setup was chosen. Raises UserError."""
+    """Return a note for the user that describes the chosen GPU placement and limits.
+
+    Raises UserError if the config is invalid.
+    """
     experiment = resolve(document, {}).experiment
     rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
     engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)

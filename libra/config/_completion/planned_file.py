@@ -1,4 +1,4 @@
-"""Writes a plan as an experiment file that stands alone and can be moved, so its file names are absolute."""
+"""Exports a plan as a self-contained experiment file, with absolute paths so that it can be moved."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -21,18 +21,25 @@ _HEADER: Final = "# Written by `python -m sim plan`"
 
 
 def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, Any]) -> str:
-    """The YAML of `document` with the plan's split and then `settings`. Raises UserError."""
+    """Return the config as YAML, with the plan's GPU allocation and then `settings` applied.
+
+    Raises UserError if they cannot be applied.
+    """
     document = standing_alone(with_own_engines(ready_for_plan(document)))
     apply_overrides(document, {**plan_settings(plan), **settings}, "the plan")
     if value_at(document, _PLANNER):
         if value_at(document, f"{_PLANNER}.initial_allocation_strategy") != "configured":
-            value_at(document, _PLANNER).pop("fixed_train_gpus", None)  # it would count from now on
+            # It would take effect under `configured`.
+            value_at(document, _PLANNER).pop("fixed_train_gpus", None)
         document.replace(f"{_PLANNER}.initial_allocation_strategy", "configured", "the plan")
     return f"{_HEADER}: {plan}.\n{dumped(document)}"
 
 
 def with_own_engines(document: Document) -> Document:
-    """Let a job with external engines start its own, in place. Those of a plan are not the ones that are running."""
+    """Switch a config from external engines to engines that Libra launches, in place.
+
+    A new plan needs different engines from those that are already running.
+    """
     if not abilities_of(value_at(document, "executor.launcher")).starts_engines:
         del document.tree["executor"]["launcher"]
         document.replace("executor.engines.endpoints", [], "the plan")
@@ -40,7 +47,7 @@ def with_own_engines(document: Document) -> Document:
 
 
 def standing_alone(document: Document) -> Document:
-    """Remove the document's sweep and make its file names absolute, in place."""
+    """Remove the config's `sweep:` block and make its file paths absolute, in place."""
     document.tree.pop("sweep", None)
     locate_files(document.tree, document)
     document.tree = _with_absolute_paths(document.tree, (), document)
@@ -52,14 +59,17 @@ def dumped(document: Document) -> str:
 
 
 def absolute_yaml(document: Document, settings: Mapping[str, Any]) -> str:
-    """Return the document as YAML with absolute file names, and with `settings` as they are."""
+    """Return the config as YAML with absolute file paths, and with `settings` applied verbatim."""
     document = Document(_with_absolute_paths(document.tree, (), document))
     apply_overrides(document, settings, "the job")
     return dumped(document)
 
 
 def may_replace(path: Path, header: str = _HEADER) -> bool:
-    """Return whether `path` holds nothing, or a file that begins with `header`: by default an earlier plan."""
+    """Return whether `path` is safe to overwrite: missing, empty, or starting with `header`.
+
+    The default header identifies a previously exported plan.
+    """
     if not path.is_file():
         return True
     try:
@@ -70,7 +80,7 @@ def may_replace(path: Path, header: str = _HEADER) -> bool:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes text such as `1e6`, which experiment files read as a number."""
+    """A YAML dumper that quotes strings such as `1e6`, which would otherwise be read back as numbers."""
 
     def represent_text(self, text: str) -> yaml.ScalarNode:
         try:

@@ -1,6 +1,6 @@
-"""Completes a real job: its hardware, its concurrency, and the preset that is simulated in place of its episodes.
+"""Fills in a training job's hardware, its concurrency, and a preset workload for simulating it.
 
-The preset follows from the task. It never depends on whether the job names its layout.
+The preset depends on the task, and never on whether the job specifies its layout.
 """
 
 from math import ceil, inf
@@ -32,11 +32,14 @@ SIMULATED: Final = "workload.simulated"
 ONE_TURN_PRESET: Final = "dapo_math"
 _AGENT_PRESET: Final = "terminal_agent"
 _SHORT_AGENT_PRESET: Final = "polytrace_search"
-"""It has the shortest prompts and turns of the agents' presets."""
+"""The agent workload preset with the shortest prompts and turns."""
 
 
 def is_smallest_job(document: Document) -> bool:
-    """Return whether the document trains a model on real episodes, and names no replicas. Raises UserError."""
+    """Return whether the config trains a model on a real task without specifying its replicas.
+
+    Raises UserError if such a job lacks a required key.
+    """
     if value_at(document, INSTANCES) is not None or value_at(document, "workload.kind") != "environment":
         return False
     if missing := short_key_errors(document) + _missing_hardware(document):
@@ -45,24 +48,24 @@ def is_smallest_job(document: Document) -> bool:
 
 
 def size_of(document: Document, key: str) -> int:
-    """Return a top-level number of the experiment, or its default."""
+    """Return a top-level integer setting, or its schema default if it is unset."""
     return given_size(document, key, cast(int, ExperimentConfig.__dataclass_fields__[key].default))
 
 
 def lowest_staleness(document: Document) -> int:
-    """Return the experiment's own staleness bound, or else the lowest that its other settings permit."""
+    """Return the configured staleness bound, or else the lowest that the other settings permit."""
     lowest = max(least_age_limit(document), size_of(document, "sync_interval") - 1)
     return given_size(document, STALENESS, lowest)
 
 
 def work_ahead(document: Document) -> float:
-    """Return the batches that may start ahead."""
+    """Return the number of batches that rollout may run ahead of training."""
     given = given_batches_ahead(document)
     return size_of(document, STALENESS) if given is None else given
 
 
 def fill_concurrency(document: Document) -> None:
-    """Let in as many trajectories as may start ahead, and let the router take them all."""
+    """Default the concurrency and router queue limits to one batch plus the batches allowed ahead."""
     in_flight = max(1, ceil((work_ahead(document) + 1) * size_of(document, "batch_size")))
     fill(document, {IN_FLIGHT: in_flight})
     if "max_queue_length" in router_defaults(document):
@@ -70,7 +73,10 @@ def fill_concurrency(document: Document) -> None:
 
 
 def _missing_hardware(document: Document) -> list[UserError]:
-    """The host that submits a job tells nothing about the nodes that will run it."""
+    """Return an error for each hardware key that a cluster job omits.
+
+    The hardware cannot be detected, because the submitting host may differ from the compute nodes.
+    """
     if not abilities_of(value_at(document, "executor.launcher")).spans_nodes:
         return []
     examples = {"hardware_config": "H100", "cluster": "{num_nodes: 1, gpus_per_node: 8}"}
@@ -82,7 +88,7 @@ def _missing_hardware(document: Document) -> list[UserError]:
 
 
 def fill_hardware(document: Document) -> None:
-    """Fill in this machine's GPUs, or its CPU, unless the experiment names its hardware."""
+    """Default the hardware settings to this machine's GPUs, or to its CPU if it has none."""
     if not {"hardware_config", "cluster"} <= document.tree.keys():
         gpus = [] if value_at(document, "hardware_config") == "CPU" else this_machine.find_gpus() or []
         smallest = min(gpus, key=lambda each: each["total_gib"], default=None)
@@ -98,7 +104,10 @@ def fill_hardware(document: Document) -> None:
 
 
 def fill_smallest_job(document: Document) -> list[str]:
-    """Fill in all but a real job's placement, and return notes. It is kept for released callers."""
+    """Fill in a training job's defaults except its GPU placement, and return notes.
+
+    This is kept for compatibility with earlier releases.
+    """
     fill_hardware(document)
     if value_at(document, "colocate") is not False:
         fill(document, {STALENESS: lowest_staleness(document)})
@@ -108,7 +117,10 @@ def fill_smallest_job(document: Document) -> list[str]:
 
 
 def share_prompts_on_cpu(document: Document) -> None:
-    """Share prompts where Megatron trains on a CPU. It is kept for released callers: completion does so anyway."""
+    """Default `trainer.share_prompts` to true if Megatron trains on a CPU.
+
+    This is kept for compatibility with earlier releases. Config completion already does the same.
+    """
     keys = ("trainer.share_prompts", "trainer.fsdp", "executor.trainer.routing_replay")
     is_given = any(value_at(document, key) is not None for key in keys)
     is_open = value_at(document, "hardware_config") == "CPU" and not is_given
@@ -117,9 +129,9 @@ def share_prompts_on_cpu(document: Document) -> None:
 
 
 def fill_episode_lengths(document: Document) -> list[str]:
-    """Set `workload.simulated` if a real job leaves it out, and return notes on what that assumes.
+    """Default `workload.simulated` to a preset for the task, and return notes on the assumptions.
 
-    The key stays unset if no preset suits the task and fits into the job's context.
+    The key stays unset if no preset both suits the task and fits the job's context length.
 
     Raises:
         UserError: If the `executor` block is invalid.
@@ -140,14 +152,17 @@ def fill_episode_lengths(document: Document) -> list[str]:
 
 
 def task_settings(document: Document, name: str) -> dict[str, Any]:
-    """Return the settings of the task's own preset, whose turns the job's limits cut one by one."""
+    """Return the workload settings for simulating a task with the preset `name`.
+
+    The job's token limits truncate the preset's turns individually.
+    """
     trained_groups = _num_trained(document) // max(1, size_of(document, "n_samples"))
-    # Stale groups are dropped, and a real data set never runs out.
+    # Allow twice the prompts, because stale groups are dropped and a real dataset never runs out.
     return {"preset": name, "num_prompts": max(1, 2 * trained_groups)}
 
 
 def one_turn_settings(document: Document) -> dict[str, Any]:
-    """Return the settings of the preset for a task that has one turn, as far as Libra can tell."""
+    """Return the preset workload settings for simulating a task that appears to be single-turn."""
     return {
         "preset": ONE_TURN_PRESET,
         "num_prompts": max(1, _num_trained(document)),
@@ -156,7 +171,7 @@ def one_turn_settings(document: Document) -> dict[str, Any]:
 
 
 def preset_notes(name: str) -> list[str]:
-    """Return the notes that tell the user which lengths and rewards are assumed."""
+    """Return notes that tell the user which trajectory lengths and rewards simulations assume."""
     return [
         f"note: plans and simulations assume the lengths of the preset {name}, within the job's limits; "
         f"for real ones, set {SIMULATED}: {{kind: run, path: FOLDER}}",
@@ -166,19 +181,22 @@ def preset_notes(name: str) -> list[str]:
 
 
 def task_preset(document: Document) -> str | None:
-    """Return the task's own preset, or else an agent's preset for a task of several turns."""
+    """Return the workload preset that best represents the task and fits the context length, or None.
+
+    The task's own preset is preferred. A multi-turn task falls back to a generic agent preset.
+    """
     kind = value_at(document, "workload.environment.kind")
     names = [own] if (own := own_preset(kind)) else []
     if turn_sizes(document) is not None and kind != ONE_TURN_PRESET:
-        # The calculator of `arithmetic` answers at once, and needs no container.
+        # The calculator tool of `arithmetic` returns immediately and needs no container.
         names += [_SHORT_AGENT_PRESET] if kind == "arithmetic" else [_AGENT_PRESET, _SHORT_AGENT_PRESET]
     return next((name for name in names if _fits(document, name)), None)
 
 
 def _fits(document: Document, name: str) -> bool:
-    """Return whether the user's context holds the preset's prompts.
+    """Return whether the preset's prompts fit in the user's context length.
 
-    A context that Libra chose does not count, because Libra chooses one only for some forms of job.
+    An automatically chosen length is ignored, because Libra chooses one only for some kinds of job.
     """
     context = inf if is_chosen(document, CONTEXT) else given_size(document, CONTEXT, DEFAULT_CONTEXT)
     return context > load_preset(name).first_prompt_tokens.maximum

@@ -1,4 +1,4 @@
-"""Completes an experiment whose workload is the folder of a record, with the settings of the job that made it."""
+"""Fills in an experiment that replays a run record, using the recorded job's settings."""
 
 from dataclasses import replace
 from math import ceil
@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.config._models.hub_config import locate_model
-from libra.config._reading.short_keys import is_record as is_record  # released under this module
+from libra.config._reading.short_keys import is_record as is_record  # Re-exported for compatibility.
 from libra.config.document import Document
 from libra.config.job._asynchrony import given_batches_ahead
 from libra.config.job._origins import FROM_RECORD, given_size
@@ -27,12 +27,18 @@ _TAKEN: Final = (
     *("n_samples", "batch_size", "max_concurrent_rollouts", "max_head_offpolicyness", *_PLACEMENT),
     *(f"heterogeneous_rollout.{key}" for key in ("max_model_len", "gpu_memory_utilization", "engine.")),
 )
-"""How the keys begin that version 1 of `job.json` may set. None of them names code, so opening a record runs none."""
+"""The key prefixes that version 1 of `job.json` may set.
+
+None of these keys refers to code, so opening a record never executes any.
+"""
 _MOST_STEPS: Final = 6
 
 
 def fill_from_record(document: Document) -> None:
-    """Apply `complete_from_record` if the workload is a record. Raises UserError."""
+    """Fill in the config from the recorded job's settings, if the workload is a run record.
+
+    Raises UserError if the record is unreadable.
+    """
     for key in ("workload", "workload.simulated"):
         name = value_at(document, f"{key}.path")
         if value_at(document, f"{key}.kind") != "run" or not isinstance(name, str):
@@ -43,13 +49,19 @@ def fill_from_record(document: Document) -> None:
 
 
 def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:
-    """Rebuild the record if its job was killed, and fill in the experiment with the settings of that job.
+    """Fill in unset keys from a recorded job, first rebuilding its record if the job was killed.
 
-    A key that the experiment gives is never changed. One with a cluster of its own gets no placement, and one that
-    names both its model and its replicas is a job of its own. fills: false for the simulated workload of a real
-    job, which has its own settings. Raises UserError.
+    A config with its own `cluster` does not inherit the GPU placement. A config that specifies both its model
+    and its replicas inherits nothing.
+
+    Args:
+        fills: Whether to copy settings. False for the simulated workload of a training job, which has its
+            own.
+
+    Raises:
+        UserError: If the record is unreadable.
     """
-    # These load pyarrow, which most documents do not need.
+    # Imported lazily, because these load pyarrow, which most configs do not need.
     from libra._frameworks.hosted import HostedJob, stored_job, unreadable
     from libra.record.results._attempts import attempts_of
     from libra.workloads.recorded import num_finished, record_folder
@@ -80,7 +92,7 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
 
 
 def sample_long_record(document: Document) -> None:
-    """Let the few steps that a record has given to the experiment be drawn from its whole job."""
+    """Sample trajectories from the whole record if only a few of its steps will be replayed."""
     is_cut = (
         origin_at(document, "total_steps") == FROM_RECORD and value_at(document, "total_steps") == _MOST_STEPS
     )
@@ -89,9 +101,9 @@ def sample_long_record(document: Document) -> None:
 
 
 def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dict[str, Any]:
-    """Return the settings that verl's reader gives, with the experiment's own number of samples in flight.
+    """Return the settings of a recorded verl job, with concurrency rescaled for this experiment.
 
-    The experiment's GPU and model stand in where the record lacks them.
+    The experiment's GPU and model are used if the record lacks them.
     """
     from libra._frameworks.hosted_experiment import settings_of
 
@@ -100,12 +112,12 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     if hosted.model is None and (model := value_at(document, "model_arch_config")) is not None:
         hosted = replace(hosted, model=locate_model(model, document.folder_of(("model_arch_config",))))
     settings = settings_of(hosted, folder)
-    # verl submits the step's batch, and those that start ahead.
+    # verl submits the current step's batch plus the batches that start ahead.
     recorded = settings["batch_size"] * (stored_batches_ahead(settings) + 1)
     batch_size = given_size(document, "batch_size") or settings["batch_size"]
     settings = _with_given_limits(document, settings)
     staleness = stored_batches_ahead(settings)
-    # Only the synchronous trainer refills in waves.
+    # Only verl's synchronous trainer admits prompts in waves.
     if staleness or _is_given(document, f"{_ADMISSION}.kind"):
         settings = {key: value for key, value in settings.items() if not key.startswith(_ADMISSION)}
     in_flight = int(settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) / recorded)
@@ -113,7 +125,10 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
 
 
 def _with_given_limits(document: Document, settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings under the experiment's own limits. An age limit alone also limits the work ahead."""
+    """Override recorded settings with the experiment's limits on staleness and on batches ahead.
+
+    A staleness bound that is given alone also limits the batches ahead.
+    """
     if (ahead := given_batches_ahead(document)) is not None:
         is_one_limit = AHEAD not in settings
         return settings | {AHEAD: ahead, AGE: ceil(ahead) if is_one_limit else settings[AGE]}
@@ -124,7 +139,7 @@ def _with_given_limits(document: Document, settings: dict[str, Any]) -> dict[str
 
 
 def _is_given(document: Document, key: str) -> bool:
-    """A malformed section counts as given, and validation reports it."""
+    """Return whether a key is set. A malformed section counts as set, and validation reports it."""
     node: Any = document.tree
     for name in key.split("."):
         if not isinstance(node, dict):

@@ -1,6 +1,6 @@
-"""Finds the first placement that fits, if need be with the settings that save a trainer's memory.
+"""Finds the first GPU placement that fits, enabling trainer memory savings if necessary.
 
-If none fits, the error says why, without blaming a placement that Libra merely tried.
+If none fits, the error explains why without blaming a placement that Libra only tried.
 """
 
 import re
@@ -35,19 +35,22 @@ from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
 
 _MORE_GPUS: Final = (2, 4, 8, 16, 32, 64)
-"""The cluster sizes that a refusal may name, in nodes of up to 8."""
+"""The GPU counts that an error may suggest if the job does not fit, with up to 8 per node."""
 _PLACED: Final = re.compile(rf"train_gpus|trainer|cluster|{INSTANCES}|{SEQUENCES}|.*buckets")
-"""The keys under which a placement is refused for its own sake."""
+"""A pattern for the config keys whose errors are caused by the GPU placement itself."""
 
 REMEDIES: Final[Settings] = {
     "trainer.optimizer.optimizer_cpu_offload": True,
     "trainer.logits_chunk_tokens": 1024,
 }
-"""Neither changes what is learnt. They are switched on in this order, until a placement fits."""
+"""Trainer memory-saving settings, enabled in this order until a placement fits.
+
+Neither changes what the model learns.
+"""
 
 
 def first_fitting(document: Document, placements: Iterable[Settings]) -> Settings:
-    """Return the first of the placements that fits, as it is. Raises UserError."""
+    """Return the first GPU placement that fits, unmodified. Raises UserError if none does."""
     refused: list[tuple[Settings, UserError]] = []
     for settings in placements:
         try:
@@ -59,7 +62,7 @@ def first_fitting(document: Document, placements: Iterable[Settings]) -> Setting
 
 
 def _users_mistake(document: Document, errors: Sequence[UserError]) -> UserError | None:
-    """Return the commonest error that is not about the placement that was tried, if there is one."""
+    """Return the most common error caused by the user's config rather than a trial placement, if any."""
     own = [error for error in errors if not _PLACED.fullmatch(error.key) or _is_about_given(document, error)]
     counts = Counter(map(str, own))
     return max(own, key=lambda error: counts[str(error)], default=None)
@@ -70,7 +73,7 @@ def _is_about_given(document: Document, error: UserError) -> bool:
 
 
 def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserError]]) -> UserError:
-    """Return why even the roomiest placement is refused, and what would make one fit."""
+    """Return an error that explains why even the largest placement fails, and what would fix that."""
     cluster = cluster_of(document)
     if not refused and (given := value_at(document, "train_gpus")):
         return UserError(
@@ -94,7 +97,7 @@ def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserErro
     cause = "".join(str(part) for part in error.statement if not isinstance(part, Place | Subject))
     cause, _, advice = cause.removeprefix(": ").partition("; ")
     advice = advice or "".join(map(str, error.fix))
-    if advice.startswith("use a larger tp"):  # There is none left to try.
+    if advice.startswith("use a larger tp"):  # No larger TP size is left to try.
         advice = "add GPUs, or use a smaller model"
     if ways:
         advice = f"the job would fit {ways}" + (f"; or {advice}" if "works, with" in advice else "")
@@ -103,14 +106,14 @@ def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserErro
 
 
 def _room(settings: Settings) -> tuple[int, int]:
-    """Return the GPUs of the trainer and of the smallest replica."""
+    """Return a placement's trainer GPU count and smallest replica TP size, as a sort key."""
     return given_size(Document(settings), "train_gpus"), min(
         (each["tp"] for each in settings.get(INSTANCES, ())), default=0
     )
 
 
 def _require_trainable_precision(document: Document) -> None:
-    """More GPUs would not help a real job whose model is quantised."""
+    """Raise UserError if the model to train is quantized, since more GPUs would not help."""
     priced = value_at(document, "model_arch_config")
     if priced is not None and executor_settings(document).model_path:
         model = find_model(locate_model(priced, document.folder_of(("model_arch_config",))))
@@ -118,7 +121,7 @@ def _require_trainable_precision(document: Document) -> None:
 
 
 def _what_would_fit(document: Document, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield the changes that each make the job fit with room to spare: more GPUs, and LoRA."""
+    """Yield suggestions (more GPUs, or LoRA) that would each make the job fit with memory to spare."""
     if value_at(document, "hardware_config") == "CPU":
         return
     for count in (each for each in _MORE_GPUS if each > cluster.num_gpus):
@@ -149,14 +152,17 @@ def _fits_with(document: Document, key: str, value: Any) -> bool:
 
 
 def with_remedies(document: Document, placements: Sequence[Settings]) -> Settings:
-    """Return the first placement that fits, after filling in the remedies that it needs. Raises UserError."""
+    """Return the first GPU placement that fits, enabling memory savings in the config if needed.
+
+    Raises UserError if none fits.
+    """
     try:
         return first_fitting(document, placements)
     except UserError as error:
         refusal = error
     leaner, tried = document.copy(), dict[str, Any]()
     for key, value in REMEDIES.items():
-        if not fill(leaner, {key: value}, PLANNED):  # The user has decided on it.
+        if not fill(leaner, {key: value}, PLANNED):  # The user has set this key.
             continue
         tried[key] = value
         for settings in placements:

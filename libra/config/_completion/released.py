@@ -1,7 +1,8 @@
-"""Completes an experiment as earlier releases did, for the sweeps and searches that they began.
+"""Legacy config completion, for resuming sweeps and searches that earlier releases began.
 
-Such a folder is known by a hash of its completed experiment, so a resume needs the same keys and values. Most of
-these functions were also released under modules that `libra.system._moved` leads here. Nothing else may use them.
+Their folders are identified by a hash of the completed config, so resuming needs the same keys and values.
+Most of these functions were also released in modules that `libra.system._moved` redirects here. No other code
+may use them.
 """
 
 from collections.abc import Mapping
@@ -25,19 +26,25 @@ from libra.workloads.preset import load_preset, preset_names
 
 
 def name_after_file(document: Document) -> None:
-    """Give an experiment without a name that of its file."""
+    """Default the experiment's `name` to the name of its config file."""
     if Path(document.source).suffix:
         model.fill_name(document)
 
 
 def price_trained_model(document: Document) -> None:
-    """Price the trained model unless `model_arch_config` is given. Raises UserError."""
+    """Default `model_arch_config`, which is used for cost estimates, to the model being trained.
+
+    Raises UserError if the model cannot be read.
+    """
     default_to_hub_model(document)
     require_trained_model(document)
 
 
 def complete_job(document: Document, stored: Mapping[str, Any] | None = None) -> list[str]:
-    """Fill in the document if it is a real job without replicas, and return notes. Raises UserError."""
+    """Fill in the config if it is a training job that specifies no replicas, and return notes.
+
+    Raises UserError if the config is invalid.
+    """
     name_after_file(document)
     if not real_job.is_smallest_job(document):
         return []
@@ -47,9 +54,10 @@ def complete_job(document: Document, stored: Mapping[str, Any] | None = None) ->
 
 
 def keep_earlier_lengths(document: Document) -> list[str]:
-    """Fill in `workload.simulated` as releases did in which it depended on the job's form, and return notes.
+    """Fill in `workload.simulated` with the preset that earlier releases chose, and return notes.
 
-    A warning says if the task has another preset today.
+    Their choice depended on the job's category. The notes include a warning if the current release would
+    choose another preset.
     """
     notes = _fill_earlier_lengths(document) or real_job.fill_episode_lengths(document)
     kept = value_at(document, f"{real_job.SIMULATED}.preset")
@@ -66,7 +74,11 @@ def keep_earlier_lengths(document: Document) -> list[str]:
 
 
 def _fill_earlier_lengths(document: Document) -> list[str]:
-    """Use the preset that is named like the task, unless the job names no replicas, and return notes."""
+    """Fill in `workload.simulated` by the legacy rule, and return notes.
+
+    A job that specifies its replicas gets the preset named after its task, if there is one. Other training
+    jobs get the single-turn preset.
+    """
     if (
         value_at(document, "workload.kind") != "environment"
         or value_at(document, real_job.SIMULATED) is not None
@@ -88,7 +100,11 @@ def _fill_earlier_lengths(document: Document) -> list[str]:
 
 
 def complete_from_table(document: Document) -> list[str]:
-    """Fill in a search's few steps if the workload names only a table, and return notes. Raises UserError."""
+    """Size a short search simulation from the rollout table, and return notes.
+
+    This applies only if the workload is just the path of a table. Raises UserError if the table is
+    unreadable.
+    """
     if origin_at(document, "workload.kind") != A_TABLE or value_at(document, "workload.kind") != "turns":
         return []
     sizes, notes = table.read_sizes(document)
@@ -98,7 +114,8 @@ def complete_from_table(document: Document) -> list[str]:
     staleness = settings[real_job.STALENESS] = given_size(document, real_job.STALENESS)
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
     if sizes.step and value_at(document, "batch_size") is None:
-        # A table of too few steps got a smaller batch, and the copies of `repeat` did not count.
+        # Earlier releases shrank the batch if the table had too few steps, and ignored the copies from
+        # `repeat`.
         recorded = sizes.step // (given_size(document, "workload.repeat") or 1) // n_samples
         most = max(1, num_groups // table.fewest_steps(staleness))
         groups = recorded if 0 < recorded <= most else 1 << (most.bit_length() - 1)
@@ -112,7 +129,10 @@ def complete_from_table(document: Document) -> list[str]:
 
 
 def fill_starting_split(document: Document, num_gpus: int = 0) -> None:
-    """Set the first placement with large replicas that fits, unless the experiment has one. Raises UserError."""
+    """Fill in the first GPU placement that fits, trying large replicas first, unless one is set.
+
+    Raises UserError if none fits.
+    """
     train_gpus = value_at(document, "train_gpus")
     if train_gpus is not None and (not train_gpus or value_at(document, real_job.INSTANCES) is not None):
         return
@@ -128,9 +148,17 @@ def fill_starting_split(document: Document, num_gpus: int = 0) -> None:
 def complete(
     document: Document, *, finds_split: bool, has_history: bool = False, gpus: int = 0
 ) -> tuple[Document, list[str]]:
-    """Complete the document in place. Returns a copy without what only simulations need, and notes.
+    """Fill in the config in place, as earlier releases did.
 
-    finds_split: it is a search's or a plan's. has_history: lengths come from a run. Raises UserError.
+    Args:
+        finds_split: Whether the config is for a search or a plan, which chooses the GPU allocation.
+        has_history: Whether trajectory lengths come from a recorded run.
+
+    Returns:
+        A copy of the config without the simulation-only settings, and notes for the user.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     is_placed = any(value_at(document, key) is not None for key in ("train_gpus", real_job.INSTANCES))
     if origin_at(document, "workload.kind") == A_TABLE and not is_placed:
@@ -145,7 +173,8 @@ def complete(
     if finds_split:
         fill_starting_split(document, gpus)
     if not has_history and (assumed := _fill_earlier_lengths(document)):
-        # The preset took the place of the whole workload, and an empty block kept the job a real one.
+        # Earlier releases replaced the whole workload with the preset. An empty block marked it as a training
+        # job.
         document.replace("workload", value_at(document, "workload.simulated"), "in place of real episodes")
         fill(document, {"executor.trainer": {}}, DEFAULT)
         notes += assumed

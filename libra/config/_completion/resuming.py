@@ -1,10 +1,10 @@
-"""Gives a resumed run the values that Libra chose for it, so that only the user's own changes take effect.
+"""Restores Libra's automatic choices when a run resumes, so that only user changes take effect.
 
-A run records which of its keys Libra chose, by their origins. Each choice has one of three kinds:
+A run records which keys Libra chose, based on the values' origins. There are three kinds of choice:
 
-    job              sizes such as the context and the staleness bound, which always stay
-    placement        the GPUs and layouts of trainer and replicas, which stay while they are valid
-    out_of_memory    the leanest memory settings, which stay until the run moves to other GPUs
+- `job`: Sizes such as the context length and the staleness bound, which are always kept.
+- `placement`: The GPUs and layouts of the trainer and replicas, which are kept while they are valid.
+- `out_of_memory`: The lowest-memory settings, which are kept until the run moves to other GPUs.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,27 +37,27 @@ _DEFAULT_GPU: Final = ExperimentConfig.__dataclass_fields__["hardware_config"].d
 
 
 class StoredJob(dict[str, Any]):
-    """The configuration that a run has stored.
+    """The config saved by a run, along with which of its keys Libra chose automatically.
 
     Attributes:
-        choices: The kind of each key that Libra chose, or None if an earlier release did not record them.
+        choices: The kind of choice for each such key, or None if an earlier release did not record them.
     """
 
     choices: Mapping[str, Kind] | None = None
 
 
 def recorded_choices(document: Document) -> dict[str, Kind]:
-    """Return the kind of each key of a complete job that Libra chose, for the run to store."""
+    """Map each automatically chosen config key to its category, for the run to save for resuming."""
     return {key: _KINDS.get(origin, "job") for key, (_, origin) in choices_of(document).items()}
 
 
 def pool_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Return the key in which the GPUs of two resolved configurations differ, or "" if they are the same."""
+    """Return the hardware or cluster key that differs between two resolved configs, or ""."""
     return next((key for key in ("hardware_config", "cluster") if before.get(key) != now.get(key)), "")
 
 
 def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Return the first key in which two resolved configurations divide their GPUs differently, or ""."""
+    """Return the first hardware or GPU placement key that differs between two resolved configs, or ""."""
 
     def placement(config: Mapping[str, Any]) -> dict[str, Any]:
         instances: Any = value_at(Document(dict(config)), INSTANCES) or ()
@@ -73,12 +73,12 @@ def placement_change(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
 
 
 class Resume:
-    """Fills the open keys of a job with the choices of the run that it resumes.
+    """Fills a job's unset keys with the values that Libra chose for the run being resumed.
 
     Args:
-        document: The job as the user gave it, which is changed in place.
-        stored: The configuration of the run.
-        is_placed: The job leaves nothing of its placement to Libra.
+        document: The user's config, which is modified in place.
+        stored: The config saved by the run.
+        is_placed: Whether the user's config fully specifies its GPU placement.
     """
 
     def __init__(self, document: Document, stored: Mapping[str, Any], *, is_placed: bool) -> None:
@@ -92,18 +92,21 @@ class Resume:
                 self._values[kind][key] = copied(value)
         if recorded is None:
             self._values["job"] |= kept_memory_choices(document, stored)
-        # The router's queue is sized for the trajectories in flight, and not every router has one.
+        # The router's queue length depends on the concurrency limit, and not every router has a queue.
         has_same_load = value_at(document, IN_FLIGHT) in (None, value_at(before, IN_FLIGHT))
         if not (has_same_load and "max_queue_length" in router_defaults(document)):
             self._values["job"].pop(QUEUE, None)
 
     def keep_job(self) -> list[str]:
-        """Fill in the choices that do not depend on the placement, and return any note on the router's rules."""
+        """Restore the resumed run's automatic choices that do not depend on the GPU placement.
+
+        Returns a note if the router keeps the defaults of an earlier release.
+        """
         fill(self._document, self._values["job"], RESUMED)
         return [f"note: {KEPT_RULES}"] if keep_earlier_rules(self._document, self._stored) else []
 
     def keep_placement(self) -> list[str]:
-        """Fill in the placement and the memory settings if they are still valid. Return a note if they are not.
+        """Restore the run's GPU placement and memory settings, or return a note on why they are invalid.
 
         Raises:
             UserError: If the job's GPU or cluster is malformed.
@@ -140,7 +143,11 @@ class Resume:
 
 
 def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mapping[str, Any]) -> None:
-    """Give a cell's inherited policy settings their stored values, if the run began before cells inherited any."""
+    """Restore the saved policy settings of a sweep run that predates inheritance of those settings.
+
+    Args:
+        inherited: The policy keys that this variant of the sweep would otherwise inherit.
+    """
     before = Document(dict(stored))
     recorded = stored.choices if isinstance(stored, StoredJob) else None
     # The release that introduced inheritance was also the first to store `plan_memory`.
@@ -154,7 +161,7 @@ def keep_uninherited(document: Document, inherited: Iterable[str], stored: Mappi
 def _is_same_gpu(given: Any, stored: Any) -> bool:
     try:
         return find_gpu(given) == find_gpu(stored)
-    except UserError:  # Validation reports it with its origin.
+    except UserError:  # Validation reports the error with its location.
         return False
 
 
@@ -163,7 +170,10 @@ def _chosen_again(reason: str) -> list[str]:
 
 
 def _unrecorded_choices(document: Document, before: Document, is_placed: bool) -> dict[str, Kind]:
-    """Return the keys that releases up to 0.7 may have chosen. They recorded none, so this list never grows."""
+    """Return the keys that releases up to 0.7 may have chosen automatically, with their categories.
+
+    Only those releases did not record their choices, so this list never grows.
+    """
     job = [
         "hardware_config",
         "cluster",
@@ -174,7 +184,8 @@ def _unrecorded_choices(document: Document, before: Document, is_placed: bool) -
     placement += [f"trainer.train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep")]
     placement += [key for key, value in REMEDIES.items() if value_at(before, key) == value]
     kinds: dict[str, Kind] = dict.fromkeys(job, "job")
-    if not value_at(before, "global_resource_planner.enabled"):  # A planner chooses it anew with each layout.
+    # The planner chooses this value again for each layout.
+    if not value_at(before, "global_resource_planner.enabled"):
         kinds["trainer.micro_batch_tokens"] = "placement"
     for key in () if is_placed else placement:
         kinds[key] = "placement"

@@ -1,7 +1,7 @@
-"""Completes a job whose workload is a table of rollouts or a record.
+"""Fills in the config of a job that replays a rollout table or a run record.
 
-The job gets the sizes of the one that made the table, and the model's tokenizer if a log of text needs one. A warning
-names each size in which the experiment contradicts its table.
+The job gets the sizes of the job that produced the data, and the model's tokenizer if the log is text. A
+warning reports each size in the config that contradicts the data.
 """
 
 import json
@@ -41,10 +41,10 @@ from libra.workloads.table import Ints, WorkloadSource
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 TABLE_KEYS: Final = ("n_samples", "batch_size", "total_steps", STALENESS, CONTEXT)
-"""What a table gives a job that trains."""
+"""The config keys that are filled in from a rollout table, for a job with a trainer."""
 _CONTEXT_UNIT: Final = 1024
 _TRIAL_TURNS: Final = 2_000
-"""The turns of a short simulation, which keep a search within about a minute."""
+"""The turn budget of a short simulation, which keeps a search within about a minute."""
 _MOST_TRIAL_STEPS: Final = 6
 
 _FILE: Final = "tokenizer.json"
@@ -54,10 +54,13 @@ _OF_THE_MODEL: Final = Origin("the model's files")
 
 @dataclass(frozen=True, slots=True)
 class RecordedSizes:
-    """groups: the trajectories of each group, with the copies that `workload.repeat` asks for.
+    """The group, batch and length statistics of a rollout table or run record.
 
-    step: those of the usual train step, or 0 if no steps are recorded. longest_tokens: the longest context.
-    has_groups: otherwise consecutive trajectories form them.
+    Attributes:
+        groups: The number of trajectories in each group, including copies from `workload.repeat`.
+        step: The trajectories in a typical train step, or 0 if no steps are recorded.
+        longest_tokens: The longest context length.
+        has_groups: Whether groups are recorded. If not, consecutive trajectories form groups.
     """
 
     groups: Ints
@@ -68,29 +71,29 @@ class RecordedSizes:
 
     @property
     def usual_group(self) -> int:
-        """The size that most groups have."""
+        """The most common group size."""
         return int(np.bincount(self.groups).argmax())
 
     def num_groups(self, n_samples: int) -> int:
-        """Return how many groups of this size one epoch has, once the recorded ones are split and filled."""
+        """Return the number of groups per epoch after splitting and padding them to `n_samples`."""
         if not self.has_groups:
             return -(-int(self.groups.sum()) // n_samples)
         return int((-(-self.groups // n_samples)).sum())
 
 
 def has_table(document: Document) -> bool:
-    """Return whether the workload is a table of rollouts or a record."""
+    """Return whether the workload replays a rollout table or a run record."""
     return value_at(document, "workload.kind") in ("turns", "run")
 
 
 def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
-    """Fill in the sizes that a job with a trainer leaves open.
+    """Fill in the unset batch, group, step, staleness and context settings from the replayed rollouts.
 
     Args:
-        is_placed: The experiment names its trainer and replicas.
+        is_placed: Whether the config specifies its trainer and replicas.
 
     Returns:
-        Notes on what was chosen, or None for a record that has no sizes.
+        Notes on what was chosen, or None for a record that has no such sizes.
 
     Raises:
         UserError: If the table cannot be read.
@@ -101,7 +104,8 @@ def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
     if sizes is None:
         return None
     settings = table_settings(document, sizes)
-    # The context decides the trainer's layout, so a job that was sized by hand keeps a default that suffices.
+    # The context length determines the trainer's layout, so a manually sized job keeps the default if it is
+    # enough.
     if is_placed and value_at(document, "batch_size") is not None and settings[CONTEXT] <= DEFAULT_CONTEXT:
         del settings[CONTEXT]
     chosen = fill(document, settings, FROM_TABLE)
@@ -115,20 +119,23 @@ def fill_from_table(document: Document, *, is_placed: bool) -> list[str] | None:
 
 
 def read_sizes(document: Document) -> tuple[RecordedSizes | None, list[str]]:
-    """Return the workload's sizes if it has any, and notes that describe it. Raises UserError."""
+    """Return the replayed workload's size statistics, or None, and notes that describe the workload.
+
+    Raises UserError if the workload is unreadable.
+    """
     workload, folder = document.tree["workload"], document.folder_of(("workload", "path"))
     if workload["kind"] == "run":
         record = validate(RunWorkload, workload, document, ("workload",))
         return record_sizes(folder / record.path), []
     config = validate(TurnTableWorkload, workload, document, ("workload",))
     source = TurnTableSource(config, seed=0, n_samples=1, base_dir=folder)
-    # A run describes a table of any other format itself.
+    # For tables in any other format, the run itself prints the overview.
     lines = overview([source.turn_data()]) if source.format == OWN_FORMAT else []
     return table_sizes(source, config), [f"note: workload: {line}" for line in lines]
 
 
 def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
-    """Return a value for each of `TABLE_KEYS`, which agrees with those that the experiment gives."""
+    """Derive a value for each of `TABLE_KEYS` from the table, consistent with the user's settings."""
     n_samples = given_size(document, "n_samples") or sizes.usual_group
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
     staleness = lowest_staleness(document)
@@ -152,31 +159,37 @@ def _whole_batches_ahead(document: Document, staleness: int) -> int:
 
 
 def unrecorded_batch(sizes: RecordedSizes, n_samples: int, num_groups: int, staleness: int) -> int:
-    """Return the groups of a batch for a table without steps: a power of two that leaves a short trial its steps."""
+    """Choose the groups per batch for a rollout table that does not record its train steps.
+
+    The result is a power of two, small enough that a short simulation still has enough steps.
+    """
     available = min(num_groups, int(_TRIAL_TURNS / sizes.mean_turns) // n_samples)
     most = max(1, available // fewest_steps(staleness))
     return 1 << (most.bit_length() - 1)
 
 
 def fewest_steps(staleness: int) -> int:
-    """Return the steps of two cycles of the staleness bound, below which a run shows mostly its start."""
+    """Return the minimum train steps for a simulation to show more than its warm-up.
+
+    This is two cycles of `staleness + 1` steps.
+    """
     return 2 * (staleness + 1)
 
 
 def trial_steps(batch_size: int, staleness: int, mean_turns: float) -> int:
-    """Return the steps of a short simulation, for a search or a benchmark on a table."""
+    """Return the number of train steps for a short search or benchmark simulation of a table."""
     affordable = int(_TRIAL_TURNS / mean_turns) // batch_size
     return max(fewest_steps(staleness), min(_MOST_TRIAL_STEPS, affordable))
 
 
 def chosen_note(chosen: dict[str, Any]) -> list[str]:
-    """Return a note that lists these settings, unless there are none."""
+    """Return a note that lists the automatically chosen settings, unless there are none."""
     listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
     return [f"note: chose {listed}; set any that differ in your job"] if chosen else []
 
 
 def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedSizes:
-    """Return the sizes of a table."""
+    """Return the group, batch and length statistics of a rollout table."""
     turns = source.turn_data()
     copies = config.repeat or 1
     groups = source.recorded_sizes() * copies
@@ -190,7 +203,11 @@ def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedS
 
 
 def record_sizes(path: Path) -> RecordedSizes | None:
-    """Return the sizes of a run's record, or None if requests arrived at their own times. Raises UserError."""
+    """Return the group, batch and length statistics of a run record.
+
+    Returns None if the path is not a recorded run, or if its requests had their own arrival times. Raises
+    UserError if the record is unreadable.
+    """
     if not is_recorded_run(path):
         return None
     source = RecordedSource(path)
@@ -212,9 +229,11 @@ def record_sizes(path: Path) -> RecordedSizes | None:
 
 
 def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder: Path) -> list[str]:
-    """Return a warning for each size of the job that its table or record contradicts.
+    """Return warnings if the configured batch or group size differs from that of the replayed data.
 
-    source: the opened workload. folder: what its path is relative to.
+    Args:
+        source: The opened workload.
+        folder: The base directory of the workload's path.
     """
     config = experiment.workload
     if isinstance(config, EnvironmentWorkload):
@@ -235,14 +254,17 @@ def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder:
         found.append(
             f"batch_size is {experiment.batch_size:,}, but the {what}'s steps have {sizes.step:,} rollouts"
         )
-    # Groups that are kept as they are get a warning of their own, from the run.
+    # If groups are not regrouped, the run emits its own warning.
     if config.regroup and sizes.has_groups and sizes.usual_group != experiment.n_samples:
         found.append(f"n_samples is {experiment.n_samples}, but the {what}'s groups have {sizes.usual_group}")
     return [f"{line}, so this is another job than the recorded one" for line in found]
 
 
 def fill_tokenizer(document: Document) -> list[str]:
-    """Name the model's tokenizer if lengths would otherwise be estimated, and say so. Raises UserError."""
+    """Use the model's tokenizer for a text log whose token counts would otherwise be estimated.
+
+    Returns a note if it sets one. Raises UserError if the workload's settings are invalid.
+    """
     key = "workload.simulated" if value_at(document, "workload.simulated") is not None else "workload"
     if value_at(document, f"{key}.kind") != "turns" or value_at(document, f"{key}.tokenizer") is not None:
         return []
@@ -256,7 +278,7 @@ def fill_tokenizer(document: Document) -> list[str]:
     options = read_options(config, None)
     try:
         trace = read_trace(document.folder_of((*place, "path")) / config.path, "turns", options)
-    except UserError:  # Whoever opens the workload says what is wrong with it.
+    except UserError:  # The error is reported when the workload is opened.
         return []
     if not any(warning.startswith(ESTIMATED) for warning in trace.warnings):
         return []
@@ -265,7 +287,7 @@ def fill_tokenizer(document: Document) -> list[str]:
 
 
 def _at_hand(document: Document) -> Iterator[Path]:
-    """Yield the model's tokenizers: in its own folder, or in the hub's cache. Nothing is downloaded."""
+    """Yield the model's tokenizer files from its folder or the hub cache, without downloading."""
     for key in _MODEL_KEYS:
         name = value_at(document, key)
         if not isinstance(name, str) or not name:
@@ -278,7 +300,11 @@ def _at_hand(document: Document) -> Iterator[Path]:
 
 
 def _cached(name: str) -> list[Path]:
-    """name: a hub id, or a name from the catalogue, which is an id without its owner."""
+    """Return a model's tokenizer files from the Hugging Face cache.
+
+    Args:
+        name: A hub id, or a catalogue name, which is a hub id without its owner.
+    """
     constants: Any = import_module("huggingface_hub.constants")
     ending = "--" + name.replace("/", "--")
     models = (each for each in Path(constants.HF_HUB_CACHE).glob("models--*") if each.name.endswith(ending))

@@ -1,4 +1,4 @@
-"""Finds this machine's GPUs, and the catalogue entry that prices them."""
+"""Detects this machine's GPUs and matches them to the cost model's hardware catalogue."""
 
 import os
 import re
@@ -25,7 +25,11 @@ def find_gpus() -> list[dict[str, Any]] | None:
 
 
 def visible_gpus(table: str, visible: str | None) -> list[dict[str, Any]]:
-    """Those of nvidia-smi's table that CUDA_VISIBLE_DEVICES names, by index or UUID, in its order."""
+    """Parse nvidia-smi's CSV output and return the GPUs selected by CUDA_VISIBLE_DEVICES.
+
+    Args:
+        visible: The variable's value, which lists indices or UUIDs in the order to return. None selects all.
+    """
     rows = [[cell.strip() for cell in line.split(",")] for line in table.splitlines()]
     if visible is not None:
         rows = [row for name in visible.split(",") for row in rows if name.strip() in row[:2]]
@@ -33,7 +37,10 @@ def visible_gpus(table: str, visible: str | None) -> list[dict[str, Any]]:
 
 
 def hardware_of(name: str, total_gib: float) -> str | dict[str, Any]:
-    """Return the `hardware_config` of a GPU. One that the catalogue lacks gets the speed of the nearest in memory."""
+    """Return the `hardware_config` value for a detected GPU.
+
+    A GPU that is not in the catalogue gets the speed of the entry with the closest memory size.
+    """
     memories = {each: find_gpu(each).memory_gib for each in gpu_names() if each != "CPU"}
     joined = re.sub(r"(?<=RTX) |(?<=PRO) ", "", name.upper())
     known = next((each for each in memories if each in re.split(r"\W+", joined)), None)

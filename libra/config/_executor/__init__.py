@@ -1,1 +1,4 @@
-"""The settings of a real run: the `executor:` block. The simulator and the executor read the same classes."""
+"""The `executor:` config block, which has the settings of real training runs.
+
+The simulator and the executor read it with the same classes.
+"""

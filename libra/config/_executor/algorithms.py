@@ -6,10 +6,12 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """The properties of an estimator.
+    """The properties of an advantage estimator.
 
-    skips_equal_rewards: a group whose rewards are all equal teaches nothing, and is left out of the train step.
-    needs_whole_batch: an advantage depends on other groups, so none is known before the batch is complete.
+    Attributes:
+        skips_equal_rewards: Groups whose rewards are all equal give no learning signal and are not trained
+            on.
+        needs_whole_batch: Advantages depend on other groups, so none is known until the batch is complete.
     """
 
     skips_equal_rewards: bool = False
@@ -28,7 +30,11 @@ LOSSES: Final = ("clipped", "gspo", "cispo")
 
 
 def check_name(key: str, name: str) -> None:
-    """Raise ValueError unless `name` is built in or has the form of a function's. key: `advantage` or `loss`."""
+    """Raise ValueError unless `name` is a built-in estimator or loss, or a `source:function` path.
+
+    Args:
+        key: `advantage` or `loss`.
+    """
     known = ESTIMATORS if key == "advantage" else LOSSES
     source, _, function = name.rpartition(":")
     if name not in known and not (source and function.isidentifier()):

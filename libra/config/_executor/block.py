@@ -1,4 +1,4 @@
-"""The `executor:` block of an experiment, and its smaller sections."""
+"""The schema of the `executor:` config block and its smaller subsections."""
 
 import sys
 from dataclasses import dataclass, field, replace
@@ -20,12 +20,13 @@ class EvaluationConfig:
     interval_steps: int = 0
     """Train steps between additional evaluations; 0 means none."""
     data_path: str = ""
-    """The held-out data; empty for the validation or test files in the training folder, or for newly generated
-    tasks."""
+    """The path of the held-out data. If empty, evaluation uses the validation or test files in the training
+    data's folder, or newly generated tasks.
+    """
     environment: dict[str, Any] = field(default_factory=dict[str, Any], hash=False)
-    """Keys of `workload.environment` to override."""
+    """Overrides of `workload.environment` keys for evaluation."""
     max_tasks: int = 0
-    """Maximum tasks, drawn at random; 0 means all."""
+    """Maximum number of evaluation tasks, sampled at random; 0 means all."""
     n_samples: int = 1
     """Episodes per task."""
     temperature: float = 0.0
@@ -50,11 +51,11 @@ class EvaluationConfig:
 
     @property
     def is_on(self) -> bool:
-        """Whether the run evaluates."""
+        """Whether evaluation is enabled, either explicitly or by setting any evaluation key."""
         return self != EvaluationConfig() if self.enabled is None else self.enabled
 
     def sampling(self, training: SamplingConfig) -> SamplingConfig:
-        """Return the training settings with this block's in their place."""
+        """Return the training sampling settings with the evaluation overrides applied."""
         max_new_tokens = self.max_new_tokens or training.max_new_tokens
         return replace(
             training, max_new_tokens=max_new_tokens, temperature=self.temperature, top_p=self.top_p
@@ -63,7 +64,7 @@ class EvaluationConfig:
 
 @dataclass(frozen=True, slots=True)
 class WandbConfig:
-    """Weights & Biases, which receives the metrics and the resolved configuration."""
+    """Settings for logging the metrics and the resolved config to Weights & Biases."""
 
     project: str = ""
     """Project name; setting it enables W&B."""
@@ -72,7 +73,7 @@ class WandbConfig:
     name: str = ""
     """Run name; empty uses the name of the run's folder."""
     mode: Literal["online", "offline"] | None = None
-    """`offline` only writes `wandb/`, for `wandb sync`; null follows WANDB_MODE."""
+    """The W&B mode. `offline` only writes to `wandb/`, for a later `wandb sync`; null follows WANDB_MODE."""
 
     def __post_init__(self) -> None:
         if not self.project and (self.entity or self.name or self.mode):
@@ -81,14 +82,16 @@ class WandbConfig:
 
 @dataclass(frozen=True, slots=True)
 class LoggingConfig:
-    """Sample dumps and dashboards."""
+    """Settings for saving sample episodes and for logging to TensorBoard and W&B."""
 
     samples: int = 4
     """Episodes of each train step and each evaluation to write to `samples/`."""
     max_sample_characters: int = 8000
     """Inputs and outputs longer than this are shortened in the middle."""
     keep_sample_files: int = 100
-    """How many of the newest files to keep besides the first, for training and evaluation each."""
+    """Number of most recent sample files to keep, in addition to the first. Training and evaluation are
+    counted separately.
+    """
     tensorboard: bool = False
     """Write metrics to `tensorboard/`."""
     wandb: WandbConfig = field(default_factory=WandbConfig)
@@ -108,13 +111,14 @@ def _refuse_negative(config: object, *names: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class WeightSyncConfig:
-    """How the engines get new weights."""
+    """Settings for syncing the trainer's weights to the rollout engines."""
 
     mode: Literal["none", "disk", "direct"] = "disk"
-    """Load safetensors from `disk`, receive a `direct` broadcast, or keep the initial weights (`none`). With
-    `colocate`, `direct` is the default and means CUDA IPC. The same setting as `cost.sync.mode`."""
+    """How engines get new weights: as safetensors from `disk`, by `direct` broadcast, or not at all (`none`).
+    With `colocate`, `direct` is the default and uses CUDA IPC. This is the same setting as `cost.sync.mode`.
+    """
     required: bool = True
-    """End the run if a sync fails; false warns and lets the engine keep its weights."""
+    """Abort the run if a weight sync fails. If false, the run warns and the engine keeps its old weights."""
     verify_after_sync: bool = False
     """After a load, compare the engine's log-probs of a few tokens with the trainer's."""
     deadline_s: float = 300.0
@@ -136,7 +140,7 @@ class WeightSyncConfig:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointConfig:
-    """When checkpoints are written."""
+    """Settings for saving, retaining and resuming from checkpoints."""
 
     interval_steps: int = 10
     """Train steps between checkpoints, 0 for none; one is always written after the last step."""
@@ -156,20 +160,26 @@ class CheckpointConfig:
 
 @dataclass(frozen=True, slots=True)
 class ExecutorConfig:
-    """Settings of a real run."""
+    """Settings that apply to a real training run, as opposed to a simulation."""
 
     model_path: str = ""
-    """A Hugging Face folder, relative to the experiment file, or a hub id (`owner/model[@revision]`)."""
+    """The model to train: a Hugging Face folder, relative to the experiment file, or a hub id
+    (`owner/model[@revision]`).
+    """
     launcher: Literal["local", "slurm", "static"] = "local"
-    """Run on this machine (`local`), as job steps (`slurm`), or locally with external engines (`static`)."""
+    """Where processes run: on this machine (`local`), as Slurm job steps (`slurm`), or locally with
+    externally started engines (`static`).
+    """
     trainer_python: str = sys.executable or ""
     """Python interpreter that has megatron-core installed."""
     max_trainer_restarts: int = 2
     """Maximum consecutive restarts from a checkpoint without progress."""
     heartbeat_timeout_s: float = 60.0
-    """Time after which a silent node or trainer counts as lost."""
+    """Time without a heartbeat after which a node or trainer is considered lost."""
     hang_timeout_s: float = 600.0
-    """Time after which a driver whose event loop stands still is killed, and six times that while it starts."""
+    """Time after which the driver is killed if its event loop is blocked. The limit is six times as long
+    during startup.
+    """
     trainer_timeout_s: float = 7200.0
     """Time limit of one trainer command, such as a step or a checkpoint, after which the trainer counts as lost."""
     collective_timeout_s: float = 1800.0
@@ -177,17 +187,23 @@ class ExecutorConfig:
     rank: int = 0
     """Unique index of this process among the routers that share `cmlfq_shared_load_dir`."""
     tool_timeout_s: float = 600.0
-    """Time limit of any tool call, in addition to the environment's own. Waits for a slot do not count."""
+    """Time limit of any tool call, in addition to the environment's own limit. Time queued for a slot is excluded."""
     score_timeout_s: float = 3600.0
-    """Time limit of an episode's reward, after which the episode is dropped. Waits for a slot do not count."""
+    """Time limit for computing an episode's reward, after which the episode is dropped. Time queued for a
+    slot is excluded.
+    """
     metrics_period_s: float = 2.0
     """Interval between polls of the engines' metrics."""
     max_run_s: float = 0.0
     """Time after which the run finishes its train step, saves a checkpoint and stops; 0 means never."""
     playback: bool = False
-    """Play the simulator's workload in place of an environment, to check a prediction; nothing is learned."""
+    """Replay the simulator's workload instead of running an environment, to check a prediction. The model
+    learns nothing.
+    """
     debug: bool = False
-    """Recount all totals after every event and detect policies that modify the view (slow)."""
+    """Recompute the controller's cached totals after every event, and detect policies that modify the cluster
+    view. This is slow.
+    """
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
     engines: EnginesConfig = field(default_factory=EnginesConfig)
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
@@ -199,8 +215,9 @@ class ExecutorConfig:
     """Variables for the model's chat template, such as `{enable_thinking: false}`."""
     overlong: OverlongConfig = field(default_factory=OverlongConfig)
     limit_reward: float = 0.0
-    """The reward of an episode that the policy drove into a limit, if its environment or agent then gives none.
-    An evaluation counts a failed episode as at most this. Set it to the task's lowest reward."""
+    """The fallback reward for an episode in which the model hit a limit and the environment or agent gave no
+    reward. Evaluation scores a failed episode as at most this value. Set it to the task's lowest reward.
+    """
 
     def __post_init__(self) -> None:
         if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:
@@ -215,7 +232,7 @@ class ExecutorConfig:
         for name in ("trainer_timeout_s", "score_timeout_s"):
             if (value := getattr(self, name)) <= 0:
                 raise ValueError(f"{name} must be positive, got {value}")
-        # The driver gives a sign of life every 2 s, and idle ranks hear from each other every 60 s.
+        # The driver sends a heartbeat every 2 s, and idle ranks contact each other every 60 s.
         for name, least in (("hang_timeout_s", 5), ("collective_timeout_s", 120)):
             if (value := getattr(self, name)) < least:
                 raise ValueError(f"{name} must be at least {least}, got {value}")
@@ -242,5 +259,8 @@ class ExecutorConfig:
 
     @property
     def step_timeout_s(self) -> float:
-        """Time limit of an environment's synchronous `step`. It expires before the driver counts as hung."""
+        """The time limit of an environment's synchronous `step`, which is half the driver's hang timeout.
+
+        It must expire before the driver is considered hung.
+        """
         return self.hang_timeout_s / 2

@@ -1,4 +1,4 @@
-"""Settings of the serving engines that only a real run has (`executor.engines` of an experiment)."""
+"""The `executor.engines` config section: serving engine settings that apply to real runs."""
 
 import sys
 from dataclasses import dataclass
@@ -19,16 +19,19 @@ class EnginesConfig:
     ports: str = "18100-18199"
     """Ports that the run may use, as a range or a comma-separated list."""
     dtype: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Data type of weights and activations; `auto` is the model's, but half precision for a float32 model."""
+    """Data type of weights and activations. `auto` uses the model's type, but half precision for a float32 model."""
     kv_cache_memory_bytes: int | None = None
     """KV cache size per GPU or CPU engine; null uses `gpu_memory_utilization`, or 256 MiB on a CPU."""
     startup_timeout_s: float = 300.0
-    """Time allowed for an engine or the trainer to start. Unless it is given, a run adds 20 s for each GiB of
-    weights, and 300 s on GPUs."""
+    """Time allowed for an engine or the trainer to start. If it is not set, the run adds 20 s per GiB of
+    weights to the default, and another 300 s on GPUs.
+    """
     health_period_s: float = 2.0
     """Interval between health checks."""
     request_timeout_s: float | None = None
-    """Time limit of one attempt at a turn, including queueing; null for none. The turn then continues."""
+    """Time limit of one generation request, including queueing; null means no limit. After a timeout, the
+    turn continues in a new request.
+    """
     stop_grace_s: float = 10.0
     """Time between SIGTERM and SIGKILL."""
     extra_args: tuple[str, ...] = ()
@@ -36,22 +39,25 @@ class EnginesConfig:
     endpoints: tuple[str, ...] = ()
     """URLs of external engines for `launcher: static`, one per replica and in the same order."""
     lost_after_failures: int = 3
-    """Consecutive failed health checks or short trial turns after which an engine counts as lost."""
+    """Number of consecutive failed health checks or short probe requests after which an engine is considered lost."""
     stream_interval_tokens: int = 16
     """Tokens per stream message after the first; unsent tokens are lost if the engine dies."""
     omp_threads: int = 1
-    """OpenMP threads per worker process on a CPU. Unless it is given, colocated engines of TP 1 share all cores."""
+    """OpenMP threads per worker process on a CPU. If it is not set, colocated engines with TP 1 share all cores."""
     tool_call_parser: str = ""
     """Name of a vLLM tool call parser, such as `hermes`; the fallback is Libra's own text parser."""
     api_key_variable: str = ""
-    """Name of the environment variable that holds the key of the `endpoints`."""
+    """Name of the environment variable that contains the API key for the `endpoints`."""
     sleeping_gib: float = 2.0
-    """Memory that a sleeping engine keeps on each GPU, reserved on shared GPUs; the default is an assumption."""
+    """Memory that a sleeping engine still occupies on each GPU, which is reserved on shared GPUs. The default
+    is an assumption.
+    """
     transport: Literal["batched", "stock"] = "batched"
-    """How tokens leave the engines that Libra launches: by its own route inside vLLM's server, or by vLLM's, which
-    takes several times the CPU."""
+    """How the engines that Libra launches stream tokens. `batched` uses Libra's own route in vLLM's server.
+    `stock` uses vLLM's route, which takes several times as much CPU.
+    """
     silence_timeout_s: float = 600.0
-    """Time without a token after which an engine that has turns counts as lost."""
+    """Time after which an engine that has requests but produces no tokens is considered lost."""
 
     def __post_init__(self) -> None:
         for name in ("startup_timeout_s", "health_period_s", "request_timeout_s", "silence_timeout_s"):

@@ -1,7 +1,7 @@
-"""DAPO's two treatments of over-long answers (arXiv 2503.14476): a soft length penalty, and masking.
+"""DAPO's soft length penalty and loss masking for overlong responses (arXiv 2503.14476).
 
-Both apply when a batch is handed to the trainer. The record, evaluation and dynamic sampling see the task's own
-reward.
+Both are applied when a batch is sent to the trainer. The run record, evaluation and dynamic sampling see the
+unmodified task reward.
 """
 
 import math
@@ -16,14 +16,14 @@ _SIDE_CALL_TOKENS: Final = 64
 
 
 class Tokens(Protocol):
-    """What is read of one token sequence of an episode."""
+    """The fields of an episode's token sequence that overlong masking and penalties need."""
 
     generated: list[bool]
     out_of_context: bool
 
 
 class Episode(Tokens, Protocol):
-    """What is read of an `executor.tasks.episodes.Episode`."""
+    """The fields of `executor.tasks.episodes.Episode` that overlong masking and penalties need."""
 
     ending: str
     finished: bool
@@ -44,16 +44,19 @@ class OverlongConfig:
     """How training treats responses that approach or reach the token limit."""
 
     mask: bool = False
-    """Do not train on a sequence whose last turn was cut off or whose context ran out; its reward still counts
-    for its group's mean."""
+    """Exclude a sequence from the loss if its last turn was truncated or its context ran out. Its reward
+    still counts toward its group's mean.
+    """
     penalty: float = 0.0
-    """Subtracted from the reward of a trajectory with a turn that reaches its token limit, even if only with text
-    after its action; 0 switches it off."""
+    """The amount subtracted from a trajectory's reward if any turn reaches its token limit, counting any text
+    generated after the turn's action. 0 disables the penalty.
+    """
     buffer_fraction: float = 0.2
-    """The penalty grows linearly from 0 over this last part of a turn's token limit."""
+    """The final fraction of a turn's token limit, over which the penalty grows linearly from 0."""
     mask_endings: tuple[str, ...] = ()
-    """Do not train on episodes that ended for one of these reasons, such as `[turns, context]`; their rewards
-    still count for their groups' means, except for a `reward_on_error`."""
+    """Exclude episodes from the loss if they ended for one of these reasons, such as `[turns, context]`.
+    Their rewards still count toward their groups' means, except for a `reward_on_error`.
+    """
 
     def __post_init__(self) -> None:
         trained = [each.value for each in Ending if each not in (Ending.FAILED, Ending.NODE_LOST)]
@@ -66,11 +69,11 @@ class OverlongConfig:
             raise ValueError(f"buffer_fraction must lie in (0, 1], got {self.buffer_fraction}")
 
     def masks(self, episode: Episode) -> bool:
-        """Whether none of its tokens is trained on."""
+        """Return whether the whole episode is masked out of the loss."""
         return all(self.masked_sequences(episode))
 
     def masked_sequences(self, episode: Episode) -> list[bool]:
-        """Return for each of its sequences whether it is left out of the loss."""
+        """Return, for each token sequence of the episode, whether it is masked out of the loss."""
         if self.mask_endings and episode.ending in self.mask_endings:
             return [True] * len(episode.sequences)
         last = {id(turn.sequence): turn.finish_reason for turn in _judged_turns(episode)} if self.mask else {}
@@ -80,7 +83,10 @@ class OverlongConfig:
         ]
 
     def penalty_of(self, episode: Episode, max_new_tokens: int, max_model_len: int) -> float:
-        """The penalty of the turn that came closest to its limit, which an agent or the context may have lowered."""
+        """Return an episode's length penalty, based on the turn that came closest to its token limit.
+
+        An agent's own `max_tokens` or the remaining context may lower a turn's limit.
+        """
         used = max(
             (
                 (turn.end - turn.start)
@@ -94,12 +100,15 @@ class OverlongConfig:
 
 
 def has_masked_placeholder(config: OverlongConfig, episode: Episode) -> bool:
-    """Return whether an episode is masked and only has `reward_on_error`, which must not affect its group."""
+    """Return whether an episode is masked and its reward is only the `reward_on_error` fallback.
+
+    Such a reward must not affect the episode's group.
+    """
     return episode.finished and episode.ending == Ending.NO_VERDICT and config.masks(episode)
 
 
 class _Turn(NamedTuple):
-    """A turn as the engine generated it, so `end` includes the text that was removed after its action."""
+    """The token span of a generated turn, including any text that was removed after its action."""
 
     sequence: object
     start: int
@@ -109,7 +118,10 @@ class _Turn(NamedTuple):
 
 
 def _judged_turns(episode: Episode) -> list[_Turn]:
-    """Leave out an agent's side calls, and the answers that it never received."""
+    """Return the turns that count for overlong masking and penalties.
+
+    This excludes an agent's short auxiliary calls, and responses that the agent never received.
+    """
     removed = episode.removed_tokens
     whole = [(start, end + removed.get(turn, 0)) for turn, (start, end) in enumerate(episode.turn_spans)]
     spans = zip(whole, episode.finish_reasons or repeat("stop"), strict=False)
@@ -126,8 +138,11 @@ def _judged_turns(episode: Episode) -> list[_Turn]:
 
 
 def is_side_call(limit: int, limits: Sequence[int]) -> bool:
-    """Whether a call is meant to be short, as for a title: it allows few tokens, and fewer than another call.
+    """Return whether an agent's model call is a short auxiliary one, such as generating a title.
 
-    limits: the `max_tokens` of a trajectory's calls, with 0 for none.
+    Such a call has a small `max_tokens` that is lower than another call's.
+
+    Args:
+        limits: The `max_tokens` of each call in the trajectory, with 0 for no limit.
     """
     return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))

@@ -1,31 +1,36 @@
-"""How a real run samples its turns (`executor.sampling` of an experiment)."""
+"""The `executor.sampling` config section: token sampling settings for real runs."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final
 
 _WHOLE_VOCABULARY: Final = ("max_new_tokens", "temperature", "stop", "seeded")
-"""The keys under which every token can still be sampled. Any other key, and so any new one, counts as truncating."""
+"""The sampling keys that do not truncate the token distribution.
+
+Every other key, including any added later, is assumed to truncate it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SamplingConfig:
-    """How turns are sampled."""
+    """Token sampling settings for rollouts."""
 
     max_new_tokens: int = 1024
     """Maximum generated tokens per turn."""
     temperature: float = 1.0
     """Sampling temperature, from 0.01 to 2; the loss uses the same temperature."""
     top_p: float = 1.0
-    """Nucleus sampling threshold. The loss uses the whole vocabulary, so less than 1 needs `grpo.convention: trl` and
-    `importance_cap: null`."""
+    """Nucleus sampling threshold. The loss uses the whole vocabulary, so a value below 1 requires
+    `grpo.convention: trl` and `importance_cap: null`.
+    """
     stop: tuple[str, ...] = ()
-    """A turn ends with the token that completes one of these strings, and keeps that token."""
+    """Stop strings. A turn ends with the token that completes one of them, and keeps that token."""
     seeded: bool = True
-    """Give each turn its own seed, so that a run repeats. vLLM samples seeded turns of a MoE model one by one, so
-    `false` is faster there."""
+    """Give each turn its own seed, so that runs are reproducible. For a MoE model, vLLM samples seeded turns
+    one by one, so `false` is faster.
+    """
     top_k: int = 0
-    """Sample among this many likeliest tokens, under the same conditions as `top_p`; 0 for all."""
+    """Sample only from this many most likely tokens; 0 means all. It has the same requirements as `top_p`."""
 
     def __post_init__(self) -> None:
         if self.max_new_tokens < 1:
@@ -41,7 +46,7 @@ class SamplingConfig:
 
     @property
     def truncating(self) -> dict[str, Any]:
-        """The keys that leave tokens out here, each with the default under which it would not."""
+        """The active settings that truncate the token distribution, mapped to their neutral defaults."""
         return {
             each.name: each.default
             for each in fields(self)
@@ -50,10 +55,10 @@ class SamplingConfig:
 
     @property
     def is_truncated(self) -> bool:
-        """Whether a key such as `top_p` leaves tokens out."""
+        """Whether a setting such as `top_p` or `top_k` truncates the token distribution."""
         return bool(self.truncating)
 
     def bounded(self, max_tokens: int, stop: Sequence[str] = ()) -> "SamplingConfig":
-        """The same with the smaller bound of a turn (0 bounds nothing), and with further stop strings."""
+        """Return a copy with extra stop strings and `max_new_tokens` capped at `max_tokens`, unless 0."""
         limit = min(self.max_new_tokens, max_tokens or self.max_new_tokens)
         return replace(self, max_new_tokens=limit, stop=(*self.stop, *stop))

@@ -1,6 +1,6 @@
-"""The trainer's settings in a real run (`executor.trainer` of an experiment).
+"""The `executor.trainer` config section: trainer settings for real runs.
 
-The layout and memory settings among them are copies of the experiment's section `trainer`.
+Its layout and memory settings are copies of the experiment's top-level `trainer` section.
 """
 
 import dataclasses
@@ -29,7 +29,10 @@ _RELEASED: Final = positional_order(
 
 @dataclass(frozen=True, slots=True)
 class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
-    """Adam with decoupled weight decay (none on norms and biases). Keys of `trainer.optimizer` are aliases here."""
+    """Settings of Adam with decoupled weight decay, which exempts norms and biases.
+
+    The keys of `trainer.optimizer` are also accepted here as aliases.
+    """
 
     lr: float = 1e-6
     """Learning rate at the end of the warm-up."""
@@ -44,17 +47,17 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
     clip_grad: float = 1.0
     """Largest global gradient norm, 0 for no clipping."""
     optimizer_cpu_offload: bool | None = None
-    """Alias of `trainer.optimizer.optimizer_cpu_offload`. A colocated trainer that is given null offloads."""
+    """Alias of `trainer.optimizer.optimizer_cpu_offload`. With null, a colocated trainer offloads its optimizer."""
     optimizer_offload_fraction: float = 0.0
     """Alias of `trainer.optimizer.optimizer_offload_fraction`, whose default applies."""
     use_distributed_optimizer: bool = False
     """Alias of `trainer.optimizer.use_distributed_optimizer`, whose default applies."""
     lr_warmup_steps: int = 0
-    """Train step n runs at lr x n / lr_warmup_steps until that reaches lr; 0 for no warm-up."""
+    """Number of linear warm-up steps, during which step n uses lr x n / lr_warmup_steps; 0 disables warm-up."""
     lr_schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the learning rate falls from `lr` to `min_lr` after the warm-up."""
     lr_decay_steps: int = 0
-    """Steps after which it has reached `min_lr`, the warm-up included; 0 means at the end of the run."""
+    """Number of steps, including warm-up, until the learning rate reaches `min_lr`; 0 means the whole run."""
     min_lr: float = 0.0
     """Learning rate at the end of the schedule."""
 
@@ -80,7 +83,7 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
             )
 
     def as_run(self, *, colocated: bool) -> Self:
-        """Return the settings with the place of the state decided, where they leave that open."""
+        """Return the settings with an unset `optimizer_cpu_offload` resolved to on if colocated, else off."""
         if self.optimizer_cpu_offload is not None:
             return self
         return dataclasses.replace(
@@ -88,7 +91,12 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
         )
 
     def lr_at(self, step: int, from_zero: bool = False) -> float:
-        """The learning rate of a step, counted from 1 over all attempts. from_zero: the warm-up begins at 0."""
+        """Return the scheduled learning rate at a step.
+
+        Args:
+            step: The step number, counted from 1 and continuing across restarts.
+            from_zero: Whether the warm-up starts at a learning rate of 0.
+        """
         warmup = self.lr_warmup_steps
         if step - from_zero < warmup:
             return self.lr * (step - from_zero) / warmup
@@ -101,14 +109,14 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
 
 @dataclass(frozen=True, slots=True)
 class GrpoConfig:
-    """The loss, and how many optimizer steps a batch makes."""
+    """Settings of the GRPO loss and the number of optimizer steps per batch."""
 
     clip: float = 0.2
     """The probability ratio is clipped from below at 1 - clip."""
     clip_high: float | None = None
     """The probability ratio is clipped from above at 1 + clip_high; null uses `clip`."""
     kl_coef: float = 0.0
-    """Weight of the k3 estimate of KL(policy || start weights); 0 loads no reference model."""
+    """Weight of the k3 estimate of KL(policy || initial weights). With 0, no reference model is loaded."""
     loss_aggregation: Literal["token_mean", "sequence_mean"] = "sequence_mean"
     """Average the loss over all tokens, or within each trajectory and then over trajectories."""
     recompute_logprobs: bool = True
@@ -121,7 +129,7 @@ class GrpoConfig:
     normalize_advantage_std: bool = True
     """Divide a group's advantages by the standard deviation of its rewards."""
     mini_batches: int = 1
-    """Optimizer steps per batch, each on its own groups; `clip` acts from the second on."""
+    """Optimizer steps per batch, each on different groups. `clip` takes effect from the second step."""
     advantage: str = "grpo"
     """The advantage estimator: `grpo`, `dr_grpo`, `rloo`, `reinforce_pp`, or your own as `file.py:function` or
     `package.module:function`."""
@@ -129,13 +137,17 @@ class GrpoConfig:
     """The policy loss: `clipped`, `gspo`, `cispo`, or your own. `gspo` and `cispo` have
     their own default clip range."""
     convention: Literal["libra", "trl"] = "libra"
-    """With `trl`, gradients and updates are TRL's: GRPO divides by the sample standard deviation plus 1e-4, groups of
-    equal rewards count in the mean and for the KL term, a zero gradient still makes an optimizer step, and the
-    schedule counts optimizer steps and warms up from 0."""
+    """Whose conventions gradients and updates follow. With `trl`, GRPO divides by the sample standard
+    deviation plus 1e-4, and groups with equal rewards count in the mean and the KL term. A zero gradient
+    still triggers an optimizer step, and the learning rate schedule counts optimizer steps and warms up from
+    0.
+    """
     kl_importance_weight: bool = False
     """Multiply the KL term by the probability ratio, which makes its gradient that of the reverse KL."""
     fixed_length_tokens: int = 0
-    """With `sequence_mean`, divide a trajectory's loss by this instead of its length, as Dr. GRPO does; 0 for off."""
+    """With `sequence_mean`, divide a trajectory's loss by this constant instead of its length, as Dr. GRPO
+    does; 0 disables this.
+    """
 
     def __post_init__(self) -> None:
         if self.mini_batches < 1:
@@ -165,22 +177,29 @@ class GrpoConfig:
 
 @dataclass(frozen=True, slots=True)
 class TrainerConfig(TrainerKeys, _RELEASED):
-    """Layout and settings of the trainer. Keys of the section `trainer` are aliases here."""
+    """The trainer's parallel layout and training settings.
+
+    The keys of the top-level `trainer` section are also accepted here as aliases.
+    """
 
     train_tp_size: int = 1
     """Alias of `trainer.train_tp_size`, whose default applies."""
     train_pp_size: int = 1
     """Alias of `trainer.train_pp_size`, whose default applies."""
     micro_batch_size: int = 1
-    """If it is given, sets `trainer.micro_batch_tokens` to this many times `max_model_len`."""
+    """Micro-batch size in full-length sequences. If given, it sets `trainer.micro_batch_tokens` to this value
+    times `max_model_len`.
+    """
     dtype: Literal["float32", "bfloat16"] = "bfloat16"
     """Alias of `trainer.dtype`."""
     max_seq_length_tokens: int = 4096
-    """Longest trajectory that the trainer accepts, prompt included; an experiment defaults to `max_model_len`."""
+    """Longest trajectory that the trainer accepts, including the prompt. In an experiment, the default is
+    `max_model_len`.
+    """
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     grpo: GrpoConfig = field(default_factory=GrpoConfig)
     seed: int = 0
-    """Random seed; in an experiment it follows `seed`."""
+    """The trainer's random seed. In an experiment, it follows the top-level `seed`."""
     recompute: Recompute = "full"
     """Alias of `trainer.recompute`."""
     train_ep_size: int = 1
@@ -190,32 +209,38 @@ class TrainerConfig(TrainerKeys, _RELEASED):
     sequence_parallel: bool = False
     """Alias of `trainer.sequence_parallel`, whose default applies."""
     routing_replay: bool = False
-    """Send each token of a mixture-of-experts model to the experts that the engine used for it, instead of routing
-    it again."""
+    """When training a MoE model, send each token to the experts that the engine used for it, instead of
+    routing it again.
+    """
     trust_remote_code: bool = False
     """Let the FSDP backend and the engines run the Python files in the model's folder."""
     custom_kernels: bool = True
-    """Let the Megatron backend use Libra's own GPU kernels in bfloat16, each after a trial at the trainer's start;
-    false runs only PyTorch's."""
+    """Let the Megatron backend use Libra's own bfloat16 GPU kernels, each after a test at trainer startup. If
+    false, only PyTorch's kernels are used.
+    """
 
     @property
     def budget_tokens(self) -> int:
-        """The most tokens in a micro-batch. A longer trajectory gets a micro-batch of its own."""
+        """The token budget of a micro-batch. A longer trajectory gets a micro-batch of its own."""
         return self.micro_batch_tokens or self.micro_batch_size * self.max_seq_length_tokens
 
     @property
     def model_gpus(self) -> int:
-        """GPUs of one data-parallel replica."""
+        """The number of GPUs in one data-parallel replica (TP x PP x CP)."""
         return self.train_tp_size * self.train_pp_size * self.train_cp_size
 
     def decay_steps(self, given: int, total_steps: int) -> int:
-        """Return the length of the schedule in a run of `total_steps` whose `lr_decay_steps` is `given`."""
+        """Return the length of the learning rate schedule, which defaults to the whole run.
+
+        Args:
+            given: The configured `lr_decay_steps`.
+        """
         if given or self.optimizer.lr_schedule == "constant":
             return given
         return total_steps * (self.grpo.mini_batches if self.grpo.convention == "trl" else 1)
 
     def lr_at(self, version: int, part: int) -> float:
-        """Return the learning rate of a mini-batch of the step to `version`."""
+        """Return the learning rate for mini-batch `part` of the train step that produces `version`."""
         if self.grpo.convention == "trl":
             return self.optimizer.lr_at((version - 1) * self.grpo.mini_batches + part + 1, from_zero=True)
         return self.optimizer.lr_at(version)
@@ -241,7 +266,11 @@ class TrainerConfig(TrainerKeys, _RELEASED):
             raise ValueError(f"max_seq_length_tokens must be at least 2, got {self.max_seq_length_tokens}")
 
     def with_dp(self, train_gpus: int) -> Self:
-        """The same with `train_dp_size` filled in, one process a GPU. Raises UserError where they do not fit."""
+        """Return a copy with `train_dp_size` set to use all `train_gpus`, at one process per GPU.
+
+        Raises:
+            UserError: If the parallel sizes do not multiply to `train_gpus`.
+        """
         model_size = self.model_gpus
         dp_size = self.train_dp_size or train_gpus // model_size
         if dp_size < 1 or model_size * dp_size != train_gpus:

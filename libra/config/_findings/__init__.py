@@ -1,1 +1,1 @@
-"""What is said of a resolved job: its statement, its warnings and the error of its costs."""
+"""User-facing reports on a resolved job: its summary line, warnings and cost model uncertainty."""

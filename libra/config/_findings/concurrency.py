@@ -1,4 +1,4 @@
-"""Name the default concurrency limits that bind, for the simulator and the executor."""
+"""Warnings about default concurrency limits that throttle rollout, in simulated and real runs."""
 
 from math import ceil
 from typing import Final
@@ -14,12 +14,12 @@ _QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
 
 
 def staleness_window(experiment: ExperimentConfig) -> int:
-    """Return the number of trajectories that the limit on the work ahead lets be in flight."""
+    """Return the maximum trajectories in flight, given how far rollout may run ahead of training."""
     return ceil(min(experiment.batches_ahead + 1, experiment.total_steps) * experiment.batch_size)
 
 
 def _work_ahead_warnings(resolved: Resolved) -> list[str]:
-    """Say where a run starts another amount of work than `max_batches_ahead` names."""
+    """Warn if the admission policy or rounding to whole groups will not honor `max_batches_ahead`."""
     experiment, admission = resolved.experiment, resolved.policies["admission"]
     if not (ahead := experiment.max_batches_ahead) or not experiment.training:
         return []
@@ -39,7 +39,11 @@ def _work_ahead_warnings(resolved: Resolved) -> list[str]:
 
 
 def concurrency_warnings(resolved: Resolved, wanted: int) -> list[str]:
-    """Name the default limits that keep fewer trajectories in flight than `wanted`, which could otherwise be."""
+    """Return warnings about default limits that would keep fewer than `wanted` trajectories in flight.
+
+    Args:
+        wanted: The number that could be in flight without those limits.
+    """
     cap, lines = resolved.experiment.max_concurrent_rollouts, _work_ahead_warnings(resolved)
     if cap < wanted and value_at(resolved.document, _CAP) is None:
         lines.append(
@@ -51,7 +55,7 @@ def concurrency_warnings(resolved: Resolved, wanted: int) -> list[str]:
 
 
 def queue_warnings(resolved: Resolved, in_flight: int, num_replicas: int) -> list[str]:
-    """Name the load balancer's default limit if so many replicas cannot take so many trajectories."""
+    """Warn if the load balancer's default queue length cannot serve `in_flight` trajectories at once."""
     router = resolved.policies["routing"].config
     if not isinstance(router, LoadBalanceConfig) or value_at(resolved.document, _QUEUE) is not None:
         return []

@@ -1,4 +1,7 @@
-"""What a search says of drafts and FP8 that it can price, but that the executor would refuse or not use."""
+"""Warnings about speculative decoding and FP8 settings that the executor would reject or ignore.
+
+A search reports them, because it can still simulate such settings.
+"""
 
 from dataclasses import replace
 
@@ -12,27 +15,30 @@ from libra.cost.serving._speculation import KEY, SpeculationConfig
 
 
 def rollout_warnings(resolved: Resolved) -> list[str]:
-    """Return the warnings about the experiment's drafts and FP8."""
+    """Return the warnings about the experiment's speculative decoding and FP8 settings."""
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
     drafts = draft_warnings(resolved) if speculation.enabled else unused_draft(speculation)
     return [*drafts, *fp8_warnings(resolved)]
 
 
 def fp8_warnings(resolved: Resolved) -> list[str]:
-    """Return why the executor would refuse the experiment's FP8 rollouts."""
+    """Return a warning if the executor would reject the experiment's FP8 rollout settings."""
     keys = fp8_keys(resolved.experiment)
     problem = fp8_problem(resolved) if keys else ""
     return refusal_warnings([UserError(f"fp8, but {problem}", key=keys[0])]) if problem else []
 
 
 def unused_draft(speculation: SpeculationConfig) -> list[str]:
-    """Return a warning if a trained draft is named but not switched on."""
+    """Return a warning if a trained draft model is configured but speculative decoding is disabled."""
     is_unused = speculation.is_trained and not speculation.enabled
     return [f"{KEY}: {speculation.method} is named, but nothing drafts until enabled is true"] * is_unused
 
 
 def draft_warnings(resolved: Resolved) -> list[str]:
-    """Return why the executor would refuse the draft once it is enabled. Its folder may be on another machine."""
+    """Return a warning if the executor would reject the draft model once speculative decoding is on.
+
+    The draft model's folder may be on another machine.
+    """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     speculation = replace(rollout.engine.speculation, enabled=True)
@@ -46,7 +52,7 @@ def draft_warnings(resolved: Resolved) -> list[str]:
 
 
 def fp8_problem(resolved: Resolved) -> str:
-    """Return why the executor could not sample this job with weights in FP8, with the fix, or ""."""
+    """Return why the executor cannot run this job's rollouts with FP8 weights and how to fix it, or ""."""
     if resolved.experiment.trainer.implementation != "libra" and not resolved.executor.model_path:
         return ""
     return why_no_fp8(resolved.experiment, resolved.executor, vllm_on_paper(resolved), "quantization")

@@ -1,10 +1,10 @@
-"""Warns of GPUs that have no role, and of a router that has no choice."""
+"""Warnings about unassigned GPUs, and about C-MLFQ routing among replicas of a single size."""
 
 from libra.config.resolve import Resolved
 
 
 def layout_warnings(resolved: Resolved) -> list[str]:
-    """Return the warnings about a job's layout at its start."""
+    """Warn if the initial layout leaves GPUs idle or gives the C-MLFQ router only one TP size."""
     return [*_idle_gpus(resolved), *_equal_replicas(resolved)]
 
 

@@ -1,7 +1,7 @@
-"""Classifies the keys of the executor and the built-in tasks by their effect on a simulation.
+"""Classifies the config keys of the executor and built-in tasks by their effect on a simulation.
 
-A key is in exactly one of these sets, or `tests/unit/libra/config/test_key_effects.py` fails. Those of a task lie
-under `workload.environment`, and mean the same in every task that has them.
+Each key must be in exactly one of these sets, which `tests/unit/libra/config/test_key_effects.py` checks.
+Task keys are under `workload.environment`, and have the same meaning in every task that has them.
 """
 
 from typing import Any, Final
@@ -38,7 +38,7 @@ PRICED: Final = (
     | _under(TASK, "sandbox.max_concurrent all_nodes slots_per_node grader.max_programs reward_concurrency")
     | _under(TASK, "searxng.max_requests_per_s")
 )
-"""Simulated from their own values."""
+"""The config keys whose values the simulator models directly."""
 
 IN_WORKLOAD: Final = (
     _under("executor", "chat_template_kwargs limit_reward")
@@ -60,7 +60,10 @@ IN_WORKLOAD: Final = (
     | _under(TASK, "reward rewards reward_function reward_kwargs reward_on_error")
     | _under(TASK, "function function_kwargs interpreter_path command cwd_path anthropic_variables")
 )
-"""They say what the episodes are, so they are simulated through the lengths and times of `workload.simulated`."""
+"""The config keys that shape episodes, and so are simulated only through `workload.simulated`.
+
+That workload's lengths and times represent their effect.
+"""
 
 NEUTRAL: Final = (
     _under("executor", "trainer_python max_trainer_restarts rank metrics_period_s max_run_s")
@@ -81,7 +84,7 @@ NEUTRAL: Final = (
     | _under("executor.overlong", "mask mask_endings buffer_fraction")
     | _under(TASK, "max_body_bytes searxng.outage_limit_s")
 )
-"""They cannot change the time of a step in which nothing fails, except through what the model learns."""
+"""The config keys that cannot affect step time, except through failures or what the model learns."""
 
 UNPRICED: Final[dict[str, tuple[object, ...]]] = {
     "executor.engines.extra_args": ([], ()),
@@ -106,11 +109,17 @@ UNPRICED: Final[dict[str, tuple[object, ...]]] = {
     **dict.fromkeys(sorted(_under(TASK, "sandbox.time_limit_s sandbox.cpu_limit_s")), ()),
     **dict.fromkeys(sorted(_under(f"{TASK}.searxng", "time_limit_s num_tries retry_wait_s")), ()),
 }
-"""A simulation leaves them out, and warns if a job gives one. Each has the values that cost nothing."""
+"""The config keys that the simulator does not model, each mapped to its values that cost no time.
+
+A simulation warns if a job sets any other value.
+"""
 
 
 def unpriced_warnings(document: Document) -> list[str]:
-    """Return a line that lists such settings, and one for each guess. A CPU's costs are too rough for them."""
+    """Return warnings about settings that affect real speed but that the simulator ignores or guesses.
+
+    CPU runs get no warnings, because their cost model is too rough for these settings to matter.
+    """
     if value_at(document, "hardware_config") == "CPU":
         return []
     given = {key: value_at(document, key) for key in UNPRICED}

@@ -1,4 +1,4 @@
-"""The error of a setup's costs, and the fixed margins by which advice judges a difference between two setups."""
+"""The cost model's expected error, and the margins needed to call one setup faster than another."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
@@ -14,15 +14,25 @@ from libra.cost.serving.step_time import ReplicaCost
 
 TOO_CLOSE: Final = "too close to call"
 _PLACEMENT_SHARE: Final = 2 / 3
-"""Of a step's error, what is left in the ratio of two placements: 18 of 27 % in NeMo RL's pairs on H100."""
+"""The fraction of the step time error that remains when comparing two GPU placements.
+
+In pairs of NeMo RL runs on H100, the ratio's error was 18 % and the step's was 27 %.
+"""
 _TP_SHARE: Final = 0.5
-"""Of the engines' error, what is left in the ratio of two TP sizes: 7 of 13 % between TP 2 and 8 on H100."""
+"""The fraction of the engine time error that remains when comparing two TP sizes.
+
+Between TP 2 and 8 on H100, the ratio's error was 7 % and the engines' was 13 %.
+"""
 _MACHINES: Final = ("hardware_config", "model_arch_config", "cost.profile")
 _LAYOUTS: Final = ("colocate", "train_gpus", "trainer")
 
 
 def error_of(experiment: ExperimentConfig, replicas: Iterable[ReplicaCost] = ()) -> dict[str, Any]:
-    """Return the `cost_error` of a run's manifest. replicas: in place of the experiment's own."""
+    """Return the cost model's expected error, as stored under `cost_error` in a run's manifest.
+
+    Args:
+        replicas: Replica cost models to use instead of the experiment's own.
+    """
     gpu, model = find_gpu(experiment.hardware_config), experiment.model
     costs = list(replicas) or experiment.rollout_costs().values()
     fitted = experiment.cost.rollout.estimates == "fitted"
@@ -30,12 +40,12 @@ def error_of(experiment: ExperimentConfig, replicas: Iterable[ReplicaCost] = ())
 
 
 def least_certain(errors: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return the largest of one or more errors, by that of a step and then by that of the engines."""
+    """Return the largest of the cost model errors, comparing step error first, then engine error."""
     return max(errors, key=lambda error: (error["percent"], error["engine_percent"]))
 
 
 def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
-    """Return the part of a `costs:` line that states an error."""
+    """Format the cost model's expected error for the `costs:` line of a report."""
     basis = {
         "measured": "engines measured",
         "checked": "engines checked against published measurements",
@@ -46,9 +56,10 @@ def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
 
 
 def margin_percent(configs: tuple[dict[str, Any], dict[str, Any]], error: Mapping[str, Any]) -> float:
-    """Return the smallest relative difference in time that ranks two resolved configurations with this error.
+    """Return the minimum time difference, in percent, for calling one of two configs faster.
 
-    It is 0 where they differ only in policies, workload or the number of replicas, since the same costs price both.
+    The margin derives from the cost model's `error`. It is 0 if the configs differ only in policies, workload
+    or number of replicas, since both then use the same cost estimates.
     """
     first, second = map(Document, configs)
     if any(value_at(first, key) != value_at(second, key) for key in _MACHINES):
@@ -63,5 +74,5 @@ def margin_percent(configs: tuple[dict[str, Any], dict[str, Any]], error: Mappin
 
 
 def is_timed(metric: str) -> bool:
-    """Whether a metric is a time or a rate, and so carries the error of the costs."""
+    """Return whether a metric is a time or a rate, and so is subject to cost model error."""
     return metric.endswith(("_s", "_per_h"))

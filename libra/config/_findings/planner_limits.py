@@ -1,4 +1,4 @@
-"""Warns if the planner may miss the best plan, because of an unmodelled feature or fixed buckets."""
+"""Warnings that unmodeled features or fixed router buckets may make the planner miss the best plan."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -22,7 +22,7 @@ _NOTABLE_GAIN: Final = 1.03
 
 
 def unmodelled_warnings(resolved: Resolved) -> list[str]:
-    """Return one warning for a job that the model describes only in part, or none."""
+    """Return a warning if the job uses features that the planner's step time model ignores."""
     features = list(_features(resolved))
     if not features:
         return []
@@ -59,7 +59,7 @@ def _features(resolved: Resolved) -> Iterator[str]:
 
 
 def _has_finer_costs(resolved: Resolved) -> bool:
-    """Whether the job's own replicas are priced by another source than all the sizes that the planner compares."""
+    """Return whether the job's replicas use calibrated costs that some candidate TP sizes lack."""
     experiment = resolved.experiment
     own = {cost.method for cost in experiment.rollout_costs().values()}
     if own == {"analytic"}:
@@ -69,7 +69,10 @@ def _has_finer_costs(resolved: Resolved) -> bool:
 
 
 def bucket_warnings(resolved: Resolved) -> list[str]:
-    """Return the warning for a run that plans. A job without lengths to plan with gets none."""
+    """Warn if the planner is enabled and the router's fixed buckets rule out a notably faster plan.
+
+    A job without trajectory lengths to plan with gets no warning.
+    """
     try:
         if not resolved.experiment.global_resource_planner.enabled or not _has_fixed_buckets(resolved):
             return []
@@ -79,14 +82,14 @@ def bucket_warnings(resolved: Resolved) -> list[str]:
 
 
 def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> list[str]:
-    """Return a warning if the problem's best plan would be notably faster without the buckets."""
+    """Warn if the best plan for `problem` would be notably faster without the router's fixed buckets."""
     if not _has_fixed_buckets(resolved):
         return []
     mixes = planning_problem(resolved.experiment, None).constraints.mixes
     free = replace(problem, constraints=replace(problem.constraints, mixes=mixes))
     try:
         held, best = solve(problem, sizes), solve(free, sizes)
-    except UserError:  # No split fits, which the planner itself reports.
+    except UserError:  # No plan fits, which the planner itself reports.
         return []
     ratio = held.prediction.step_s / best.prediction.step_s
     if ratio < _NOTABLE_GAIN:
@@ -100,7 +103,7 @@ def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) ->
 
 
 def _has_fixed_buckets(resolved: Resolved) -> bool:
-    """Whether the router refuses any set of replicas that the pool's own settings allow."""
+    """Return whether the router's buckets rule out replica layouts that the config otherwise allows."""
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     if not callable(getattr(router, "check_replicas", None)):
         return False

@@ -1,4 +1,7 @@
-"""States which job a result is of: its batch, groups, staleness bound, placement and samples in flight."""
+"""Formats the `job:` line that identifies the job behind a result.
+
+The line gives the batch size, group size, staleness bound, concurrency and GPU placement.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -9,7 +12,7 @@ from libra.core._asynchrony import AGE, AHEAD, describe_limits, stored_batches_a
 from libra.core._layouts import gpus_of, name_of
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
-"""A job's resolved configuration, and its `marks_of`, which the records of earlier releases lack."""
+"""A job's resolved config and its annotations from `marks_of`, which older records lack."""
 
 PLACEMENT: Final = "placement"
 _INSTANCES: Final = "heterogeneous_rollout.instances"
@@ -18,7 +21,11 @@ _MOST_ALTERNATIVES: Final = 3
 
 
 def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
-    """Return what a manifest keeps under `job`: which of the stated values Libra chose, and `simulated_only`."""
+    """Return the manifest's `job` entry, which lists the main settings that Libra chose automatically.
+
+    Args:
+        simulated_only: The reasons why the job can only be simulated, which are stored too.
+    """
     document = resolved.document
     chosen = [key for key in _SIZES if is_chosen(document, key)]
     if not choices_of(document).keys().isdisjoint(("train_gpus", _INSTANCES)):
@@ -27,13 +34,17 @@ def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str
 
 
 def stated(resolved: Resolved, simulated_only: Sequence[str] = ()) -> Stated:
-    """Return a job as `job_lines` takes it."""
+    """Return the (config tree, annotations) pair that `job_lines` formats into a summary."""
     return resolved.tree(), marks_of(resolved, simulated_only)
 
 
 def job_lines(jobs: Sequence[Stated]) -> list[str]:
-    """Return the line on one job or on the arms of a sweep, and a second one if any is simulated only."""
-    jobs = [job for job in jobs if "batch_size" in job[0]]  # The record of a fleet or a benchmark has none.
+    """Format a one-line summary of a job, or of all variants in a sweep.
+
+    If any job can only be simulated, a second line gives the reasons.
+    """
+    # Records of fleets and benchmarks have no batch size.
+    jobs = [job for job in jobs if "batch_size" in job[0]]
     if not jobs:
         return []
     training = [job for job in jobs if job[0]["train_gpus"]]
@@ -50,7 +61,7 @@ def job_lines(jobs: Sequence[Stated]) -> list[str]:
 
 
 def placement_of(config: Mapping[str, Any]) -> str:
-    """Describe the replicas and the trainer's GPUs of a resolved configuration."""
+    """Return a short description of a resolved config's rollout replicas and training GPUs."""
     instances = config["heterogeneous_rollout"]["instances"]
     replicas = " + ".join(f"{each['count']} x {name_of(each)}" for each in instances)
     train_gpus = config["train_gpus"]

@@ -1,4 +1,7 @@
-"""The costs on which a simulated time depends, how far each may be off, and the settings that move it that far."""
+"""The cost estimates to perturb in a sensitivity analysis of simulated times.
+
+Each has an uncertainty factor, and config overrides that scale the cost by that factor.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ from libra.cost._accuracy import STEP_PERCENT
 from libra.cost.hardware import find_gpu
 
 NUM_SEEDS: Final = 2
-"""On so many seeds, each cost is moved."""
+"""The number of seeds simulated for each cost perturbation."""
 
 TRAINING: Final = "training"
 _OVERHEAD: Final = "a train step's fixed overhead"
@@ -24,9 +27,12 @@ _PHASES: Final = {"decoding": (0, 1, 3), "prefill": (2,)}
 """The entries of `cost.rollout.step_time_factors` that scale each phase of an engine's work."""
 
 _NOTABLE_SHARE: Final = 0.01
-"""A cost that takes a smaller share of a step is not moved."""
+"""The fraction of a step's time below which a cost is not perturbed."""
 _FITTED: Final = 1.10
-"""The factor on a cost that was fitted to a run. Predictions from such fits were 7 % off in the median."""
+"""The uncertainty factor of a cost that was calibrated on a real run.
+
+Predictions from such calibrations had a median error of 7 %.
+"""
 _MEASURE: Final = "run {} for a few steps, and then `libra calibrate --run RUN --out costs.yaml`"
 _SYNC_TIMES: Final = (
     "sync.load_fixed_s",
@@ -49,11 +55,14 @@ _START_TIMES: Final = ("transition.start_warm_s", "transition.start_tp_extra_s",
 
 @dataclass(frozen=True, slots=True)
 class UncertainCost:
-    """One cost of one job, which may be `factor` times too high or too low.
+    """A component of a job's cost model that may be too high or too low by `factor`.
 
-    identity: is equal in two jobs for which this is one and the same cost, so that its error is the same in both.
-    doubt: what the factor rests on. measure: how to measure the cost. layout: of the trainer, for `TRAINING`.
-    family: is equal for the same engine cost at different TP sizes, which share most of their error.
+    Attributes:
+        identity: A key that is equal in two jobs if they share this cost, and therefore its error.
+        doubt: The evidence behind `factor`.
+        measure: Instructions for measuring the cost.
+        layout: The trainer's parallel layout, for the `TRAINING` cost.
+        family: A key shared by the same engine cost at different TP sizes, whose errors are mostly the same.
     """
 
     name: str
@@ -66,11 +75,11 @@ class UncertainCost:
 
 
 Move = tuple[UncertainCost, dict[str, Any]]
-"""A cost, and the settings that raise it by its factor."""
+"""A cost perturbation: an uncertain cost, and the config overrides that scale it up by its factor."""
 
 
 def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) -> set[str]:
-    """Return the names of the costs, beside the engines' steps, that take a notable share of this run."""
+    """Return the names of the costs, other than decoding and prefill, that matter in this run."""
     cost, notable = experiment.cost, set[str]()
     wait_s = (
         cost.rollout.resubmission_wait_s * metrics["num_aborted_turns"] / max(1, metrics["num_trajectories"])
@@ -91,12 +100,15 @@ def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) ->
 
 
 def notable_in_any(runs: Iterable[tuple[ExperimentConfig, Mapping[str, float]]]) -> set[str]:
-    """Return the costs that are notable in any of these runs. Each is raised in all, so its effects can cancel."""
+    """Return the names of the costs that take a significant fraction of time in any of the runs.
+
+    Each such cost is perturbed in all runs, so that its effects can cancel in a comparison.
+    """
     return {name for experiment, metrics in runs for name in notable_costs(experiment, metrics)}
 
 
 def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:
-    """Return the moves of decoding and of prefill at each TP size, and of the notable costs."""
+    """Return the cost perturbations for decoding and prefill at each TP size, and for `notable` costs."""
     others = [each for each in _other_moves(experiment) if each[0].name in notable]
     return [*_engine_moves(experiment), *others]
 

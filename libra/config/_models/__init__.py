@@ -1,1 +1,1 @@
-"""Reads the files of a model or a draft, without torch."""
+"""Readers for the files of models and speculative draft models, which do not need torch."""

@@ -1,4 +1,4 @@
-"""Checks from its files alone that an EAGLE-3 draft is whole, and belongs to the model."""
+"""Checks that an EAGLE-3 draft model's files are complete and match the target model."""
 
 import re
 import zipfile
@@ -12,12 +12,15 @@ from libra.cost.model_config import ModelConfig
 from libra.system.tables.names import items_of
 
 _PARTS: Final = ("self_attn.", "mlp.")
-"""Every draft has weights with these names. vLLM leaves missing ones as it allocated them."""
+"""The weight name fragments that every draft model must have.
+
+vLLM leaves missing weights uninitialized.
+"""
 _AGAIN: Final = "copy or download the draft again"
 
 
 def draft_problem(draft: Path, model: Model, max_model_len: int) -> str:
-    """Return why vLLM cannot draft for the model from this folder, with the fix, or ""."""
+    """Return why vLLM cannot use the folder as a draft model for `model` and how to fix it, or ""."""
     if not (draft / "config.json").is_file():
         fix = "correct the path, or fetch a draft with `hf download ID --local-dir FOLDER`"
         return f"{draft} has no config.json; {fix}"
@@ -31,7 +34,7 @@ def draft_problem(draft: Path, model: Model, max_model_len: int) -> str:
 
 def _misfit(config: ModelConfig, model: Model, max_model_len: int) -> str:
     given = config.fields
-    # speculators and SpecForge each nest some of the keys.
+    # The speculators and SpecForge formats each nest some of the keys.
     fields: dict[str, Any] = (
         given | config.section("transformer_layer_config").fields | config.section("eagle_config").fields
     )
@@ -70,13 +73,16 @@ def _incomplete(draft: Path, config: ModelConfig) -> str:
 
 
 def _weights(draft: Path, suffix: str) -> list[Path]:
-    """Return the files that vLLM would load. It skips a trainer's own, and macOS adds hidden ones to a copy."""
+    """Return the weight files that vLLM would load, skipping trainer state and macOS's hidden files."""
     skipped = (".", "training_args.", "optimizer.", "scheduler.")
     return sorted(each for each in draft.glob(f"*.{suffix}") if not each.name.startswith(skipped))
 
 
 def _tensor_names(file: Path) -> str:
-    """Return a text that holds the name of each tensor. Raises UserError unless the file is whole."""
+    """Return a string that contains every tensor name in a weight file.
+
+    Raises UserError if the file is incomplete.
+    """
     if file.suffix == ".safetensors":
         return " ".join(read_header(file))
     try:

@@ -1,4 +1,4 @@
-"""Finds the model that `model_arch_config` names: in the catalogue, in a file, or by its `config.json` on the hub."""
+"""Resolves `model_arch_config` from the model catalogue, a local file or the Hugging Face Hub."""
 
 import json
 from collections.abc import Generator, Mapping
@@ -16,7 +16,7 @@ _first_cache: ContextVar[Path | None] = ContextVar("first_cache", default=None)
 
 @contextmanager
 def looking_first_in(cache: Path | None) -> Generator[None, None, None]:
-    """Look for hub models in this cache before the user's own."""
+    """Within this context, search `cache` for hub models before the user's default cache."""
     token = _first_cache.set(cache)
     try:
         yield
@@ -36,9 +36,15 @@ def cached_snapshot(repo_id: str, revision: str | None) -> Path | None:
 
 
 def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
-    """A catalogue name, an absolute path, or the keys themselves, so that a stored run needs no network.
+    """Resolve a model reference to a catalogue name, an absolute path or its `config.json` contents.
 
-    folder: that of the file which gives it. Raises UserError.
+    A stored run can use any of these without network access.
+
+    Args:
+        folder: The directory of the config file that contains the reference.
+
+    Raises:
+        UserError: If the model's config cannot be found or read.
     """
     if isinstance(given, str):
         if not is_hub_id(given, folder):
@@ -48,13 +54,13 @@ def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str
     if isinstance(base, str):
         is_remote = is_hub_id(base, folder) and not catalogue_name_of_hub_id(base)
         given = {**given, "base": _download(base, folder) if is_remote else locate_model(base, folder)}
-    # A record is strict JSON, which has no Infinity; no such value decides a cost.
+    # Records are strict JSON, which has no Infinity. No infinite value affects a cost.
     keys = config_keys(given)
     return {key: value for key, value in keys.items() if "Infinity" not in json.dumps(value, default=str)}
 
 
 def _download(hub_id: str, folder: Path) -> dict[str, Any]:
-    """The keys of a hub model's `config.json`, from the local cache if it is there."""
+    """Return the contents of a hub model's `config.json`, from the local cache if possible."""
     import huggingface_hub as hub
 
     repo, _, revision = hub_id.partition("@")
@@ -64,7 +70,7 @@ def _download(hub_id: str, folder: Path) -> dict[str, Any]:
             path = snapshot / "config.json"
         else:
             path = hub.hf_hub_download(repo, "config.json", revision=revision or None)  # pyright: ignore[reportUnknownMemberType]
-    except Exception as error:  # the client's errors have no common base
+    except Exception as error:  # The hub client's errors have no common base class.
         raise UserError(
             f"{hub_id} is not in the cost catalogue, there is no such file or folder in {folder}, and the hub gave "
             f"no config.json for it ({type(error).__name__}); check the name, HF_TOKEN and the network; "

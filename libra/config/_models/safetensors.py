@@ -7,11 +7,14 @@ from typing import Final
 from libra.core.errors import UserError
 
 _MAX_HEADER_BYTES: Final = 100_000_000
-"""The limit of the safetensors format."""
+"""The maximum header size that the safetensors format allows."""
 
 
 def read_header(path: Path) -> dict[str, tuple[str, tuple[int, ...]]]:
-    """Type and shape of each tensor of a safetensors file, which must be as long as its header says."""
+    """Return the dtype and shape of each tensor in a safetensors file.
+
+    Raises UserError if the file is missing, malformed or truncated.
+    """
     try:
         with path.open("rb") as file:
             length = int.from_bytes(file.read(8), "little")

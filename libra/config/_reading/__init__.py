@@ -1,1 +1,1 @@
-"""The parts from which a document is read: its tree, its origins, its short keys and the shipped examples."""
+"""Building blocks for loading configs: the tree, value provenance, shorthand keys and examples."""

@@ -1,4 +1,7 @@
-"""The examples in `experiments/` and `examples/`: of a checkout, or copied into an installed package by setup.py."""
+"""Looks up the example experiments in `experiments/` and `examples/` by name.
+
+They come from a source checkout, or from the copy that setup.py puts in an installed package.
+"""
 
 import difflib
 from pathlib import Path
@@ -10,20 +13,26 @@ from libra.core.errors import UserError
 
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
 PACKAGED: Final = _PACKAGE / "_build" / "experiments"
-"""Exists only in a package that was built as a wheel."""
+"""The directory of bundled experiments, which exists only if the package was built as a wheel."""
 EXAMPLES: Final = ROOT / "experiments"
 LOCAL: Final = Path("experiments")
-"""The user's own experiments, and copies of examples, in the current folder."""
+"""The directory, relative to the current one, for the user's experiments and copied examples."""
 
 
 def experiments_in(folder: Path) -> dict[str, Path]:
-    """Return the experiment files below `folder` by name, such as `fleet/small`, without the fragments in `base/`."""
+    """Return the experiment files under `folder` by name, such as `fleet/small`.
+
+    The config fragments in `base/` are excluded.
+    """
     named = {path.relative_to(folder).with_suffix("").as_posix(): path for path in folder.rglob("*.yaml")}
     return {name: named[name] for name in sorted(named) if not name.startswith("base/")}
 
 
 def _examples_in(root: Path) -> dict[str, Path]:
-    """Return the experiments in `examples/`. One with code or data of its own is named after its folder."""
+    """Return the experiment files in `examples/` by name.
+
+    An example that has its own code or data is named after its folder.
+    """
     files = {path.stem: path for path in (root / "examples").glob("*.yaml")}
     folders = {path.parent.name: path for path in (root / "examples").glob("*/experiment.yaml")}
     return dict(sorted((files | folders).items()))
@@ -35,13 +44,16 @@ def shipped_experiments() -> dict[str, Path]:
 
 
 def named_experiments() -> dict[str, Path]:
-    """Return every experiment that has a name. A local one hides the example of the same name."""
+    """Return all bundled and local experiments by name. Local ones shadow examples of the same name."""
     copies = {name: path for name, path in _examples_in(Path()).items() if name in _examples_in(ROOT)}
     return shipped_experiments() | copies | experiments_in(LOCAL)
 
 
 def find_experiment(given: Path) -> Path:
-    """Return `given` if it is meant as a path, else the experiment of that name. Raises UserError."""
+    """Resolve a file path or an experiment name to the experiment's config file.
+
+    Raises UserError if the name is unknown or ambiguous.
+    """
     if given.suffix or given.is_absolute() or (given.exists() and not given.is_dir()):
         return given
     known = named_experiments()
@@ -51,7 +63,10 @@ def find_experiment(given: Path) -> Path:
 
 
 def select(name: str, known: dict[str, Path]) -> Path:
-    """Return the experiment of this name, whose folder may be left out. Raises UserError."""
+    """Look up an experiment's file by name, with or without its folder prefix.
+
+    Raises UserError if the name is unknown or ambiguous.
+    """
     found = _matches(name, known)
     if len(found) > 1:
         raise UserError(f"{name}: several experiments have this name; give one of {', '.join(found)}")
@@ -67,7 +82,7 @@ def _matches(name: str, known: dict[str, Path]) -> list[str]:
 
 
 def example_hint(missing: Path) -> str:
-    """Return what to append to the error for a missing file that is named like an example, or an empty string."""
+    """Return a hint for a file-not-found error if the path matches a bundled example, or ""."""
     if copied := [name for name, path in _examples_in(ROOT).items() if path == ROOT / missing]:
         return f"; to get the example, run: libra copy {copied[0]}"
     found = _matches(missing.stem, experiments_in(EXAMPLES)) if missing.parent.name == LOCAL.name else []
@@ -75,9 +90,10 @@ def example_hint(missing: Path) -> str:
 
 
 def outside_package(value: str, file: Path) -> str:
-    """Return a value of `file`, with a path that leads out of the packaged examples moved to the current folder.
+    """Redirect a bundled example's relative path to the current directory if the package lacks it.
 
-    Examples refer to `../data` and `../runs`, which an installed package does not have.
+    Examples refer to `../data` and `../runs`, which an installed package does not have. Other values are
+    returned unchanged.
     """
     if not (value.startswith("../") and file.is_relative_to(PACKAGED.parent)):
         return value

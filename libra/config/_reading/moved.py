@@ -1,7 +1,8 @@
-"""Lets an experiment file that Libra wrote find its inputs after its folder was copied elsewhere.
+"""Lets a generated experiment file find its inputs after its folder is copied elsewhere.
 
-Such a file names them by absolute paths, so it can move alone. A comment says where it was written, so it can also
-move with them. The comment lists the snapshots that stand in for policies whose own files stayed behind.
+Generated files use absolute paths, so they can be moved without their inputs. A header comment records the
+original folder, so they can also be moved with their inputs. The comment also lists snapshots to use for
+policies whose source files were left behind.
 """
 
 import json
@@ -19,7 +20,13 @@ _CODE: Final = (".py", ".pickle")
 
 
 def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None) -> str:
-    """Return an experiment's text with that comment as its second line. copies: file names, by policy."""
+    """Insert a comment that records `folder` as the second line of a generated experiment file.
+
+    The text is unchanged if it has no absolute paths and there are no `copies`.
+
+    Args:
+        copies: The file name of each policy's snapshot.
+    """
     if not copies and " /" not in text and " '/" not in text:
         return text
     first, _, rest = text.partition("\n")
@@ -28,7 +35,11 @@ def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None
 
 
 def relocate(tree: dict[str, Any], text: str, file: Path) -> None:
-    """Change the paths in a file's tree to where those files are now. text: the file's own."""
+    """Update the paths in a generated config, in place, if its file was moved since it was written.
+
+    Args:
+        text: The contents of `file`, from which `tree` was parsed.
+    """
     if not text.startswith("# Written by"):
         return
     here = file.resolve().parent
@@ -46,7 +57,10 @@ def _is_container(path: tuple[Any, ...], value: object) -> bool:
 
 
 def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
-    """Earlier releases wrote no such comment, and one that was edited counts as none."""
+    """Parse the original folder and the policy snapshots from a generated file's header comment.
+
+    Returns `(None, {})` if the comment is missing, as in files from earlier releases, or malformed.
+    """
     second = text.partition("\n")[2].partition("\n")[0]
     with suppress(ValueError, KeyError, TypeError):
         origin = cast(dict[str, Any], json.loads(second.removeprefix(_MARK)))
@@ -65,10 +79,14 @@ def _relocated(value: str, before: Path | None, here: Path, copies: Mapping[str,
 
 
 def _moved_file(file: Path, before: Path | None, here: Path) -> Path | None:
-    """A file of the folder itself has moved with it. Any other counts as moved only if it is gone from its place."""
+    """Return the new location of an input file after its experiment's folder moved, or None.
+
+    A file inside that folder is assumed to have moved with it. Any other file counts as moved only if its old
+    path is gone.
+    """
     is_there = os.path.exists(file)
     if before is None and file.suffix == ".pickle" and not is_there:
-        before = file.parent  # Snapshots have always been written beside the experiment.
+        before = file.parent  # All releases write policy snapshots next to the experiment file.
     if before is None or before == here or (is_there and not file.is_relative_to(before)):
         return None
     moved = os.path.normpath(here / os.path.relpath(file, before))

@@ -1,4 +1,4 @@
-"""Where a setting's value comes from, which decides what it overrides and where its file names are looked for."""
+"""The provenance of config values, which determines their precedence and how their paths resolve."""
 
 import re
 from enum import IntEnum
@@ -6,31 +6,38 @@ from pathlib import Path
 from typing import Final, Self
 
 OUTSIDE_FILES: Final = ("--set", "$")
-"""How the labels of the command line and of environment variables begin."""
+"""The label prefixes of values that come from the command line or from environment variables."""
 _FILE_AND_LINE: Final = re.compile(r"(.*?):\d+(?=:|$)")
 
 
 class Rank(IntEnum):
-    """Of two spellings of one setting, that of the higher rank counts."""
+    """The precedence of a config value's source.
+
+    If a setting is given under two aliases, the value with the higher rank wins.
+    """
 
     DEFAULT = 0
     CHOSEN = 1
     FILE = 2
-    """Also an experiment that is given as a mapping, or that Libra builds for a study of its own."""
+    """A value from a config file, a Python mapping, or a config that Libra builds for its own study."""
     VARIABLE = 3
     POINT = 4
-    """Of a sweep's axis."""
+    """A value set by a point on a sweep's axis."""
     ASSIGNMENT = 5
-    """`--set` and `set=`."""
+    """An override given with `--set` or `set=`."""
     ARGUMENT = 6
-    """Another argument of a Python call, such as `policy=`."""
+    """A value from a Python argument other than `set=`, such as `policy=`."""
 
 
 class Origin(str):
-    """The source of a value. It is also its own label, because released programs take an origin for text.
+    """The source of a config value, such as a file and line or a command-line override.
 
-    folders: where a relative file name is looked for, in order; None stands for the experiment's own folder.
-    file: the file that gives the value, if one does.
+    It subclasses `str`, with its label as the value, because code written for earlier releases treats origins
+    as text.
+
+    Attributes:
+        folders: The directories to search for a relative path, in order. None means the experiment's folder.
+        file: The file that sets the value, if any.
     """
 
     rank: Rank
@@ -52,11 +59,11 @@ class Origin(str):
 
     @property
     def label(self) -> str:
-        """The text that messages, `--show-config` and stored sweeps have."""
+        """The origin as plain text, as shown in messages, `--show-config` and stored sweeps."""
         return str(self)
 
     def derived(self, label: str, rank: Rank | None = None) -> "Origin":
-        """Return the origin of a value that is made from this one's, and so names the same files."""
+        """Return an origin with a new label, for a derived value whose paths resolve in the same way."""
         return Origin(label, self.rank if rank is None else rank, self.folders, self.file)
 
     def __eq__(self, other: object) -> bool:
@@ -73,17 +80,20 @@ DEFAULT: Final = Origin("default", Rank.DEFAULT)
 
 
 def in_file(file: Path, line: int) -> Origin:
-    """Return the origin of a line of a file, counted from 1."""
+    """Return the origin for a config value set on the given 1-based line of a file."""
     return Origin(f"{file}:{line}", Rank.FILE, (file.parent,), file)
 
 
 def variable(name: str) -> Origin:
-    """Return the origin of an environment variable."""
+    """Return the origin for a config value set by an environment variable."""
     return Origin(f"${name}", Rank.VARIABLE, (Path(),))
 
 
 def assignment(label: str) -> Origin:
-    """Return the origin of a `--set` or of `set=`, whose files are in the current folder or beside the experiment."""
+    """Return the origin for a `--set` or `set=` override.
+
+    Its relative paths resolve in the current directory, or else in the experiment's folder.
+    """
     return Origin(label, Rank.ASSIGNMENT, (Path(), None))
 
 
@@ -91,12 +101,15 @@ SET: Final = assignment("set=")
 
 
 def argument(label: str) -> Origin:
-    """Return the origin of a Python call's argument other than `set=`."""
+    """Return the origin for a config value set by a Python argument other than `set=`."""
     return Origin(label, Rank.ARGUMENT)
 
 
 def typed(origin: str) -> Origin:
-    """Return a typed origin as it is. Plain text, which released programs give, keeps the meaning that it had."""
+    """Convert a plain string label to an `Origin`, or return an `Origin` unchanged.
+
+    Code written for earlier releases passes plain strings, which keep their original meaning.
+    """
     if isinstance(origin, Origin):
         return origin
     if origin.startswith(OUTSIDE_FILES):

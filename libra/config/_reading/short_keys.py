@@ -1,6 +1,6 @@
-"""Expands the three keys of the smallest job, `model`, `data` and `reward`, into the keys that they stand for.
+"""Expands the shorthand config keys `model`, `data` and `reward` into their full forms.
 
-A workload may likewise be the path of a table or a record.
+It also expands a workload that is given as just the path of a rollout table or run record.
 """
 
 import os
@@ -18,9 +18,9 @@ _KEYS: Final = {
     "data": (f"{_TASKS}.data_path", "train.jsonl"),
     "reward": (f"{_TASKS}.reward_function", "reward.py:score"),
 }
-"""What each stands for, and an example."""
+"""The full key path and an example value for each shorthand key."""
 A_TABLE: Final = Origin("what workload.path holds")
-"""The origin of the `kind` of a workload that names only its table or record."""
+"""The origin that marks a workload's `kind` as inferred from its path."""
 _SEVERAL: Final = f"{_TASKS}.rewards"
 
 
@@ -37,15 +37,18 @@ def _is_folder(folder: Path, name: str) -> bool:
 
 
 def expand_table(document: Document) -> None:
-    """Give a workload that is only a path, or has a `path` and no `kind`, the kind `turns` or `run`, in place."""
+    """Infer the `kind` (`turns` or `run`) of a workload that is given by its path, in place.
+
+    The workload may be a bare path, or a mapping with `path` and no `kind`.
+    """
     for key in ("workload", "workload.simulated"):
         section, _, name = key.rpartition(".")
         value = (_section(document, section) if section else document.tree).get(name)
-        folder = document.folder_of((*key.split("."), "path"))  # of a bare path too
+        folder = document.folder_of((*key.split("."), "path"))  # This also works for a bare path.
         if isinstance(value, str) and ("." in value or "/" in value or _is_folder(folder, value)):
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
         workload = _section(document, key)
-        # An override may have replaced the path from which the kind was taken.
+        # An override may have replaced the path from which the kind was inferred.
         is_stated = "kind" in workload and document.origin((*key.split("."), "kind")) != A_TABLE
         if "path" in workload and not is_stated:
             document.replace(
@@ -54,9 +57,13 @@ def expand_table(document: Document) -> None:
 
 
 def expand_short_keys(document: Document) -> None:
-    """Replace the short keys in place. They override a base file. Raises UserError.
+    """Replace the shorthand keys `model`, `data` and `reward` with their full keys, in place.
 
-    Without real tasks, `model` is left for validation to explain: it may mean the model to price.
+    They override values from a base config. If the job has no real tasks, `model` is left for validation to
+    report, because the user may have meant the model to simulate.
+
+    Raises:
+        UserError: If a shorthand key is malformed, or the same file also sets its full key.
     """
     expand_table(document)
     tree = document.tree
@@ -95,12 +102,12 @@ def expand_short_keys(document: Document) -> None:
 
 
 def missing_short_keys(document: Document) -> list[str]:
-    """Return the lines of `short_key_errors`."""
+    """Return an error message for each of `model`, `data` and `reward` that a dataset job lacks."""
     return list(map(str, short_key_errors(document)))
 
 
 def short_key_errors(document: Document) -> list[UserError]:
-    """Return an error for each of the three that a job on the user's own data lacks."""
+    """Return an error for each of `model`, `data` and `reward` that a job on the user's dataset lacks."""
     tasks = _section(document, _TASKS)
     return [
         UserError(f"is required, for example {short}: {example}", place=document.source, key=short)

@@ -1,4 +1,4 @@
-"""A tree of settings that remembers the origin of every value."""
+"""A config tree that tracks where each value was set."""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -16,11 +16,14 @@ Tree: TypeAlias = dict[str, Any]
 
 @dataclass(slots=True)
 class Document:
-    """A merged tree. `origins` maps the path of each mapping entry to `file:line` or the override's name.
+    """A merged, unvalidated config tree that tracks where each value was set.
 
-    source: the file, for what no line of it is to blame for (a key that is missing). policies: classes to use
-    instead of importing them, as `PolicyEntry` by role and kind. stored: a run wrote it with every value, so
-    nothing is chosen for it, and the files that it names may be gone.
+    Attributes:
+        origins: The source of each key path, as `file:line` or the name of an override.
+        source: The file to cite in errors that have no line, such as a missing key.
+        policies: Policy classes to use instead of importing them, as `PolicyEntry` by role and kind.
+        stored: Whether a run saved this config with every value. If so, no defaults are chosen for it, and
+            the files that it refers to may no longer exist.
     """
 
     tree: Tree = field(default_factory=dict[str, Any])
@@ -31,7 +34,7 @@ class Document:
     stored: bool = False
 
     def origin(self, path: KeyPath) -> Origin:
-        """Where the value at `path`, or the nearest part of the tree that holds it, came from."""
+        """Return where the value at `path` was set, falling back to its nearest enclosing section."""
         for end in range(len(path), 0, -1):
             found = self.origins.get(path[:end])
             if found is not None:
@@ -39,16 +42,17 @@ class Document:
         return typed(self.source)
 
     def folder_of(self, path: KeyPath) -> Path:
-        """What a relative file name at `path` is relative to: the folder of the file that gives it.
+        """Return the base directory for a relative file name at the key `path`.
 
-        A variable's is relative to the current folder. So is that of `--set` or `set=`, unless only the experiment's
-        folder has such a file.
+        This is the directory of the file that sets the value. For an environment variable, it is the current
+        directory. For `--set` or `set=`, it is also the current directory, unless the file exists only in the
+        experiment's folder.
         """
         folders = self._folders(path)
         return folders[0] if len(folders) == 1 else next(iter(self.folders_with_file(path)), folders[0])
 
     def folders_with_file(self, path: KeyPath) -> list[Path]:
-        """Return those of the folders of the value at `path` that have the file which it names."""
+        """Return the candidate base directories that contain the file specified at the key `path`."""
         name = _file_name(self.tree, path)
         return [folder for folder in self._folders(path) if name and os.path.exists(folder / name)]
 
@@ -56,13 +60,16 @@ class Document:
         return list(dict.fromkeys(each or self.directory for each in self.origin(path).folders))
 
     def copy(self) -> "Document":
-        """An independent copy."""
+        """Return a copy whose tree and origins can be modified independently."""
         return Document(
             copied(self.tree), dict(self.origins), self.directory, self.source, self.policies, self.stored
         )
 
     def replace(self, dotted: str, value: Any, origin: str) -> None:
-        """Set the value at `a.b.c`, replacing what was there, mappings included; None drops a section."""
+        """Set the value at a dotted key path, replacing any existing value or section without merging.
+
+        Setting a section to None removes it.
+        """
         path = tuple(split_key(dotted, origin))
         node = self.tree
         for i, key in enumerate(path[:-1]):
@@ -77,13 +84,13 @@ class Document:
         self.claim(path, origin)
 
     def claim(self, path: KeyPath, origin: str) -> None:
-        """Note that all that stands at `path`, or is missing there, comes from `origin`."""
+        """Record `origin` as the source of `path` and everything under it, including absent keys."""
         for known in [p for p in self.origins if p[: len(path)] == path]:
             del self.origins[known]
         self.origins[path] = origin
 
     def section(self, path: KeyPath) -> "Document":
-        """The mapping at `path` as a document of its own, whose values keep their origins; empty where none is."""
+        """Return a copy of the subtree at `path` with its origins, or an empty config if there is none."""
         node: Any = self.tree
         for key in path:
             node = cast(Tree, node).get(str(key)) if isinstance(node, dict) else None
@@ -92,7 +99,7 @@ class Document:
         return Document(tree, origins, self.directory, self.origin(path), stored=self.stored)
 
     def merge(self, child: "Document") -> None:
-        """Take in what `child` gives, as from a file that has this one as its `base_config`."""
+        """Merge `child` into this config, as if `child` had this one as its `base_config`."""
         dropped = _merge(self.tree, child.tree, ())
         for path in _paths(child.tree, ()):
             self.origins[path] = child.origin(path)
@@ -101,7 +108,10 @@ class Document:
 
 
 def _file_name(tree: Tree, path: KeyPath) -> str:
-    """Return the file that the value at `path` may name: of a list the first, and of `file.py:Name` the file."""
+    """Return the file name that the config value at `path` may refer to, or "".
+
+    For a list, this is its first item. For `file.py:Name`, it is `file.py`.
+    """
     value: Any = tree
     for key in path:
         if isinstance(value, dict):
@@ -116,7 +126,11 @@ def _file_name(tree: Tree, path: KeyPath) -> str:
 
 
 def _merge(base: Tree, child: Tree, place: KeyPath) -> list[KeyPath]:
-    """Merge `child`, which stands at `place`, into `base`; the sections of the base that it drops."""
+    """Recursively merge `child` into `base`, and return the key paths of the sections that it removes.
+
+    Args:
+        place: The key path of both subtrees.
+    """
     dropped: list[KeyPath] = []
     for key, value in child.items():
         below = base.get(key)
@@ -128,7 +142,7 @@ def _merge(base: Tree, child: Tree, place: KeyPath) -> list[KeyPath]:
 
 
 def _paths(value: Any, place: KeyPath) -> Iterable[KeyPath]:
-    """Of every entry of a mapping or list, at any depth."""
+    """Yield the key path of every entry in nested mappings and lists, at any depth."""
     entries: Iterable[tuple[str | int, Any]] = ()
     if isinstance(value, dict):
         entries = cast(Tree, value).items()
@@ -140,7 +154,7 @@ def _paths(value: Any, place: KeyPath) -> Iterable[KeyPath]:
 
 
 def _put(tree: Tree, key: str, value: Any) -> bool:
-    """Set a key, or drop it where that is what the value means; whether the key is there now."""
+    """Set a key and return True, or delete it and return False if None replaces a mapping or list."""
     if value is None and isinstance(tree.get(key), (dict, list)):
         del tree[key]
         return False
@@ -149,7 +163,7 @@ def _put(tree: Tree, key: str, value: Any) -> bool:
 
 
 def copied(value: Any) -> Any:
-    """Return a copy of a value's mappings and lists."""
+    """Recursively copy the dicts and lists in a value."""
     if isinstance(value, dict):
         return {key: copied(item) for key, item in value.items()}  # type: ignore[misc]
     if isinstance(value, list):
@@ -158,7 +172,7 @@ def copied(value: Any) -> Any:
 
 
 def split_key(dotted: str, origin: str) -> list[str]:
-    """Return the parts of a key path. Raises UserError."""
+    """Split a dotted key path into its parts. Raises UserError if it is malformed or too deep."""
     keys = dotted.split(".")
     if not all(keys):
         raise UserError(f"{dotted!r} is not a key path such as a.b.c", place=origin)

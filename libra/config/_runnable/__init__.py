@@ -1,1 +1,4 @@
-"""What a real run can do. `rules.py` lists every rule, and the other modules hold them by subject."""
+"""Checks that a config can run on real engines and trainers.
+
+`rules.py` lists every rule, and the other modules implement them by topic.
+"""

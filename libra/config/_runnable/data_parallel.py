@@ -1,4 +1,4 @@
-"""What the executor can do with engines that have data-parallel attention."""
+"""Checks that the executor supports a job whose engines use data-parallel attention."""
 
 from libra.config._launchers import abilities_of
 from libra.config._runnable.vllm import Installed, has_own_worker_extension
@@ -9,13 +9,13 @@ _ENGINE = "heterogeneous_rollout.engine"
 
 
 def check_data_parallel(resolved: Resolved) -> None:
-    """Raise UserError if a replica has `dp`, and the job has a setting that real engines cannot combine with it."""
+    """Raise UserError if the job combines data-parallel attention with an unsupported setting."""
     if resolved.experiment.heterogeneous_rollout.attention_dp and (found := dp_obstacle(resolved)):
         raise found
 
 
 def check_rank_seeds(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError if the ranks of an engine would draw the same samples, since Libra cannot seed them."""
+    """Raise UserError if an engine's DP ranks would sample identically because they share a seed."""
     executor = resolved.executor
     is_unseeded = resolved.experiment.heterogeneous_rollout.attention_dp and not executor.sampling.seeded
     if (
@@ -33,7 +33,7 @@ def check_rank_seeds(resolved: Resolved, installed: Installed | None) -> None:
 
 
 def dp_obstacle(resolved: Resolved) -> UserError | None:
-    """Return why the executor could not run this job on engines with `dp`."""
+    """Return the error that prevents this job from running with data-parallel attention, or None."""
     experiment = resolved.experiment
     engine = experiment.heterogeneous_rollout.engine
     simulated_only = {

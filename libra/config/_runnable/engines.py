@@ -1,4 +1,4 @@
-"""Checks that vLLM can start a job's replicas, and that engines which others start are asked for nothing more."""
+"""Checks that vLLM can start a job's replicas, and that external engines support its settings."""
 
 import re
 from collections.abc import Iterable
@@ -26,13 +26,14 @@ _SIZE_FLAGS = {
     "--max-num-batched-tokens": "heterogeneous_rollout.engine.max_num_batched_tokens",
     "--block-size": "heterogeneous_rollout.engine.block_size",
 }
-"""vLLM's flags for the sizes of an engine, and the key that gives each."""
+"""The vLLM flags that size an engine, mapped to the Libra config keys to use instead."""
 
 
 def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
     """Raise UserError for a TP size that vLLM cannot start with this model's KV heads or experts."""
     for tp in sorted(set(sizes)):
-        if model.dp_of(tp) > 1 and not model.num_experts:  # The trained model may differ from the priced one.
+        # The trained model may differ from the one used for cost estimates.
+        if model.dp_of(tp) > 1 and not model.num_experts:
             raise UserError(
                 f"dp needs a mixture of experts, and {model.name} is dense; leave it out", key=_INSTANCES
             )
@@ -45,7 +46,7 @@ def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
 
 
 def check_nodes(resolved: Resolved) -> None:
-    """Raise UserError unless each replica lies on one node, and all of them fit there beside the trainer."""
+    """Raise UserError if a replica spans nodes, or the replicas and trainer do not fit on the nodes."""
     experiment = resolved.experiment
     sizes = experiment.heterogeneous_rollout.tp_list()
     per_node = experiment.cluster.gpus_per_node
@@ -68,7 +69,7 @@ def check_nodes(resolved: Resolved) -> None:
 
 
 def check_launcher(resolved: Resolved) -> None:
-    """Raise UserError for a setting that needs Libra to start the engines if it does not, or the reverse."""
+    """Raise UserError if a setting conflicts with whether Libra or the user starts the engines."""
     experiment, executor = resolved.experiment, resolved.executor
     if abilities_of(executor.launcher).starts_engines:
         if executor.engines.api_key_variable:
@@ -95,11 +96,14 @@ def check_launcher(resolved: Resolved) -> None:
 
 
 def check_extra_sizes(resolved: Resolved) -> None:
-    """Raise UserError if `extra_args` change a size of the engines, which the driver and the costs would not know."""
+    """Raise UserError if `extra_args` has a vLLM sizing flag, such as `--max-model-len`.
+
+    The driver and the cost model would not know about the change.
+    """
     for arg in resolved.executor.engines.extra_args:
         given = re.split(r"[=.\s]", arg, maxsplit=1)[0]
         name = flag_name(given)
-        # argparse takes the beginning of a long flag for the whole of it.
+        # argparse accepts any prefix of a long flag as an abbreviation.
         may_be_cut = name.startswith("--") and len(name) > 2
         for flags, key in _SIZE_FLAGS.items():
             if any(flag.startswith(name) if may_be_cut else flag == name for flag in flags.split()):
@@ -111,7 +115,7 @@ def check_extra_sizes(resolved: Resolved) -> None:
 
 
 def check_endpoints(resolved: Resolved) -> None:
-    """Raise UserError unless there is an address for each replica that others start."""
+    """Raise UserError unless there is exactly one endpoint URL per externally started replica."""
     endpoints = resolved.executor.engines.endpoints
     replicas = resolved.experiment.heterogeneous_rollout.tp_list()
     if len(endpoints) != len(replicas):
@@ -122,7 +126,7 @@ def check_endpoints(resolved: Resolved) -> None:
 
 
 def check_recurrent_layers(resolved: Resolved, model: Model, installed: Installed) -> None:
-    """Raise UserError if this vLLM lacks the model's recurrent layers in the engines' data type."""
+    """Raise UserError if vLLM cannot run the model's recurrent layers in the engines' dtype."""
     dtype = resolved.executor.engines.dtype
     is_recurrent = any(layer.mixer.kind == "linear" for layer in model.layers)
     if is_recurrent and installed.device is Device.CPU and dtype != "bfloat16":
@@ -133,7 +137,10 @@ def check_recurrent_layers(resolved: Resolved, model: Model, installed: Installe
 
 
 def check_weights_fit(resolved: Resolved, model: Model) -> None:
-    """Raise UserError unless GPU engines hold the trained model, which may be larger than the priced one."""
+    """Raise UserError unless the trained model's weights fit on the engines' GPUs.
+
+    The trained model may be larger than the one used for cost estimates.
+    """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     gpu = find_gpu(experiment.hardware_config)
@@ -145,12 +152,16 @@ def check_weights_fit(resolved: Resolved, model: Model) -> None:
 
 
 def check_cache_room(resolved: Resolved, model: Model) -> None:
-    """Raise UserError unless each GPU engine, beside a colocated trainer, has the cache that vLLM needs to start."""
+    """Raise UserError if a GPU engine would have too little KV cache for vLLM to start.
+
+    The check accounts for the memory of a colocated trainer.
+    """
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     alone = shared = rollout.gpu_memory_utilization
     colocation = experiment.colocation_cost()
-    if colocation and not colocation.pauses:  # The memory plan has sized the cache of an engine that pauses.
+    # If engines pause, the memory plan has already sized their cache.
+    if colocation and not colocation.pauses:
         memory_gib = find_gpu(experiment.hardware_config).memory_gib
         shared = share_beside_trainer(alone, memory_gib, colocation.resident_gib)
     dedicated = experiment.dedicated_replicas

@@ -1,4 +1,4 @@
-"""Checks that a run can sample in FP8 and train in a wider type."""
+"""Checks that a run can generate rollouts in FP8 while training in higher precision."""
 
 import re
 from collections import Counter
@@ -14,23 +14,26 @@ from libra.cost.hardware import Model, find_gpu
 from libra.cost.serving._adapter import FUSED_WITH
 
 MAX_FP8_PROBE_ERROR: Final = 1.0
-"""The mean difference of a probe's log-probs that FP8 may explain. docs/reference/engines.md has the measurements."""
+"""The largest mean gap between engine and trainer log-probs that FP8 rounding can explain.
+
+It applies to the probe after a weight sync. docs/reference/engines.md has the measurements.
+"""
 _ROUNDING_FLAG: Final = re.compile(r"(?:^| )(-q|--quantization|--kv.cache.dtype)[ =](?!auto|bfloat16|None)")
 _MOE_FLAG: Final = re.compile("--moe.backend|--kernel.config")
 _ALIGNMENT: Final = 16
 _WHOLE_OUTPUTS: Final = ("o_proj", "out_proj", "down_proj", "q_a_proj", "kv_a_proj_with_mqa")
-"""The matrices whose outputs TP does not split."""
+"""The weight matrices whose output dimension is not sharded by tensor parallelism."""
 
 
 def fp8_keys(experiment: ExperimentConfig) -> list[str]:
-    """Return the settings that make the engines compute in FP8."""
+    """Return the engine config keys that are set to `fp8`."""
     engine = experiment.heterogeneous_rollout.engine
     names = (name for name in ("kv_cache_dtype", "quantization") if getattr(engine, name) == "fp8")
     return [f"heterogeneous_rollout.engine.{name}" for name in names]
 
 
 def as_served(model: Model, experiment: ExperimentConfig) -> Model:
-    """Return the trained model in the precision and layout of the engines."""
+    """Return the model description with the engines' weight dtype, KV dtype and attention DP layout."""
     engine = experiment.heterogeneous_rollout.engine
     weights, cache = (
         "fp8" if each == "fp8" else "bf16" for each in (engine.quantization, engine.kv_cache_dtype)
@@ -40,7 +43,11 @@ def as_served(model: Model, experiment: ExperimentConfig) -> Model:
 
 
 def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None) -> None:
-    """Raise UserError if the engines lack FP8, or the loss would not correct for it. installed: None if external."""
+    """Raise UserError if FP8 is requested but is unsupported or not corrected by importance weights.
+
+    Args:
+        installed: The vLLM installation, or None for external engines.
+    """
     for key in fp8_keys(experiment):
         if problem := why_no_fp8(experiment, config, installed, key):
             raise UserError(f"fp8, but {problem}", key=key)
@@ -49,7 +56,7 @@ def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: I
 def why_no_fp8(
     experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, key: str
 ) -> str:
-    """Return why this key of the engines cannot be `fp8`, with the fix, or ""."""
+    """Return why the engine setting `key` cannot be `fp8` and how to fix it, or "" if it can."""
     return _uncorrected(config) or _lacking(experiment, config, installed, key)
 
 
@@ -60,9 +67,10 @@ def _rounds_on_gpu(experiment: ExperimentConfig, installed: Installed) -> bool:
 def expert_flags(
     experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, model: Model
 ) -> tuple[str, ...]:
-    """Return the arguments under which the CUDA graphs of FP8 experts survive a sync, unless the user has chosen.
+    """Return the vLLM flags that keep the CUDA graphs of FP8 MoE layers valid across weight syncs.
 
-    Before vLLM 0.34, each reload frees and rebuilds tensors of the CUTLASS experts whose addresses the graphs hold.
+    Before vLLM 0.34, each reload reallocates tensors of the CUTLASS experts, whose addresses the graphs have
+    captured. No flags are returned if the user has chosen a MoE backend.
     """
     if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 34)):
         return ()
@@ -72,7 +80,7 @@ def expert_flags(
 
 
 def check_widths(experiment: ExperimentConfig, installed: Installed | None, model: Model) -> None:
-    """Raise UserError if vLLM would have to pad a matrix in FP8, on which its loader fails before 0.33."""
+    """Raise UserError if an FP8 weight matrix needs padding, which fails to load before vLLM 0.33."""
     if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 33)):
         return
     sizes = {
@@ -92,7 +100,7 @@ def check_widths(experiment: ExperimentConfig, installed: Installed | None, mode
 
 
 def _outputs_of_rank(layer: Layer, tp: int) -> Counter[str]:
-    """Return the outputs of each of a layer's products, by the name of its first matrix."""
+    """Return the output width per TP rank of each fused matmul in a layer, by its first matrix's name."""
     outputs = Counter[str]()
     for each in (*layer.mixer.projections, *layer.ffn.projections):
         parts = min(tp, layer.mixer.kv_heads) if each.name in ("k_proj", "v_proj") else tp
@@ -103,7 +111,7 @@ def _outputs_of_rank(layer: Layer, tp: int) -> Counter[str]:
 
 
 def rounding_warnings(config: ExecutorConfig) -> list[str]:
-    """Return a warning if `extra_args` quantise the engines, which bypasses the checks and prices of FP8."""
+    """Warn if `extra_args` enables quantization, bypassing Libra's FP8 checks and cost model."""
     if not (flag := _ROUNDING_FLAG.search(" ".join(config.engines.extra_args))):
         return []
     problem = _uncorrected(config) or "Libra neither prices it nor allows for its rounding"
