@@ -1,7 +1,7 @@
-"""Runs an experiment on real vLLM engines and a Megatron trainer. Start reading at `executor.runtime.attempt`.
+"""The executor, which runs an experiment on real vLLM engines and a Megatron trainer.
 
-`executor.run` and `executor.train` start a run from Python, and `executor.reopen` returns one. They are loaded when
-first used, so that importing the package stays cheap.
+`executor.run` and `executor.train` start a run from Python, and `executor.reopen` opens an existing one. They
+are imported lazily, to keep importing the package fast. Start reading the code at `executor.runtime.attempt`.
 """
 
 import sys
@@ -9,7 +9,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-import libra as libra  # installs the finder for old import paths
+import libra as libra  # Installs the import hook for old module paths.
 from libra.system._moved import moved_attribute
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-if not TYPE_CHECKING:  # A type checker would accept any name.
+if not TYPE_CHECKING:  # Otherwise a type checker would accept any attribute.
 
     def __getattr__(name: str) -> Any:
         if name not in __all__:
@@ -35,7 +35,11 @@ if not TYPE_CHECKING:  # A type checker would accept any name.
 
 
 class _Package(ModuleType):
-    """`executor.run` was released as a module. Importing that must not replace the function, which has its names."""
+    """A module type that stops `import executor.run` from overwriting the `run` function.
+
+    Earlier releases had a module of that name. The function carries that module's attributes, for
+    compatibility.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not (name == "run" and isinstance(value, ModuleType)):

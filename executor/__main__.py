@@ -1,10 +1,10 @@
-"""`python -m executor`."""
+"""The entry point for `python -m executor`."""
 
 import sys
 
 from executor.cli.main import main
 from libra.system._starting import calm_blas
 
-if __name__ == "__main__":  # the trainer's helpers are spawned and import this module again
+if __name__ == "__main__":  # The trainer's spawned subprocesses import this module again.
     calm_blas()
     sys.exit(main())

@@ -1,4 +1,4 @@
-"""Resolves an experiment for a real run. The classes of its `executor:` block were released under this module."""
+"""Config validation for training runs, and compatibility re-exports of the `executor:` classes."""
 
 from libra.config._executor.block import CheckpointConfig as CheckpointConfig
 from libra.config._executor.block import EvaluationConfig as EvaluationConfig
@@ -17,5 +17,9 @@ from libra.config.resolve import with_plans_as_applied as with_plans_as_applied
 
 
 def resolve_for_executor(document: Document) -> Resolved:
-    """Validate a complete experiment for a real run, which stores its `executor:` block. Raises UserError."""
+    """Validate a complete experiment config, including its `executor:` block, for a training run.
+
+    Raises:
+        UserError: If the config is invalid.
+    """
     return resolve(document, REAL_RUN)

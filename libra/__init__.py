@@ -1,9 +1,11 @@
-"""Libra: resource management for agentic RL post-training, decided by one code base in simulation and for real.
+"""Resource management for agentic RL post-training, shared by the simulator and real training.
 
-This package decides and records; it owns no clock and no engine. `libra.controller` is the place to start reading.
+This package makes and records scheduling decisions, and has no clock or engine of its own. Start reading at
+`libra.controller`.
 """
 
-# Before any other module: these install the finders for old import paths and for compiled modules.
+# These must be imported first, because they install the import hooks for old module paths and compiled
+# modules.
 from libra.system import _moved as _moved
 from libra.system import compiled as compiled
 from libra.system._usercode import submitted as _submitted

@@ -1,4 +1,7 @@
-"""`libra` and `python -m libra`: the simulator's verbs, `record`, and the executor's after the word `executor`."""
+"""The entry point for `libra` and `python -m libra`.
+
+It dispatches to the simulator's commands, to `record`, or, with `libra executor ...`, to the executor's.
+"""
 
 import os
 import sys
@@ -10,11 +13,12 @@ from libra.system._usercode.shadowing import ROOT, is_shadowed, module_command
 
 def main() -> int:
     """Run the command line and return the exit status."""
-    folders = [os.getcwd()]  # as `python -m` has it, so that a policy's module is found here
+    folders = [os.getcwd()]  # As with `python -m`, so that policy modules in this folder can be imported.
     if is_shadowed():
         folders.insert(0, str(ROOT))
         os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *filter(None, [os.environ.get("PYTHONPATH")])])
-    if sys.argv[1:2] == ["executor"]:  # its helper processes import their parent's main module
+    # Re-exec, because the executor's subprocesses import their parent's main module.
+    if sys.argv[1:2] == ["executor"]:
         os.execv(sys.executable, [*module_command(sys.executable, "executor"), *sys.argv[2:]])
     start_quickly()
     sys.path[:0] = folders

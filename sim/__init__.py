@@ -1,14 +1,14 @@
-"""Libra's simulator: the cluster as a SimPy model that drives the same controller as the real one.
+"""Libra's simulator, a SimPy model of the cluster that uses the same controller as real training.
 
-The calls are `run`, `sweep`, `sweep_staleness`, `search`, `compare`, `benchmark`, `check`, `check_policy`, `replay`,
-`reopen` and `advise`. Each is loaded when first used, so that importing the package is quick. `python -m sim` is the
-command line.
+The Python API is `run`, `sweep`, `sweep_staleness`, `search`, `compare`, `benchmark`, `check`,
+`check_policy`, `replay`, `reopen` and `advise`. Each is imported lazily, to keep importing the package fast.
+The command line is `python -m sim`.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-import libra as libra  # before any module of this package: it settles which of them are compiled
+import libra as libra  # Must come first, because it decides which `sim` modules are loaded compiled.
 from libra.system._moved import moved_attribute
 
 if TYPE_CHECKING:
@@ -54,10 +54,10 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, *_MODULE_OF})
 
 
-if not TYPE_CHECKING:  # A type checker would accept any name.
+if not TYPE_CHECKING:  # Otherwise a type checker would accept any attribute.
 
     def __getattr__(name: str) -> Any:
-        if name == "search":  # It is a module that can be called, and so is `replay`.
+        if name == "search":  # `search` and `replay` are callable modules.
             return import_module("sim.search")
         if name in _MODULE_OF:
             return getattr(import_module(_MODULE_OF[name]), name)

@@ -1,4 +1,4 @@
-"""`python -m sim`: see `sim.cli`."""
+"""The entry point for `python -m sim`, which is implemented in `sim.cli`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""`sim.sweep_staleness`: a sweep of one job over the work ahead and the staleness bound."""
+"""A sweep over the staleness bound and over how many batches rollout may run ahead of training."""
 
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
@@ -38,14 +38,25 @@ def sweep_staleness(
     jobs: int | None = None,
     fresh: bool = False,
 ) -> StalenessResult:
-    """Simulate a job under each pair of limits, and return its throughput against the age of its samples.
+    """Simulate a job under various asynchrony limits, and return its throughput against staleness.
 
-    ahead: values of `max_batches_ahead`. ages: values of `max_head_offpolicyness`, with None for no limit. A pair
-    whose staleness bound is below its work ahead is left out. steps: by default 24, or as many as the workload has
-    prompts for. The other arguments are those of `sweep`.
+    If the job sets a `max_concurrent_rollouts` that restricts it, that limit is kept. Otherwise the limit
+    grows with `ahead`.
 
-    A limit on the samples in flight that binds in the given job stays. Any other grows with the work ahead.
-    Raises UserError.
+    Args:
+        experiment: The job, as in `run`.
+        ahead: The values of `max_batches_ahead`, which is how far rollout may run ahead of training.
+        ages: The values of the staleness bound `max_head_offpolicyness`, with None for no limit. Combinations
+            with a bound below `ahead` are skipped.
+        steps: The number of train steps. The default is 24, or fewer if the workload has too few prompts.
+        seeds: The number of seeds, or a list of them.
+        set: Config overrides by dotted key, like `--set`.
+        out: The sweep's folder.
+        jobs: The number of parallel simulations.
+        fresh: Whether to delete the results in `out` first.
+
+    Raises:
+        UserError: If the input is invalid.
     """
     job = given_job(experiment, None, None, set, None, None, None, None).resolved
     if not job.experiment.training:
@@ -54,13 +65,13 @@ def sweep_staleness(
     num_steps = _affordable_steps(job, pairs[-1].ahead) if steps is None else steps
     points = {limits_label(*pair): _settings(job, pair) for pair in pairs}
     block = {"axes": {AXIS: points}, "baseline": {AXIS: next(iter(points))}}
-    # An assignment would override an axis, so the job's own values of the varied keys go.
+    # Drop the user's overrides of the swept keys, which would take precedence over the axis.
     kept = {
         key: value for key, value in (set or {}).items() if not any(key in each for each in points.values())
     }
     settings = kept | {"total_steps": num_steps, "sweep": block}
     with warnings.catch_warnings():
-        # Most of the sweep's warnings say what the table shows.
+        # Most of the sweep's warnings repeat what the result table shows.
         warnings.simplefilter("ignore", ResultWarning)
         sweep = api.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
     result = StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
@@ -93,7 +104,10 @@ def _checked_ages(values: object) -> list[int]:
 
 
 def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> list[Limits]:
-    """With nothing ahead, every sample is on-policy under any age limit."""
+    """Return the feasible combinations of batches ahead and staleness bound.
+
+    Zero batches ahead appears only once, because every sample is then on-policy under any bound.
+    """
     pairs = [Limits(0, 0)] if 0 in ahead else []
     pairs += [Limits(batches, age) for batches in ahead for age in ages if 0 < batches <= age]
     if not (possible := [pair for pair in pairs if pair.ahead >= sync_interval - 1]):
@@ -106,7 +120,10 @@ def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> l
 
 
 def _affordable_steps(job: Resolved, most_ahead: float) -> int:
-    """Leave prompts for the work ahead, without which the last steps would wait for stragglers under any rule."""
+    """Return how many train steps to simulate, leaving enough prompts for rollout to run ahead.
+
+    Without spare prompts, the last steps would wait for stragglers under any limits.
+    """
     batch_size, spare = job.experiment.batch_size, ceil(most_ahead)
     source, count = opened_workload(job), 0
     while count < (_USUAL_STEPS + spare) * batch_size and (chunk := source.next_chunk()) is not None:

@@ -1,15 +1,14 @@
-"""The simulator's Python interface, for notebooks and scripts.
+"""The simulator's Python API, for notebooks and scripts.
 
     result = sim.run("quickstart", policy=MyRouter)
     result.summary, result.turns, result.plot_steps()
-
     sweep = sim.sweep("quickstart", policies=["least_connections", (MyRouter, {"k": 2})], seeds=5, jobs=2)
     sweep.comparison(), sweep.plot_throughput()
 
-A policy is a class (also from a notebook cell), a built-in name, a `package.module:Class` string, a mapping as in an
-experiment file, or a pair of a class or name and its settings. A method's name, such as `pace`, can stand where a
-router does. Without `out`, results live in a temporary folder as long as they are referenced.
-Bad input raises `libra.core.errors.UserError`.
+A policy can be a class (even from a notebook cell), a built-in name, a `package.module:Class` string, a
+mapping as in an experiment file, or a pair of a class or name and its settings. The name of a scheduling
+method, such as `pace`, is accepted in place of a router. Without `out`, results are kept in a temporary
+folder for as long as they are referenced. Invalid input raises `libra.core.errors.UserError`.
 """
 
 import shutil
@@ -32,7 +31,7 @@ from libra.config._sources.arguments import (
     put_sweep,
     say,
 )
-from libra.config._sources.arguments import document_of as document_of  # released under this module
+from libra.config._sources.arguments import document_of as document_of  # Re-exported for compatibility.
 from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
@@ -83,13 +82,13 @@ _BACKENDS = ("local", "slurm", "ray")
 
 
 def check_level(record: str) -> None:
-    """Refuse a level of recording that there is not."""
+    """Raise UserError unless `record` is a valid recording level."""
     if record not in get_args(Level):
         raise UserError(f"record={record!r}: must be one of {', '.join(get_args(Level))}")
 
 
 def _num_jobs(jobs: int | None, backend: ChosenBackend) -> int:
-    """Check `jobs=`. 0 stands for a cluster's default."""
+    """Validate `jobs` and return the number of parallel simulations, or 0 for a cluster's default."""
     if jobs is None:
         return 1 if backend.kind == "local" else 0
     if not isinstance(jobs, Integral) or jobs < 1:
@@ -98,7 +97,7 @@ def _num_jobs(jobs: int | None, backend: ChosenBackend) -> int:
 
 
 def check_processes(resolved: Iterable[Resolved]) -> None:
-    """Raise UserError for a class from a notebook that cannot be sent to other processes."""
+    """Raise UserError if a policy class defined in a notebook cannot be sent to worker processes."""
     if not hasattr(sys.modules["__main__"], "__file__"):
         for entry in entries_of(resolved):
             if is_from_main(entry.kind):
@@ -280,7 +279,10 @@ def sweep(
 def _sweep_backend(
     chosen: ChosenBackend, jobs: int, document: Document, cells: Sequence[Cell], resolved: Sequence[Resolved]
 ) -> Backend:
-    """Refuse what the backend could not run, before the sweep's folder is made."""
+    """Return the backend for a sweep, after checking that it can run the simulations.
+
+    Call this before creating the sweep's folder.
+    """
     if chosen.kind == "local":
         if jobs > 1:
             check_processes(resolved)
@@ -433,7 +435,7 @@ def compare(
 
 
 def _folder(out: str | Path | None) -> tuple[Path, Path | None]:
-    """Where to write, and the same once more if it is temporary."""
+    """Return the output folder, and the same path again if it is temporary, or else None."""
     if out is not None:
         return Path(out), None
     temporary = Path(tempfile.mkdtemp(prefix="libra-"))
@@ -448,7 +450,7 @@ def _discard(temporary: Path | None) -> None:
 
 
 def _keep_while(temporary: Path | None, holders: Sequence[object]) -> None:
-    """Remove the folder with the last of the objects that read from it, or at the end of the process."""
+    """Delete the temporary folder once all `holders` are garbage-collected, or at process exit."""
     if temporary is None:
         return
     alive = set(range(len(holders)))

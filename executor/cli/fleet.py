@@ -1,4 +1,4 @@
-"""`check`, `preview`, `run` and `submit` for a fleet file: several pipelines on one pool of GPUs."""
+"""The `check`, `preview`, `run` and `submit` commands for fleets (pipelines sharing a GPU pool)."""
 
 import argparse
 import asyncio
@@ -59,7 +59,7 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
         raise UserError(
             f"--cell {args.cell}: {args.experiment} is a fleet file, which has no cells; leave it out"
         )
-    args.experiment = find_experiment(args.experiment)  # a batch script names the file
+    args.experiment = find_experiment(args.experiment)  # The batch script needs the file's path.
     document = load_document(args.experiment)
     apply_sets(document, [*args.sets, *([f"executor.launcher={args.launcher}"] if args.launcher else [])])
     unread = [*VARIABLES, *(() if value_at(document, "fleet.dual") else chain(*topology.VARIABLES))]
@@ -71,7 +71,7 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
 
 
 def _planned(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:
-    """The plan and the fleet's folder; None after `--show-config`."""
+    """Return the fleet's launch plan and run folder, or print the config and return None."""
     fleet = _load(args)
     if args.show_config:
         print(fleet.shown())
@@ -108,7 +108,7 @@ def _job_script(plan: FleetPlan, args: argparse.Namespace, root: Path, *, frozen
 
 
 def check(args: argparse.Namespace) -> int:
-    """Print each pipeline's plan, and a verdict on each thing that the fleet needs."""
+    """Print each pipeline's launch plan and the results of the fleet's preflight checks."""
     if (planned := _planned(args)) is None:
         return 0
     plan, root = planned
@@ -130,7 +130,7 @@ def check(args: argparse.Namespace) -> int:
 
 
 def preview(args: argparse.Namespace) -> int:
-    """Print the first tasks of each pipeline."""
+    """Print the first few training tasks of each pipeline in the fleet."""
     fleet = _load(args)
     if args.show_config:
         print(fleet.shown())
@@ -145,7 +145,7 @@ def preview(args: argparse.Namespace) -> int:
 async def _check_nodes(plan: FleetPlan, allocation: Allocation | None, root: Path) -> list[Verdict]:
     async with open_launchers(plan, allocation, uuid.uuid4().hex, say) as launchers:
         verdicts = await check_pool(plan, launchers, root)
-        # A pipeline's launcher starts programs only on that pipeline's GPUs.
+        # A pipeline's launcher can start processes only on that pipeline's GPUs.
         name, widest = max(plan.pipelines.items(), key=lambda item: len(item[1].layout.used_nodes))
         launcher = launchers[name]
         own: dict[Node, int] = {launcher.node(i): len(widest.node_gpus[i]) for i in widest.layout.used_nodes}
@@ -174,7 +174,7 @@ def _described(plan: FleetPlan) -> list[str]:
 
 
 def submit(args: argparse.Namespace) -> int:
-    """Refuse what can be refused without nodes, then queue the fleet as one job."""
+    """Run the preflight checks that need no compute nodes, then submit the fleet as one Slurm job."""
     if args.dry_run and not args.show_config:
         return _print_script(args)
     if (planned := _planned(args)) is None:
@@ -191,7 +191,7 @@ def submit(args: argparse.Namespace) -> int:
             verdicts += ask_vllm(plan.pipelines[name])
         try:
             look_at_environment(plan.pipelines[name].environment)
-        except UserError as error:  # a login node may lack the network or the container runtime of the others
+        except UserError as error:  # A login node may lack the compute nodes' network or container runtime.
             say(f"warning: the job will be refused if this holds on its nodes too: pipeline {name}: {error}")
     for note in _notes(plan, [check_shared_disk(plan, root), *verdicts]):
         say(note)
@@ -224,20 +224,21 @@ def _with_shared_models(plan: FleetPlan, root: Path) -> FleetPlan:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run a fleet, or resume its unfinished pipelines; an `Exit`."""
+    """Run a fleet of pipelines, or resume its unfinished ones, and return the exit status."""
     with refusals_kept(args.out):
         return _run(args)
 
 
 def _run(args: argparse.Namespace) -> int:
     began_at = time.time()
-    signal.signal(signal.SIGUSR1, no_time)  # until the runner takes it
+    signal.signal(signal.SIGUSR1, no_time)  # The runner installs its own handler later.
     if (planned := _planned(args)) is None:
         return 0
     plan, root = planned
     allocation = allocation_for_fleet(plan)
     job = job_to_run_in(plan.first, allocation, root)
-    fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
+    # A requeued job repeats `--fresh`, but must resume.
+    fresh = args.fresh and not (job and job.num_requeues)
     refuse_if_taken(root, job.job_id if job else "")
     names = unfinished_pipelines(plan, root, fresh=fresh)
     if args.own_process:
@@ -280,7 +281,7 @@ async def _run_on_nodes(
 
 
 def _tell(ending: FleetEnding) -> None:
-    """A line for each pipeline, and the first error last, where a terminal shows it."""
+    """Print a summary line for each pipeline, then the first error, so that it stays on screen."""
     figures = fleet_figures(ending.run)
     for each in figures.pipelines:
         times = f", {each.step_s:,.1f} s a step, {each.wait_s:,.1f} s of it waiting for the trainer's GPUs"

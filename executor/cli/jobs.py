@@ -1,4 +1,4 @@
-"""`submit`, `status` and `stop`: a run seen from a login node."""
+"""The `submit`, `status` and `stop` commands, which manage a training run from a login node."""
 
 import argparse
 import dataclasses
@@ -40,7 +40,7 @@ _ALIVE = ("starting", "running", "saving")
 
 
 def submit(args: argparse.Namespace) -> int:
-    """Refuse what can be refused without nodes, then queue the run."""
+    """Run the preflight checks that need no compute nodes, then submit the run to Slurm."""
     resolved = load(args)
     if args.show_config:
         return show_config(resolved)
@@ -68,7 +68,7 @@ def submit(args: argparse.Namespace) -> int:
     fits += ask_vllm(plan)
     try:
         look_at_environment(plan.environment)
-    except UserError as error:  # a login node may lack the network or the container runtime of the others
+    except UserError as error:  # A login node may lack the compute nodes' network or container runtime.
         say(f"warning: the job will be refused if this holds on its nodes too: {error}")
     for note in notes_of(plan, [check_disk(plan, root), *fits]):
         say(note)
@@ -82,7 +82,11 @@ def submit(args: argparse.Namespace) -> int:
 
 
 def queue_job(folder: RunFolder, text: str, total_steps: int) -> None:
-    """Submit the batch script `text` for the run in `folder`, and print the job's id and log. Raises UserError."""
+    """Submit the batch script `text` to Slurm, and print the job's ID and log path.
+
+    Raises:
+        UserError: If the submission fails.
+    """
     root = folder.root
     folder.logs.mkdir(exist_ok=True)
     path = folder.logs / "job.sbatch"
@@ -96,7 +100,7 @@ def queue_job(folder: RunFolder, text: str, total_steps: int) -> None:
 
 
 def status(args: argparse.Namespace) -> int:
-    """Print how a run is doing, its first error on top."""
+    """Print a run's status and progress, starting with its first error, if any."""
     root, job = find_run(args.run)
     state = RunState.read(root) if root else RunState("submitted", job_id=args.run)
     phase = phase_of(state, job, time.time())
@@ -153,7 +157,7 @@ def status(args: argparse.Namespace) -> int:
 
 
 def _launch(state: RunState) -> str:
-    """Earlier releases stored only the overhead."""
+    """Format a run's startup time. Runs from earlier releases stored only the launch overhead."""
     overhead_s, total_s = state.launch_overhead_s, state.first_turn_after_s
     if overhead_s is None:
         return ""
@@ -166,13 +170,13 @@ def _launch(state: RunState) -> str:
 
 
 def _plans(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[str, str]]]:
-    """With rows for the plan in force and the newest entries of each kind."""
+    """Return a run's resource plan history, and status rows for the current plan and recent entries."""
     try:
         plans = PlanFile.read(root) if root else PlanFile()
         rows = [("plan", str(plans.in_force or ""))]
     except UserError as error:
         return PlanFile(), [("plan", str(error))]
-    if not is_alive:  # a killed driver could not note that
+    if not is_alive:  # A killed driver could not record the interruption.
         plans.interrupt()
     for i, entry in enumerate(plans.entries):
         if sum(later.kind == entry.kind for later in plans.entries[i:]) <= _ENTRIES_SHOWN:
@@ -181,7 +185,7 @@ def _plans(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[s
 
 
 def stop(args: argparse.Namespace) -> int:
-    """End a run, with a checkpoint unless `--now`; it is not requeued."""
+    """Stop a run without requeueing it, saving a checkpoint first unless `--now` is given."""
     root, job = find_run(args.run)
     if root is None:
         raise UserError(f"job {args.run}: no run of yours has begun in it; `scancel {args.run}` ends any job")

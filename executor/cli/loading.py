@@ -1,4 +1,4 @@
-"""From the command line's arguments and the environment to a validated experiment."""
+"""Loading of a validated experiment config from command-line arguments and the environment."""
 
 import argparse
 import sys
@@ -27,9 +27,12 @@ _DATA: Final = f"{TASKS}.data_path"
 
 
 def load(args: argparse.Namespace) -> Resolved:
-    """The experiment, or one cell of its sweep, with variables and overrides, of which stderr hears.
+    """Load and validate the experiment config, printing any notes and warnings to stderr.
 
-    Raises UserError.
+    Environment variables and `--set` overrides are applied, and `--cell` selects one variant of a sweep.
+
+    Raises:
+        UserError: If the config is invalid.
     """
     resolved, notes = load_with_notes(args)
     sys.stderr.writelines(f"{line}\n" for line in notes)
@@ -37,18 +40,18 @@ def load(args: argparse.Namespace) -> Resolved:
 
 
 def load_with_notes(args: argparse.Namespace) -> tuple[Resolved, list[str]]:
-    """Return what `load` returns, together with the notes and warnings that it would print."""
+    """Load and validate the experiment config, and return it with its notes and warnings."""
     if file := find_cell_file(args.experiment, getattr(args, "cell", None)):
         args.experiment, args.cell = file, None
-    args.experiment = find_experiment(args.experiment)  # a batch script names the file
+    args.experiment = find_experiment(args.experiment)  # The batch script needs the file's path.
     document = load_document(args.experiment)
     cell = getattr(args, "cell", None)
     inherited = [] if cell is None else select_cell(document, cell)
     launcher = [f"executor.launcher={args.launcher}"] if args.launcher else []
-    # A launcher that starts engines has no use for those that a file or variable names for `static`.
+    # A launcher that starts its own engines must ignore endpoints configured for the `static` launcher.
     own_engines = [f"{_ENDPOINTS}=[]"] if launcher and abilities_of(args.launcher).starts_engines else []
     notes = apply_settings(document, [*own_engines, *args.sets, *launcher], "executor")
-    if "fleet" in document.tree:  # from a --set, such as that of examples/run_dual.py
+    if "fleet" in document.tree:  # Added by a `--set`, as in examples/run_dual.py.
         raise UserError(
             f"{args.experiment}: is not a fleet file; run it alone with `python -m executor run`, or name it as "
             f"fleet.dual.experiment in a fleet file ({manual_page('how-to/fleets')})"
@@ -74,7 +77,7 @@ def _resumed(document: Document, args: argparse.Namespace) -> dict[str, Any] | N
 
 
 def _without_data(document: Document) -> Iterator[str]:
-    """Nobody should find out after a day on a cluster that the tasks were toys."""
+    """Yield a warning if no dataset is set, so that nobody unknowingly trains on toy tasks."""
     kind = value_at(document, f"{TASKS}.kind")
     for row in VARIABLES.values():
         if (row.workload, row.keys) == (kind, _DATA) and not value_at(document, _DATA):
@@ -82,6 +85,6 @@ def _without_data(document: Document) -> Iterator[str]:
 
 
 def show_config(resolved: Resolved) -> int:
-    """Print every value and where it came from."""
+    """Print every config value with its source."""
     print(resolved.shown())
     return 0

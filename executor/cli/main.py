@@ -1,6 +1,7 @@
-"""Arguments and dispatch. Each verb is a function `(args) -> exit status`.
+"""Argument parsing and dispatch for the executor's command line.
 
-Verbs are imported after the arguments are parsed, so that `--help` works without the `executor` extra.
+Each command is a function `(args) -> exit status`. It is imported after the arguments are parsed, so that
+`--help` works without the `executor` extra.
 """
 
 import argparse
@@ -28,11 +29,11 @@ _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}
     | {"safetensors", "math_verify", "tensorboardX"}
 )
-"""Import names of what the `executor` extra installs."""
+"""The import names of the packages that the `executor` extra installs."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a verb and return the exit status."""
+    """Parse the command line, run the chosen command and return its exit status."""
     escape_unencodable_output()
     args = _parser().parse_args(argv, argparse.Namespace(own_process=argv is None))
     try:
@@ -54,10 +55,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _choose_files(args: argparse.Namespace) -> None:
-    """Make this process and its children read a submitted job's copies, if it is that job. Raises UserError."""
+    """With `--as-submitted`, make this process and its children use the files copied at submission.
+
+    Raises:
+        UserError: If the folder of copies does not exist.
+    """
     os.environ.pop(_submitted.VARIABLE, None)
     if args.verb == ("jobs", "submit"):
-        os.environ.pop("SLURM_JOB_ID", None)  # A notebook may itself run in a job, which is not the run's.
+        os.environ.pop("SLURM_JOB_ID", None)  # A notebook may itself run in an unrelated Slurm job.
     if (folder := getattr(args, "as_submitted", None)) is not None:
         if not folder.is_dir():
             raise UserError(f"--as-submitted {folder}: there is no such folder; submit the job again")
@@ -110,7 +115,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.page = help_page()
     parser.add_argument("--help-all", action=HelpAll, nargs=0, const=parser.page)
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
-    parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # for the Python calls
+    parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # Used by the Python API.
     verbs = parser.add_subparsers(required=True, metavar="COMMAND", prog=PROG)
 
     run = verbs.add_parser("run")

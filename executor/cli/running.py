@@ -1,4 +1,4 @@
-"""`run`: one experiment on real engines and a real trainer."""
+"""The `run` command, which trains one experiment with real rollout engines and a real trainer."""
 
 import argparse
 import asyncio
@@ -56,14 +56,14 @@ _LOCAL = Option("--launcher local", "set={'executor.launcher': 'local'}")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run, or go on with, an experiment; an `Exit`."""
+    """Start or resume a training run, and return the exit status."""
     with refusals_kept(args.out):
         return _run(args)
 
 
 def _run(args: argparse.Namespace) -> int:
     began_at = time.time()
-    signal.signal(signal.SIGUSR1, no_time)  # until the supervisor takes it
+    signal.signal(signal.SIGUSR1, no_time)  # The supervisor installs its own handler later.
     resolved = load(args)
     if args.show_config:
         return show_config(resolved)
@@ -74,7 +74,8 @@ def _run(args: argparse.Namespace) -> int:
     job = job_to_run_in(plan, allocation, root)
     if args.own_process:
         prepare_driver(root, job, plan.config.hang_timeout_s)
-    fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
+    # A requeued job repeats `--fresh`, but must resume.
+    fresh = args.fresh and not (job and job.num_requeues)
     refuse_if_taken(root, job.job_id if job else "")
     check_folder(plan, root, fresh=fresh)
     with _progress.stage("preflight", "checking the environment"):
@@ -107,16 +108,23 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
-    """Allow a connection for each turn in flight, where shells allow 1,024, and have a hang end this process."""
+    """Raise the open-file limit, and start a watchdog that kills this process if it hangs.
+
+    Each in-flight turn needs a connection, and shells often allow only 1,024.
+    """
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(allowed, min(most, _OPEN_FILES)), most))
     liveness.watch_this_process(root / STATE_FILE, job.log if job else "", hang_timeout_s)
-    if job:  # Without a job, a model may download for as long as it needs.
+    if job:  # Outside Slurm, the model download has no timeout.
         liveness.expect("the checks before the run", starting=True)
 
 
 def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | None = None) -> Job | None:
-    """None without Slurm. Raises UserError outside of a job, and in one that was requeued too often."""
+    """Return the Slurm job that this process runs in, or None without Slurm.
+
+    Raises:
+        UserError: If the launcher needs an allocation and there is none, or the job was requeued too often.
+    """
     if plan.abilities.needs_allocation and allocation is None:
         raise UserError(
             "slurm runs inside a job",
@@ -136,7 +144,7 @@ def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | Non
 
 
 def no_time(*_: object) -> None:
-    """Handle SIGUSR1 before the run has begun."""
+    """Raise UserError on SIGUSR1, Slurm's time limit warning, if the run has not yet started."""
     raise UserError(
         "the job's time limit is near before the run began; give it more time than sbatch's --signal"
     )
@@ -174,7 +182,10 @@ async def _supervised(
 
 
 def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:
-    """In another allocation, if this one is a batch job that has requeues left, and that nobody has cancelled."""
+    """Requeue the Slurm job so that the run resumes in a new allocation.
+
+    This applies only to a batch job that has requeues left and has not been cancelled.
+    """
     num_requeues = job.num_requeues if job else 0
     try:
         job = _when_slurm_answers(job) if job and job.is_batch else None
@@ -182,7 +193,7 @@ def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> No
         say(f"not requeued: {error}; submit it again with --out {root} to resume")
         return
     if job is not None and job.num_requeues > num_requeues:
-        return  # It was requeued while this node was cut off, and the folder is the new driver's.
+        return  # Slurm requeued the job while this node was unreachable, so a new driver owns the folder.
     if job is None or job.state != "RUNNING":
         say(GOES_ON)
         return
@@ -205,7 +216,7 @@ def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> No
 
 
 def host_of(plan: RunPlan, folder: RunFolder) -> Host:
-    """What the manifest of an attempt says of this machine and this code."""
+    """Return the callbacks that describe this machine, code version and config for the run manifest."""
     clock = HostClock()
     commit, dirty = git_state(SOURCES)
     packages = package_versions((*RECORDED_PACKAGES, *PACKAGES))
@@ -248,9 +259,12 @@ def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None 
 
 
 def _when_slurm_answers(job: Job) -> Job | None:
-    """Return the job as it is now. The driver's link may be down, and a job that ends is not requeued.
+    """Fetch the job's current state, retrying while Slurm is unreachable.
 
-    Raises UserError if Slurm stays silent.
+    The driver's network may be down, and a job that simply exits is not requeued.
+
+    Raises:
+        UserError: If Slurm is still unreachable after `_SLURM_PATIENCE_S`.
     """
     deadline = 0.0
     while True:

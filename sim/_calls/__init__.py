@@ -1,1 +1,1 @@
-"""The parts of the Python calls that the commands do not use."""
+"""Helpers that implement the simulator's Python API."""

@@ -1,4 +1,4 @@
-"""Gives the decided comparisons of a sweep their range across the uncertain costs."""
+"""Sensitivity analysis of a sweep's conclusions to uncertain cost model parameters."""
 
 from libra.config._findings.margins import TOO_CLOSE, is_timed
 from libra.config._findings.uncertain_costs import NUM_SEEDS
@@ -10,7 +10,11 @@ from sim.sweeps.grid import Cell, Grid
 
 
 def add_cost_ranges(output: Output, grid: Grid, backend: Backend) -> None:
-    """Do so as `sweep.cost_range` says, once no cell is missing. Raises UserError."""
+    """Rerun a sweep with uncertain costs raised, to give a range for each conclusive difference.
+
+    `sweep.cost_range` controls whether this happens. Nothing is rerun while any simulation is missing. May
+    raise UserError.
+    """
     wanted = grid.config.cost_range
     if wanted == "never" or len(grid.seeds) < 2 or not grid.baseline or not is_timed(grid.config.metric):
         return
@@ -19,13 +23,13 @@ def add_cost_ranges(output: Output, grid: Grid, backend: Backend) -> None:
         return
     rows = [row for row in sweep.differences() if row.verdict in (*DECIDED, TOO_CLOSE)]
     points = [point for row in rows for point in row.points]
-    # All arms need the same seeds, so that their effects can be paired.
+    # All variants need the same seeds, so that their differences can be paired.
     seeds = set(grid.seeds)
     for point in points:
         cells = sweep.at(point)
         seeds &= set(cells["seed"][cells["status"] == "finished"])
     first_seeds = sorted(seeds)[:NUM_SEEDS]
     chosen: list[Cell] = [cell for cell in grid.cells if cell.point in points and cell.seed in first_seeds]
-    # These runs go into a temporary folder, which a cluster's nodes do not see.
+    # Run locally, because the reruns write to a temporary folder that cluster nodes cannot see.
     local = backend if isinstance(backend, LocalProcesses) else LocalProcesses(1)
     move_costs(output, chosen, local, only_if_cheap=wanted == "auto")

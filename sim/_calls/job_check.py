@@ -1,4 +1,4 @@
-"""`sim.check` and `libra check` of an experiment: its job, with each value and its origin, before any simulation."""
+"""Job validation without simulation, for `sim.check` and `libra check`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -21,11 +21,14 @@ from sim.runner.inputs._checked import findings_of
 
 
 class CheckedJob:
-    """The job that an experiment means to every command.
+    """A validated job with all its settings resolved, as every Libra command would interpret it.
 
-    job_summary: its batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked.
-    values: the `value` and `origin` of each setting, by key. warnings: those that any result of it would carry.
-    simulated_only: why the executor could not train it as it stands; empty if it could.
+    Attributes:
+        job_summary: The batch size, group size, staleness bound, concurrency and GPU placement, with the
+            values that Libra chose marked.
+        values: A table of each setting's `value` and `origin`, indexed by key.
+        warnings: The warnings that any result of the job would carry.
+        simulated_only: The reasons why the executor could not train the job as configured. Empty if it could.
     """
 
     def __init__(self, job: Job) -> None:
@@ -43,7 +46,7 @@ class CheckedJob:
         self.values = pd.DataFrame(rows, columns=["key", "value", "origin"], dtype=object).set_index("key")
 
     def details(self) -> str:
-        """Every setting with its origin, the defaults included."""
+        """Return a listing of every setting and its source, including the defaults."""
         return "\n".join(self._lines(self.values))
 
     def _lines(self, values: pd.DataFrame) -> list[str]:
@@ -108,7 +111,11 @@ def given_job(
     planner: Policy | None,
     training: Policy | None,
 ) -> Job:
-    """Return the job of the arguments that `run` and `check` share, and say what was chosen. Raises UserError."""
+    """Build a job from the arguments of `sim.run` or `sim.check`, and print what Libra chose.
+
+    Raises:
+        UserError: If the job is invalid.
+    """
     reload_edited(experiment, policy, set, admission, planner, training)
     document = given_document(experiment, set, seed)
     put_policies(

@@ -1,4 +1,4 @@
-"""Names the runs of `sim.compare`, and the baselines of `sim.compare` and `sim.sweep`."""
+"""Resolution of the run and baseline arguments of `sim.compare` and `sim.sweep` to names."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -14,7 +14,11 @@ GivenRun: TypeAlias = RecordedRun | str | Path
 
 
 def named_runs(first: object, others: Sequence[object]) -> dict[str, RecordedRun]:
-    """Return the runs by name. Raises UserError."""
+    """Return the runs passed to `sim.compare` by name, calling unnamed runs a, b, c and so on.
+
+    Raises:
+        UserError: If the arguments are invalid.
+    """
     if isinstance(first, Mapping | list | tuple) and others:
         raise UserError("compare: give one mapping or list, or runs one after another, not both")
     if isinstance(first, Mapping):
@@ -28,7 +32,11 @@ def named_runs(first: object, others: Sequence[object]) -> dict[str, RecordedRun
 
 
 def baseline_run(baseline: object, runs: Mapping[str, RecordedRun]) -> str:
-    """Return the name of the run that `baseline` is or names. Raises UserError."""
+    """Return the key in `runs` of the baseline, which may be given as a run or as a name.
+
+    Raises:
+        UserError: If there is no such run.
+    """
     for name, run in runs.items():
         if baseline is run or name_of(baseline) == str(name):
             return name
@@ -36,7 +44,14 @@ def baseline_run(baseline: object, runs: Mapping[str, RecordedRun]) -> str:
 
 
 def baseline_arm(baseline: Any, arms: Iterable[object]) -> str | None:
-    """Return the name of the arm that `baseline` is or names. arms: those of each role. Raises UserError."""
+    """Return the name of a sweep's baseline variant, which may be given as a policy or as a name.
+
+    Args:
+        arms: The policies to compare, as one list, mapping or None per policy role.
+
+    Raises:
+        UserError: If no name can be derived from `baseline`.
+    """
     if baseline is None:
         return None
     compared = next((each for each in arms if each is not None), None)

@@ -1,4 +1,4 @@
-"""One simulation, for `sim.run` and the verb `run`. It loads nothing of sweeps, which are slow to import."""
+"""A single simulation, for `sim.run` and the `run` command, without the slow sweep imports."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,15 +11,20 @@ from sim.runner.simulation import simulate
 from sim.sweeps._removable import check_removable
 
 _MAX_TWINS: Final = 4
-"""Each twin takes as long as the run itself."""
+"""The limit on counterfactual reruns, each of which takes as long as the run itself."""
 
 
 def simulate_into(
     directory: Path, resolved: Resolved, *, fresh: bool, **options: Any
 ) -> tuple[EndReason, Mapping[str, float], list[str]]:
-    """Return why the run ended, its figures, and what kept it from finishing. Raises UserError and PolicyError.
+    """Simulate one job and write its record to `directory`. May raise UserError or PolicyError.
 
-    fresh: replace a run that is there. options: those of `simulate`.
+    Args:
+        fresh: Whether to replace an existing run.
+        options: Passed to `simulate`.
+
+    Returns:
+        The end reason, the metrics, and any problems that kept the run from finishing.
     """
     if fresh:
         check_removable(directory, "manifest.json")

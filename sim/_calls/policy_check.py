@@ -1,4 +1,4 @@
-"""`sim.check_policy`: runs a policy through what a real cluster will do to it."""
+"""`sim.check_policy`, which tests a policy against the conditions of a real cluster."""
 
 import inspect
 import pickle
@@ -58,7 +58,7 @@ _MANY_EPOCHS: Final = _EXPERIMENT | {
     "total_steps": 24,
     "workload": _WORKLOAD | {"num_epochs": 1000, "reward_probability": 0.9, "group_correlation": 0},
 }
-"""Every prompt is soon seen and solved, and a policy that skips them all goes on for many epochs."""
+"""A job whose prompts are all soon solved, so a policy that skips solved ones runs many epochs."""
 _RESUME_AFTER_STEP: Final = 2
 _LOSSES_PER_REPLICA: Final = 2
 _MAX_SIM_S: Final = 20_000
@@ -118,7 +118,7 @@ def check_policy(
             _Check(_MANY_EPOCHS, set or {}, roles, folder).run_once("a run of many epochs")
             _Check(_EXPERIMENT, set or {}, roles, folder).try_start_ahead()
     except PolicyError:
-        raise  # Its record stays.
+        raise  # Keep the failed run's record.
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -126,7 +126,7 @@ def check_policy(
 
 
 def _role_of(policy: Any) -> Role:
-    """Return the role of the built-in policy that it is or extends, or else that of the actions in its code."""
+    """Infer a policy's role from its built-in name or base class, or else from the actions it uses."""
     kind = policy[0] if isinstance(policy, tuple) else policy
     if isinstance(kind, Mapping):
         kind = kind.get("kind", "")
@@ -135,7 +135,7 @@ def _role_of(policy: Any) -> Role:
         return roles[0] if roles else "routing"
     cls = _class_named(kind) if isinstance(kind, str) else kind
     if not isinstance(cls, type):
-        return "routing"  # `put_policies` explains what a policy is.
+        return "routing"  # `put_policies` reports the invalid argument later.
     for entry in BUILT_IN.values():
         if issubclass(cls, entry.policy):
             return entry.role
@@ -151,7 +151,8 @@ def _role_of(policy: Any) -> Role:
 
 
 def _class_named(kind: str) -> type[Any]:
-    return find_policy("planning", located(kind, Path())).policy  # Only this role takes any constructor.
+    # Only this role accepts any constructor signature.
+    return find_policy("planning", located(kind, Path())).policy
 
 
 def _names_in(code: CodeType) -> list[str]:
@@ -196,7 +197,7 @@ class _Check:
         self._simulate(name, self._resolved({}))
 
     def try_start_ahead(self) -> None:
-        """Warn if a user's admission policy declares or inherits `admits_in_order`, and does not keep to it."""
+        """Warn if a custom admission policy claims `admits_in_order` but fails with sandbox prewarming."""
         given = self._resolved({})
         admission = given.policies["admission"].entry
         if not admission.is_own or not getattr(admission.policy, "admits_in_order", False):
@@ -206,7 +207,7 @@ class _Check:
         try:
             resolved = self._resolved(settings)
         except UserError:
-            return  # The user's settings exclude it.
+            return  # The user's settings are incompatible with `start_ahead`.
         try:
             self._simulate("a run with start_ahead", resolved)
         except PolicyError:
@@ -217,7 +218,7 @@ class _Check:
             )
 
     def _repeat(self, first: Watch) -> None:
-        """Run it again with the same seed, and compare the actions."""
+        """Rerun the simulation with the same seed, and raise PolicyError if any action differs."""
         second = self._simulate("a second run", self._resolved({}))
         for was, becomes in zip(first.steps, second.steps, strict=False):
             for i, pair in enumerate(zip_longest(was.actions, becomes.actions)):
@@ -283,7 +284,7 @@ _GENERATORS: Final = "the global random generator"
 
 
 def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
-    """Return what outlives a policy object, by name: its classes' attributes, and the globals that they use."""
+    """Snapshot the state that outlives policy instances: class attributes, globals and global RNGs."""
     state: dict[str, object] = {_GENERATORS: pickle.dumps((random.getstate(), np.random.get_state()))}  # noqa: NPY002
     for entry in entries:
         code = code_of(entry.policy)
@@ -298,7 +299,7 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
 
 
 def _who_draws(classes: list[type[Any]]) -> str:
-    """Return the first method that uses a module named `random`, with its place."""
+    """Return the name and source location of the first method that uses `random` or `numpy.random`."""
     for cls in classes:
         for method in filter(inspect.isfunction, vars(cls).values()):
             names = _names_in(method.__code__)

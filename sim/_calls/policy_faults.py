@@ -1,4 +1,4 @@
-"""What `check_policy` does to a run besides losing replicas: it disturbs turns, watches timers, and resumes."""
+"""Helpers for `check_policy` that inject faults, detect endless timers and simulate resuming."""
 
 import json
 from collections.abc import Iterator
@@ -21,17 +21,23 @@ from sim.model.driver import SimDriver
 _ABORT_SHARE, _DROP_SHARE = 0.08, 0.02
 _MAX_TIMERS = 2_000
 _MAX_EVENTS = 100_000
-"""Beyond these the kit's small runs, of a few thousand events, go in circles."""
+"""The number of events beyond which a policy check is considered stuck in a loop.
+
+A check normally takes a few thousand events. `_MAX_TIMERS` is the corresponding limit for timers.
+"""
 _GUARDED_EVENTS = 800
-"""The guard that detects writes to the view is slow, so it watches only the first train steps."""
+"""The number of events to check for writes to the read-only cluster view.
+
+The check is slow, so it covers only the first train steps.
+"""
 
 
 class EnoughSeen(Exception):
-    """Ends a guarded run early."""
+    """An exception that stops a debug-mode simulation once enough events have been checked."""
 
 
 class Disturbing(Recovery):
-    """The built-in recovery, which now and then also aborts a turn or drops a trajectory that has started."""
+    """The built-in recovery policy, extended to randomly abort turns and drop started trajectories."""
 
     ignores = frozenset[type]()
 
@@ -40,7 +46,7 @@ class Disturbing(Recovery):
         self._rng = rng
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Recover, and disturb after some of the tool calls and turns."""
+        """Apply the normal recovery, then occasionally abort a turn or drop a trajectory at random."""
         yield from super().on_event(now, event, view)
         if not isinstance(event, ev.TurnFinished | ev.ToolReturned | ev.TrajectoryFinished):
             return
@@ -55,7 +61,7 @@ class Disturbing(Recovery):
 
 
 class Checkpoint:
-    """What a real run would save after train step `version`."""
+    """An in-memory checkpoint of the policy state and finished groups after train step `version`."""
 
     def __init__(self, version: int) -> None:
         self.version = version
@@ -65,7 +71,10 @@ class Checkpoint:
 
 
 class Watch:
-    """Follows one run. It keeps the steps, takes a checkpoint, and raises PolicyError for endless timers."""
+    """A simulation observer that logs controller steps, takes a checkpoint and detects endless loops.
+
+    It raises PolicyError if a policy renews its timers endlessly.
+    """
 
     def __init__(self, resolved: Resolved, checkpoint: Checkpoint, *, resumes: bool) -> None:
         self.steps: list[Step] = []
@@ -75,7 +84,7 @@ class Watch:
         self._driver: SimDriver
 
     def begin(self, driver: SimDriver) -> None:
-        """Take the driver before it runs, and restore the checkpoint if this run resumes."""
+        """Attach to the driver before the simulation starts, and restore the checkpoint if resuming."""
         self._driver = driver
         if not self._resumes:
             return
@@ -91,7 +100,7 @@ class Watch:
                 )
 
     def on_step(self, step: Step) -> None:
-        """Take in what the controller has just handled."""
+        """Log a controller step, check for endless loops, and take the checkpoint when it is due."""
         self.steps.append(step)
         self._check_timers(step)
         if step.seq == _GUARDED_EVENTS and self._resolved.private["sim"].debug:
@@ -106,7 +115,10 @@ class Watch:
                 checkpoint.state, checkpoint.is_taken = state, True
 
     def _check_timers(self, step: Step) -> None:
-        """Count the timers that fire in a row while nothing else is in flight, or while no time passes."""
+        """Raise PolicyError after too many events, or too many consecutive timers without progress.
+
+        A timer counts if it fires while nothing else is in flight, or while no time passes.
+        """
         if isinstance(step.event, ev.TimerFired):
             is_idle = self._driver.controller.is_at_rest() or step.now_s == self.steps[-2].now_s
             self._num_timers += is_idle
@@ -122,7 +134,7 @@ class Watch:
             )
 
     def endless_timers(self) -> str:
-        """Describe the last timer of a run that only its timers keep going; empty if it has set none."""
+        """Return an error message about the last timer that a policy renewed, or "" if there is none."""
         for step in reversed(self.steps):
             for action, policy in zip(step.actions, step.policies, strict=True):
                 if isinstance(action, SetTimer) and isinstance(step.event, ev.TimerFired):
@@ -134,7 +146,7 @@ class Watch:
 
 
 def _unordered(stored: object) -> object:
-    """Return a saved state in a form that compares equal whatever the order of its sets and dicts."""
+    """Normalize a saved policy state, so that comparisons ignore the order of sets and dicts."""
     if isinstance(stored, list):
         return [_unordered(item) for item in stored]
     if not isinstance(stored, dict):
@@ -145,7 +157,7 @@ def _unordered(stored: object) -> object:
 
 
 class Remaining:
-    """A workload without the groups that a checkpoint has done."""
+    """A workload wrapper that skips the groups that were finished before a checkpoint."""
 
     def __init__(self, workload: WorkloadSource, checkpoint: Checkpoint) -> None:
         self.supply = workload.supply
@@ -157,5 +169,5 @@ class Remaining:
         )
 
     def next_chunk(self) -> Chunk | None:
-        """The next group."""
+        """Return the next unfinished group, or None if there are no more."""
         return next(self._groups, None)

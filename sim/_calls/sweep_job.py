@@ -1,4 +1,4 @@
-"""A sweep as Python sees it: its results, and a handle on its Slurm job while that is queued or running."""
+"""The object that `sim.sweep` returns, which combines a sweep's results with its Slurm job."""
 
 import os
 from typing import Self
@@ -14,11 +14,17 @@ from sim.sweeps._workers.slurm_array import cancel_arrays, failures_of_arrays, l
 
 
 class SweepJob(SweepResult):
-    """A sweep, finished or not. Its tables hold the cells that were finished when it was opened or waited for."""
+    """The results of a sweep, with methods to monitor, wait for or cancel its Slurm job.
+
+    The tables contain the simulations that had finished when the object was created or `wait` last returned.
+    """
 
     @property
     def status(self) -> str:
-        """`queued` or `running` on Slurm, `done`, or `incomplete` if cells failed or never ran."""
+        """The sweep's state: `queued` or `running` on Slurm, `done`, or `incomplete`.
+
+        A sweep is incomplete if some of its simulations failed or never ran.
+        """
         if states := {each.state for each in live_elements(self.directory)}:
             return "queued" if states == {"PENDING"} else "running"
         statuses = SweepResult(self.directory).frame["status"]
@@ -26,10 +32,17 @@ class SweepJob(SweepResult):
 
     @worded_for_python()
     def wait(self, timeout_s: float | None = None) -> Self:
-        """Wait until its job has ended, read the cells, and return the sweep. An interrupt leaves the job running.
+        """Block until the sweep's Slurm job ends, reload the results and return this object.
 
-        Says why elements are pending, and warns of cells that failed or were cancelled. Raises TimeoutError, and
-        UserError if no cell has finished or the job can never start.
+        This reports why array tasks are pending, and warns about failed or cancelled simulations. An
+        interrupt leaves the job running.
+
+        Args:
+            timeout_s: The maximum time to wait, or None for no limit.
+
+        Raises:
+            TimeoutError: If the job is still queued or running after `timeout_s`.
+            UserError: If no simulation finished, or the job can never start.
         """
         directory, pending = self.directory, PendingReasons()
 
@@ -39,7 +52,7 @@ class SweepJob(SweepResult):
 
         wait_while(is_active, timeout_s, str(directory), f"sim.reopen({str(directory)!r})")
         failed = failures_of_arrays(directory)
-        vars(self).clear()  # what was computed from fewer cells
+        vars(self).clear()  # Discard values cached from the partial results.
         SweepResult.__init__(self, directory)
         if failed and not self.runs({}):
             raise every_cell_failed(failed)
@@ -47,10 +60,20 @@ class SweepJob(SweepResult):
         return self
 
     def cancel(self) -> None:
-        """Cancel its Slurm job. Finished cells stay, and the call that began the sweep completes it."""
+        """Cancel the sweep's Slurm job, keeping the finished simulations.
+
+        Repeat the original `sweep` call to run the rest.
+        """
         cancel_arrays(live_elements(self.directory))
 
 
 def reopen(directory: str | os.PathLike[str]) -> SweepJob:
-    """Return the sweep in a folder, as `sweep` did. Raises UserError."""
+    """Open an existing sweep, and return the same kind of object as `sweep`.
+
+    Args:
+        directory: The sweep's folder.
+
+    Raises:
+        UserError: If the folder does not contain a sweep.
+    """
     return SweepJob(folder_of("directory", directory).expanduser())

@@ -1,4 +1,4 @@
-"""The cells of one sweep, for `sim.sweep` and the verb `sweep`."""
+"""Execution of a sweep's simulations, shared by `sim.sweep` and the `sweep` command."""
 
 import sys
 from collections.abc import Sequence
@@ -17,7 +17,11 @@ def run_sweep(
     *,
     prints_failures: bool = False,
 ) -> tuple[SweepOutcome, list[CellResult]]:
-    """Run or queue the cells, and return the counts and the cells that failed. Raises UserError if all did."""
+    """Run or queue a sweep's simulations, and return the outcome counts and the failed results.
+
+    Raises:
+        UserError: If every simulation failed.
+    """
     failed: list[CellResult] = []
 
     def note(result: CellResult) -> None:
@@ -38,5 +42,5 @@ def run_sweep(
 
 
 def every_cell_failed(failed: Sequence[CellResult]) -> UserError:
-    """Return the error for a sweep without a finished cell."""
+    """Return the error to raise when every simulation of a sweep has failed."""
     return UserError(f"every cell failed; the first: {failed[0].error}")

@@ -1,4 +1,4 @@
-"""Tells a caller of the Python interface what would make a result misleading."""
+"""Warnings that tell users of the Python API when a result could be misleading."""
 
 import logging
 import warnings
@@ -13,12 +13,15 @@ from sim.sweeps.execute import CellResult
 
 
 def warn_of_run(result: RunResult) -> None:
-    """Warn the caller's caller."""
+    """Emit a run's warnings, attributed to the user code that called the API."""
     _warn([result], [], result.warnings)
 
 
 def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
-    """Warn the caller's caller, also of cells that failed or were cut off."""
+    """Emit a sweep's warnings, including those about simulations that failed or hit the time limit.
+
+    They are attributed to the user code that called the API.
+    """
     runs, num_cells = result.runs({}), len(result.frame)
     folders = [each.directory for each in runs]
     problems = [cut_off_message(cut_off, num_cells)] if (cut_off := cells_cut_off(folders)) else []
@@ -30,7 +33,7 @@ def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
 
 
 def warn_if_resumed(name: str, result: RecordedRun) -> None:
-    """Warn the caller's caller if a real run's record begins at a checkpoint."""
+    """Warn the API's caller if a training run was resumed, so that its record omits earlier steps."""
     if result.manifest.get("world") != "executor" or not result.is_full:
         return
     first = next(result.record.steps(), None)

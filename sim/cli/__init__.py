@@ -1,6 +1,6 @@
-"""The command line of the simulator: `python -m sim VERB ...`.
+"""The simulator's command line, `python -m sim COMMAND ...`.
 
-stdout carries results, stderr carries talk (progress, errors). A mistake of the user is one line on stderr and
-exit status 2; a result that says no (a replay that differs, a sweep with failed cells) is status 1; an interrupt
-is 130.
+Results go to stdout, and progress and errors to stderr. A user error prints one line and exits with status 2.
+A negative result, such as a replay mismatch or a sweep with failed simulations, exits with 1, and an
+interrupt with 130.
 """

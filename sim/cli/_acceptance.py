@@ -1,4 +1,4 @@
-"""The verb `acceptance`: measures how well speculative drafts would be accepted on a user's own rollouts."""
+"""The `acceptance` command, which measures speculative decoding acceptance on a user's rollouts."""
 
 import argparse
 import sys
@@ -28,7 +28,7 @@ _HEADER = (
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `acceptance` subcommand and its arguments."""
     parser = verbs.add_parser(
         "acceptance",
         description="Replay vLLM's n-gram proposer on rollouts, with and without group drafts, and print the "
@@ -53,7 +53,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def acceptance(args: argparse.Namespace) -> int:
-    """Print the tokens per step at each draft length, and print or write the settings."""
+    """Print the tokens per decode step at each draft length, and output the matching config settings."""
     if args.limit < 1:
         raise UserError(f"--limit {args.limit}: too small; give 1 or more")
     if args.out:

@@ -1,4 +1,4 @@
-"""The verb `advise`."""
+"""The `advise` command, which recommends faster setups for an existing training job."""
 
 import argparse
 import gc
@@ -12,7 +12,7 @@ from sim.results._writing import check_writable, write_whole
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `advise` subcommand and its arguments."""
     parser = verbs.add_parser(
         "advise",
         description="Read a training job, simulate other setups of it, and print hours, cost and changed flags. "
@@ -77,7 +77,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def advise_verb(args: argparse.Namespace) -> int:
-    """Read, search, write and print."""
+    """Read a training job, simulate alternative setups, and write and print the recommendations."""
     for assignment in args.sets:
         if not assignment.partition("=")[0].strip() or "=" not in assignment:
             raise UserError(f"--set {assignment}: write it as NAME=VALUE")
@@ -88,14 +88,15 @@ def advise_verb(args: argparse.Namespace) -> int:
     if args.json is not None:
         _check_json(args.json, inputs)
     if args.owns_process:
-        # Advice multiplies no large matrices, and idle threads of OpenBLAS spin at its start.
+        # This command multiplies no large matrices, and idle OpenBLAS threads busy-wait at startup.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    from sim.advice._advising import advice_for  # after the checks, because the simulator is slow to load
+    # Imported after the checks, because the simulator is slow to load.
+    from sim.advice._advising import advice_for
     from sim.advice._report import check_folder
 
     check_folder(folder, inputs.files)
     if args.owns_process:
-        gc.freeze()  # Collections then skip what the imports made.
+        gc.freeze()  # Exclude the objects created by imports from garbage collection.
     advice = advice_for(inputs, progress=True)
     advice.write(folder)
     if args.json is not None:
@@ -103,12 +104,12 @@ def advise_verb(args: argparse.Namespace) -> int:
         write_whole(args.json, advice.to_json())
     print(advice)
     if args.owns_process:
-        gc.freeze()  # The collections at exit would walk all that the search has left, for a tenth of its time.
+        gc.freeze()  # Skip garbage collection at exit, which would take a tenth as long as the search.
     return 0
 
 
 def _check_json(path: Path, inputs: Inputs) -> None:
-    """Refuse to replace anything but an empty file or an earlier answer."""
+    """Raise UserError if `--json` would overwrite anything but an empty file or earlier advice."""
     check_writable(path)
     if not path.exists():
         return

@@ -1,4 +1,4 @@
-"""The verb `benchmark`."""
+"""The `benchmark` command, which compares a user's scheduling method with reference methods."""
 
 import argparse
 import sys
@@ -15,7 +15,7 @@ from sim._benchmark.running import benchmark
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `benchmark` subcommand and its arguments."""
     parser = verbs.add_parser(
         "benchmark",
         description="Compare your method with the reference methods on a fixed suite, or on your own job. "
@@ -76,7 +76,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def _benchmark_verb(args: argparse.Namespace) -> int:
-    """Print the table and write its files. The exit status is 1 if the user's method failed in a scenario."""
+    """Run the benchmark, print and save its results, and return 1 if the user's method ever failed."""
     if args.jobs < 0:
         raise UserError(f"--jobs {args.jobs}: must be at least 1")
     document = Document({})

@@ -1,4 +1,7 @@
-"""The verb `run`. It loads nothing of sweeps, since imports are most of a short run's time."""
+"""The `run` command, which simulates a single job.
+
+It avoids importing the sweep code, because imports take most of a short run's time.
+"""
 
 import argparse
 import sys
@@ -15,7 +18,7 @@ from sim.runner.simulation import priced_by
 
 
 def run(args: argparse.Namespace) -> int:
-    """Simulate one experiment. A `sweep:` block is left alone."""
+    """Simulate one experiment and print its result, ignoring any `sweep:` block."""
     notes = notes_for(args)
     resolved = load_job(args, notes.add).resolved
     if args.show_config:
@@ -51,10 +54,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
-    """Print the run's conclusion and metrics, and return the lines on its costs and warnings."""
+    """Print the run's summary and metrics, and return the lines about its cost model and warnings."""
     from libra.record.reader import (
         Run,
-    )  # These load pandas and scipy, which an input error need not wait for.
+    )  # Imported late, so that input errors need not wait for pandas and scipy to load.
     from sim.cli._run_text import print_run, run_caveats
 
     record, all_metrics = Run.open(directory), getattr(args, "metrics", False)
@@ -71,6 +74,6 @@ def _declined_plans(directory: Path) -> list[str]:
 
 
 def show_config(resolved: Resolved) -> int:
-    """Print every value and where it came from."""
+    """Print every config value with its source."""
     print(resolved.shown())
     return 0

@@ -1,4 +1,4 @@
-"""What `libra list policies` says of each built-in policy."""
+"""The descriptions of the built-in policies that `libra list policies` prints."""
 
 from typing import Final
 

@@ -1,4 +1,7 @@
-"""The verb `route-accuracy`: how well the rest of a trajectory can be told, on a trace or against the optimum."""
+"""The `route-accuracy` command, which scores predictions of a trajectory's remaining length.
+
+Predictions are scored on a trace, or against the Bayes optimum on a preset workload.
+"""
 
 import argparse
 import json
@@ -20,14 +23,14 @@ from sim.validation.route_accuracy.measure import Curve, Table, curve_point, tab
 
 _NO_SHARE = "-"
 _SAMPLES = 16
-"""A group as published (arXiv 2606.03077)."""
+"""The default number of trajectories per prompt, as published in arXiv 2606.03077."""
 _PROMPTS = 64
-"""A standard error of half a point, in minutes."""
+"""The default prompt count, which runs in minutes and gives a standard error of half a point."""
 _PRESET_ONLY = ("samples", "prompts", "coupling", "failure_lengthens", "seed")
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `route-accuracy` subcommand and its arguments."""
     parser = verbs.add_parser(
         "route-accuracy",
         description="Measure how often the bucket of the remaining length is predicted correctly, leaving one "
@@ -67,7 +70,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def route_accuracy(args: argparse.Namespace) -> int:
-    """Print the table of a trace, or the curve of a preset."""
+    """Print the accuracy of remaining-length predictions on a trace or a preset workload."""
     edges = None if args.edges is None else _rising("--edges", args.edges)
     limits = _rising("--payload-limits", args.payload_limits, exactly=2)
     preset = args.preset

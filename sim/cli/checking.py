@@ -1,6 +1,6 @@
-"""The verb `check`: describes a trace, or the job of an experiment.
+"""The `check` command, which validates and summarizes a workload trace or a job config.
 
-It imports little, because it is run on large files.
+It keeps imports to a minimum, because it is run on large files.
 """
 
 import argparse
@@ -15,7 +15,7 @@ from libra.workloads.formats.trace import BLOCK_TOKENS, TimeUnit
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `check` subcommand and its arguments."""
     parser = verbs.add_parser(
         "check",
         description="Validate and describe a table or log of rollouts, or show a job file's values and their "
@@ -56,7 +56,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def check(args: argparse.Namespace) -> int:
-    """Validate a trace or an experiment, and describe it."""
+    """Validate a workload trace or a job config, and print a summary of it."""
     if _is_experiment(args.trace):
         return _check_experiment(args)
     if getattr(args, "sets", None) or getattr(args, "details", False):
@@ -89,7 +89,7 @@ def _is_experiment(given: Path) -> bool:
 
 
 def _check_experiment(args: argparse.Namespace) -> int:
-    from sim._calls.job_check import CheckedJob  # loads pandas and the simulator
+    from sim._calls.job_check import CheckedJob  # Imported late, because it loads pandas and the simulator.
     from sim.cli._notes import notes_for
     from sim.cli.loading import load_job
 
@@ -118,7 +118,7 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 def _figure_text(figure: object) -> str:
-    """A number, or a mapping such as percentiles on one line."""
+    """Format a number, or a mapping such as percentiles, on one line."""
     if isinstance(figure, dict):
         return "  ".join(
             f"{key}: {_figure_text(value)}" for key, value in cast(dict[str, object], figure).items()

@@ -1,4 +1,7 @@
-"""The verb `evaluate`: simulated step times of plans, for another process that has to choose one."""
+"""The `evaluate` command, which simulates the step times of GPU allocation plans.
+
+Another process calls it to choose between plans.
+"""
 
 import argparse
 import sys
@@ -10,7 +13,7 @@ from sim.runner.evaluation.requests import answer_to
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `evaluate` subcommand and its arguments."""
     parser = verbs.add_parser(
         "evaluate",
         description="Simulate an experiment under several plans, on trajectories drawn from a history. The request "
@@ -23,7 +26,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def evaluate(args: argparse.Namespace) -> int:
-    """Read the request, print the answer."""
+    """Read a JSON request from a file or stdin, and print the simulated step time of each plan in it."""
     path: Path | None = args.request
     try:
         text = sys.stdin.read() if path is None else path.read_text(encoding="utf-8")

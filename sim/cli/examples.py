@@ -1,4 +1,4 @@
-"""The verb `copy`, and the list of experiments."""
+"""The `copy` command, which copies an example job, and the listing of example jobs."""
 
 import argparse
 import re
@@ -23,12 +23,15 @@ _FIRST = {
     "train/lookup_gpu": "",
     "own_reward": "",
 }
-"""The experiments that a newcomer needs, with a description for those that have none. Adding one to the file would
-make it another job than that of its stored sweeps and runs."""
+"""The examples to list first for new users, with fallback descriptions.
+
+Adding a description to an example's file would make its config differ from that of its stored sweeps and
+runs.
+"""
 
 
 def copy(args: argparse.Namespace) -> int:
-    """Copy an example and the files that it refers to, in their relative places. No file is overwritten."""
+    """Copy an example job and the files it references, keeping relative paths and never overwriting."""
     known = examples.shipped_experiments()
     example = examples.select(args.example.removesuffix(".yaml"), known)
     if example.is_relative_to(examples.EXAMPLES):
@@ -36,7 +39,7 @@ def copy(args: argparse.Namespace) -> int:
     else:
         root, folder = ROOT, args.out or Path()
     files = _files_of(example, root)
-    if example == known["quickstart"]:  # the file that `sweep quickstart` runs
+    if example == known["quickstart"]:  # Also copy the file that `sweep quickstart` runs.
         files.append(known["quickstart_methods"])
     targets = {source: folder / source.relative_to(root) for source in files}
     for source, target in targets.items():
@@ -53,7 +56,10 @@ def copy(args: argparse.Namespace) -> int:
 
 
 def _files_of(example: Path, root: Path) -> list[Path]:
-    """Return the example, its own folder's files, and the shipped files that it or one of its bases names."""
+    """Return the example's file and all bundled files that it references, directly or indirectly.
+
+    For an `experiment.yaml`, the other files in its folder are included too.
+    """
     files = [example]
     if example.name == "experiment.yaml":
         own = sorted(example.parent.rglob("*"))
@@ -73,7 +79,7 @@ def _files_of(example: Path, root: Path) -> list[Path]:
 
 
 def described_experiments() -> list[tuple[str, str]]:
-    """The name and the first line of the description of each experiment, beginning with a newcomer's."""
+    """Return each example job's name and one-line description, with the introductory ones first."""
     rows: list[tuple[str, str]] = []
     named = examples.named_experiments()
     for name, path in ({name: named[name] for name in _FIRST} | named).items():

@@ -1,4 +1,4 @@
-"""The verbs that compare with reality: `calibrate` and `validate`."""
+"""The `calibrate` and `validate` commands, which fit and test the simulator against measurements."""
 
 import argparse
 import json
@@ -30,7 +30,7 @@ _RUN_HEADER: Final = "# Fitted to the run "
 
 
 def calibrate_verb(args: argparse.Namespace) -> int:
-    """Fit, print what was found and how far off it is, and write the file."""
+    """Fit the cost model to measurements, print the coefficients and errors, and write them to a file."""
     if getattr(args, "run", None) is not None:
         return _calibrate_run(args)
     if args.transfer_from is not None:
@@ -85,7 +85,7 @@ def _calibrate_run(args: argparse.Namespace) -> int:
 
 
 def _refuse_unused(args: argparse.Namespace, flag: str = "--transfer-from") -> None:
-    """A transfer keeps the engine and its settings: a flag about them would be silently ignored."""
+    """Raise UserError if an engine option is given with `flag`, which would silently ignore it."""
     settings = {each.name: each.default for each in fields(Target) if each.default is not MISSING}
     defaults: dict[str, Any] = {**settings, "tp": 1, "engine": "vllm", "model": None, "engine_version": None}
     defaults |= {"concurrency": 0, "hold_out_half": False, "engine_from": None}
@@ -132,7 +132,10 @@ def _print_calibration(made: Calibration) -> None:
 
 
 def validate_verb(args: argparse.Namespace) -> int:
-    """A run, a trace or a log of requests, simulated; 1 if the makespan is further off than `--max-error`."""
+    """Simulate a recorded run, trace or request log, and compare the result with the measurements.
+
+    Return 1 if the makespan error exceeds `--max-error`.
+    """
     given = [name for name in ("run", "trace", "requests") if getattr(args, name) is not None]
     if len(given) != 1:
         what = " and ".join(given) if given else "nothing"

@@ -1,4 +1,4 @@
-"""The verb `fleet`: several pipelines on one simulated pool of GPUs."""
+"""The `fleet` command, which simulates several RL pipelines sharing one GPU pool."""
 
 import argparse
 import sys
@@ -30,7 +30,7 @@ _BAR = "{desc}{n:,.0f} sim-s [{elapsed}, {rate_fmt}]"
 
 
 def add_arguments(verbs: Any) -> None:
-    """Declare the verb."""
+    """Register the `fleet` subcommand and its arguments."""
     parser = verbs.add_parser(
         "fleet",
         description="Simulate several RL pipelines on one GPU pool, and write tables, timeline.png and report.html. "
@@ -54,7 +54,7 @@ def add_arguments(verbs: Any) -> None:
 
 
 def fleet(args: argparse.Namespace) -> int:
-    """Run every allocator with every seed."""
+    """Simulate the pipelines on their shared GPU pool with each allocator and seed, and print results."""
     if not 0 <= args.seeds <= MAX_CELLS:
         raise UserError(f"--seeds {args.seeds}: give the number of seeds to run, at most {MAX_CELLS:,}")
     document = load_document(args.fleet)
@@ -64,7 +64,7 @@ def fleet(args: argparse.Namespace) -> int:
         return 0
     cells = {
         name: _resolve(cell) for name, cell in _cells(document, args).items()
-    }  # mistakes show before any runs
+    }  # Validate every config before running any.
     first = next(iter(cells.values()))
     out = args.out or Path("runs") / f"{first.config.name}-fleet"
     for name in cells:
@@ -95,7 +95,7 @@ def fleet(args: argparse.Namespace) -> int:
 
 
 def _cells(document: Document, args: argparse.Namespace) -> dict[str, Document]:
-    """A document for each run, by the name of its folder; empty where there is one."""
+    """Return a config for each allocator and seed, by output folder name ("" for a single run)."""
     allocators = list(dict.fromkeys(args.allocator))
     if len(allocators) < 2 and args.seeds < 2:
         return {"": _changed(document, *allocators, seed=0 if args.seeds else None)}
@@ -121,7 +121,10 @@ def _resolve(document: Document) -> ResolvedFleet:
 
 
 def _input_notes(resolved: ResolvedFleet) -> Iterator[str]:
-    """Yield what each pipeline's workload and defaults assume. Fluid rollouts have warnings of their own."""
+    """Yield notes on each pipeline's workload assumptions and concurrency limits.
+
+    The concurrency notes are skipped for the fluid rollout model, which has its own warnings.
+    """
     for name, pipeline in resolved.pipelines.items():
         own = pipeline.resolved
         yield from (f"pipeline {name}: workload: {note}" for note in opened_workload(own)[1])
@@ -131,7 +134,7 @@ def _input_notes(resolved: ResolvedFleet) -> Iterator[str]:
 
 
 def _check_room(directory: Path, fresh: bool) -> None:
-    """Raise UserError where a run could not be written at its end."""
+    """Raise UserError up front if the run's results could not be written to `directory`."""
     if fresh:
         check_removable(directory, _MARKER)
     elif directory.exists():
@@ -139,7 +142,7 @@ def _check_room(directory: Path, fresh: bool) -> None:
 
 
 def _run(resolved: ResolvedFleet, directory: Path, fresh: bool) -> tuple[FleetFigures, str, list[str]]:
-    """One run with its directory; its figures, why it did not come to its end, and its warnings."""
+    """Simulate a fleet, save it, and return its metrics, any reason it did not finish, and warnings."""
     from sim.fleet.report import write_page
 
     clock, record = HostClock(), FleetRecord()
@@ -162,7 +165,10 @@ def _run(resolved: ResolvedFleet, directory: Path, fresh: bool) -> tuple[FleetFi
 
 
 def _failures(resolved: ResolvedFleet, figures: FleetFigures) -> str:
-    """Why the run does not count as finished. Failures that `sim.faults` asks for are part of the experiment."""
+    """Return a message if pipeline failures make the run count as unfinished, or else "".
+
+    Failures injected by `sim.faults` are expected, unless every pipeline fails.
+    """
     num_failed = sum(pipeline.standing is Standing.FAILED for pipeline in figures.pipelines)
     if num_failed == len(figures.pipelines):
         return "every pipeline failed"

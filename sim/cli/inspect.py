@@ -1,4 +1,4 @@
-"""The verbs that read: `report`, `replay`, `compare`, `list`."""
+"""The `report`, `replay`, `compare` and `list` commands."""
 
 import argparse
 import sys
@@ -38,7 +38,7 @@ def report(args: argparse.Namespace) -> int:
 
 
 def write_and_print_report(directory: Path, out: Path | None, *, details: bool = False) -> None:
-    """Print a result, and write report.html, figures/, tables/ and timeline.json."""
+    """Print the result in `directory`, and write report.html, figures/, tables/ and timeline.json."""
     from sim.cli._run_text import print_run, run_caveats
     from sim.results import RunResult, open_result
     from sim.results._explaining.learning import Learning
@@ -51,14 +51,15 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
         print(found.details() if details else found, flush=True)
         print(f"report: {path}", file=sys.stderr)
         return
-    if is_fleet(record := last_attempt(directory), world="executor"):  # a simulated one comes with its page
+    # A simulated fleet already has its report.
+    if is_fleet(record := last_attempt(directory), world="executor"):
         from sim.fleet.report import report_record
 
         lines, path = report_record(record, out or directory)
         print(*lines, sep="\n")
         print(f"report: {path}", file=sys.stderr)
         return
-    result = open_result(record)  # once, since a running job moves on
+    result = open_result(record)  # Open it only once, because a running job keeps changing.
     path = report_of(result, directory, out or directory)
     if not isinstance(result, RunResult):
         print(result.details() if details else result, flush=True)
@@ -74,7 +75,7 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
 
 
 def replay(args: argparse.Namespace) -> int:
-    """Replay every run named; 1 if any differs."""
+    """Replay each recorded run through its policies, and return 1 if any action differs."""
     directories = [run for given in args.directory for run in runs_below(given)]
     trust_code = getattr(args, "trust_code", False)
     num_events = num_actions = 0
@@ -95,7 +96,7 @@ def replay(args: argparse.Namespace) -> int:
 
 
 def compare(args: argparse.Namespace) -> int:
-    """Figures of two runs side by side."""
+    """Print the metrics of two runs side by side."""
     from sim.results import RunResult, compare_runs
     from sim.results._comparing import comparison_of
     from sim.results._explaining.summary import ending_of
@@ -117,7 +118,7 @@ def _four_digits(value: float) -> str:
 
 
 def listing(args: argparse.Namespace) -> int:
-    """What there is."""
+    """Print the available policies, workload presets, examples, metrics, hardware or cost parameters."""
     sections = {
         "policies": _policies,
         "presets": _presets,

@@ -1,4 +1,4 @@
-"""From the command line's arguments and the environment to the job of an experiment."""
+"""Loading of a job config from command-line arguments and the environment."""
 
 import argparse
 import sys
@@ -14,22 +14,31 @@ from sim.model.config import SimConfig
 
 
 def gather(args: argparse.Namespace, *, priced_only: bool = False) -> tuple[Document, list[str]]:
-    """Return the experiment with variables and overrides, and notes on them. Raises UserError.
+    """Return the config with environment variables and `--set` applied, and notes for the user.
 
-    priced_only: see `apply_settings`.
+    Args:
+        priced_only: Of the executor's variables, read only those that earlier releases simulated. This is for
+            resuming their sweeps (see `apply_settings`).
+
+    Raises:
+        UserError: If the file or an override is invalid.
     """
     document = load_document(args.experiment)
     if "fleet" in document.tree:
         raise UserError(f"{args.experiment}: is a fleet file; simulate it with `python -m sim fleet`")
     mixed = ["cost.rollout.allow_mixed=true"] if getattr(args, "allow_mixed", False) else []
     notes = apply_settings(document, [*args.sets, *mixed], "sim", priced_only=priced_only)
-    if compiled.notice() and sys.stderr.isatty():  # a person waits
+    if compiled.notice() and sys.stderr.isatty():  # Only for interactive use, when someone is waiting.
         notes.insert(0, f"note: {compiled.notice()}")
     return document, notes
 
 
 def load_job(args: argparse.Namespace, on_notes: Callable[[Iterable[str]], None] = say) -> Job:
-    """Return the job, and pass its notes and warnings to `on_notes`. Raises UserError."""
+    """Load and validate the job config, passing its notes and warnings to `on_notes`.
+
+    Raises:
+        UserError: If the config is invalid.
+    """
     document, notes = gather(args)
     job = job_of(document, {"sim": SimConfig})
     on_notes([*notes, *job.notes])
@@ -37,12 +46,19 @@ def load_job(args: argparse.Namespace, on_notes: Callable[[Iterable[str]], None]
 
 
 def load(args: argparse.Namespace) -> Document:
-    """The complete experiment with its `sweep:` block. Libra itself uses `load_job`. Raises UserError."""
+    """Return the experiment config with its unset values filled in and its `sweep:` block kept.
+
+    Libra itself uses `load_job` instead. May raise UserError.
+    """
     return load_both(args)[1]
 
 
 def load_both(args: argparse.Namespace, *, finds_split: bool = False) -> tuple[Document, Document]:
-    """Two copies of that experiment. finds_split: a search or a plan sizes its trainer."""
+    """Return two copies of the experiment config, with its unset values filled in.
+
+    Args:
+        finds_split: Whether a search or plan will choose the number of training GPUs.
+    """
     document, notes = gather(args)
     say([*notes, *complete(document, frees_trainer=finds_split)])
     return document.copy(), document

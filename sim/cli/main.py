@@ -40,7 +40,7 @@ _DECLARED_ELSEWHERE = {
 
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
-    """Run a verb and return the exit status."""
+    """Parse the command line, run the chosen command and return its exit status."""
     escape_unencodable_output()
     words = sys.argv[1:] if argv is None else argv
     chosen = next((word for word in words if not word.startswith("-")), "")
@@ -52,7 +52,8 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
     except UserError as error:
         if getattr(args, "traceback", False):
             traceback.print_exception(error)
-        print(f"error: {error.worded()}", file=sys.stderr)  # A verb may go through a Python call.
+        # Use the CLI wording, even if the command called the Python API.
+        print(f"error: {error.worded()}", file=sys.stderr)
         return 2
     except (PolicyError, InvariantViolation) as error:
         if getattr(args, "traceback", False):
@@ -67,7 +68,7 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
         print("interrupted; what was finished is kept", file=sys.stderr)
         return 130
     except BrokenPipeError:
-        # Whoever read our output has left. Python flushes at exit once more: let that go nowhere.
+        # The reader closed the pipe. Python flushes stdout again at exit, so redirect it to /dev/null.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 141
     except OSError as error:
@@ -79,7 +80,7 @@ def _verb(module: str, function: str) -> Callable[[argparse.Namespace], int]:
     def call(args: argparse.Namespace) -> int:
         verb = getattr(import_module(f"sim.cli.{module}"), function)
         if args.owns_process:
-            gc.freeze()  # Collections, above all those at exit, then skip what the imports made.
+            gc.freeze()  # Exclude the objects created by imports from garbage collection, especially at exit.
         return verb(args)
 
     return call

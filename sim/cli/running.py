@@ -1,4 +1,4 @@
-"""The verb `sweep`."""
+"""The `sweep` command, which compares variants of a job over several seeds."""
 
 import argparse
 import re
@@ -15,13 +15,13 @@ from libra.core.errors import UserError, changed
 from libra.record.directory import read_json
 from sim._calls.sweeping import run_sweep
 from sim.cli._notes import notes_for
-from sim.cli._one_run import run as run  # released under this module
+from sim.cli._one_run import run as run  # Re-exported for compatibility.
 from sim.cli._one_run import show_config as show_config
 from sim.cli.loading import gather
 from sim.runner.endings import cells_cut_off, cut_off_message
 from sim.runner.provenance import provenance
 from sim.sweeps._choices import Begun
-from sim.sweeps._removable import check_removable as check_removable  # released under this module
+from sim.sweeps._removable import check_removable as check_removable  # Re-exported for compatibility.
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import (
     CELLS,
@@ -31,13 +31,13 @@ from sim.sweeps.execute import (
 from sim.sweeps.grid import expand, sweep_name
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
-from sim.sweeps.replacing import make_room as make_room  # released under this module
+from sim.sweeps.replacing import make_room as make_room  # Re-exported for compatibility.
 
 _ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: ])")
 
 
 def sweep(args: argparse.Namespace) -> int:
-    """Run what is missing of a sweep, then report on it."""
+    """Run the simulations of a sweep that have not finished yet, then print and write its report."""
     args.experiment = _quickstart(args.experiment, args.out)
     document, said = gather(args)
     _put_arms(document, args)
@@ -48,7 +48,7 @@ def sweep(args: argparse.Namespace) -> int:
         _put_arms(document, args)
     document = begun.identified(document)
     grid = expand(document, begun)
-    resolved = [cell.resolve() for cell in grid.cells]  # every mistake shows before the first cell runs
+    resolved = [cell.resolve() for cell in grid.cells]  # Validate every config before running any.
     notes = notes_for(args)
     notes.add([*said, *grid.notes])
     if args.show_config:
@@ -90,7 +90,10 @@ def sweep(args: argparse.Namespace) -> int:
 
 
 def _put_arms(document: Document, args: argparse.Namespace) -> None:
-    """Apply --policy, its siblings and --seeds, which a program that builds the arguments itself may lack."""
+    """Apply `--policy`, `--admission`, `--planner`, `--training` and `--seeds` to the sweep config.
+
+    A program that builds `args` itself may omit any of them.
+    """
     policies, admissions, planners, trainings, seeds = (
         getattr(args, name, None) for name in ("policy", "admission", "planner", "training", "seeds")
     )
@@ -118,16 +121,17 @@ def _put_arms(document: Document, args: argparse.Namespace) -> None:
 
 
 def _with_flags(part: Part) -> Part:
-    """Reword a part of an error from `put_sweep`, which names Python arguments, to name the flags."""
+    """Replace Python argument names with CLI flags in one part of an error from `put_sweep`."""
     if not isinstance(part, str | Place):
         return part
     return _ARGUMENT.sub(lambda found: "--policy" if found[1] == "polic" else f"--{found[1]}", str(part))
 
 
 def _quickstart(given: Path, out: Path | None) -> Path:
-    """Return `quickstart_methods` for the name `quickstart`, whose own file compares routers.
+    """Redirect the example name `quickstart` to `quickstart_methods`, and return other paths as is.
 
-    That file is still meant if the user has edited a copy of it, or if `out` holds its sweep.
+    The original example, which compares routers, is still used if the user has edited a copy of it, or if
+    `out` contains its sweep.
     """
     if given != Path("quickstart") or find_experiment(given).read_bytes() != _ROUTERS.read_bytes():
         return given
@@ -138,7 +142,14 @@ def _quickstart(given: Path, out: Path | None) -> Path:
 
 
 def backend_for(args: argparse.Namespace, document: Document, inputs: Inputs) -> Backend:
-    """Where the cells are to run. inputs: what remote workers check. Raises UserError where they cannot run."""
+    """Return the local, Slurm or Ray backend on which to run the simulations.
+
+    Args:
+        inputs: The inputs that remote workers verify.
+
+    Raises:
+        UserError: If the simulations cannot run on that backend.
+    """
     if args.jobs < 0:
         raise UserError(f"--jobs {args.jobs}: must be at least 1, or 0 for one per core")
     kind = "slurm" if args.slurm else "ray" if args.ray else "local"

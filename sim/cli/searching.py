@@ -1,4 +1,4 @@
-"""The verb `search`: finds the fastest setup of an experiment, confirms it on fresh seeds, and writes it."""
+"""The `search` command, which finds a job's fastest setup by simulation."""
 
 import argparse
 from dataclasses import fields
@@ -9,7 +9,7 @@ from typing import Any
 from sim.cli._notes import notes_for
 from sim.cli.loading import gather
 from sim.cli.running import backend_for, show_config
-from sim.search._result import BEST_FILE as BEST_FILE  # released under this module
+from sim.search._result import BEST_FILE as BEST_FILE  # Re-exported for compatibility.
 from sim.search._result import RESULT_FILE as RESULT_FILE
 from sim.search._searching import SearchOptions, begun_search, prepared_search, run_search
 from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS
@@ -17,7 +17,7 @@ from sim.search.setups import KEEPABLE, keepable_name
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare what `search` takes beside an experiment and a backend."""
+    """Add the `search` command's own options, other than those for the experiment and backend."""
     add = parser.add_argument
     add("--out", type=Path, metavar="DIR", help="output folder (default: runs/NAME-search)")
     add(
@@ -61,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def search_verb(args: argparse.Namespace) -> int:
-    """Search, confirm, print and write."""
+    """Find the job's fastest setup, confirm it on new seeds, and print and save it."""
     document, said = gather(args)
     given: dict[str, Any] = {"allow_other_data": False, "choices": True, **vars(args)}
     options = SearchOptions(**{each.name: given[each.name] for each in fields(SearchOptions)})

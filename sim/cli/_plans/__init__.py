@@ -1,1 +1,1 @@
-"""The command `plan`."""
+"""The `plan` command, which allocates GPUs between training and rollout."""

@@ -1,4 +1,7 @@
-"""Chooses the plans that `plan` simulates, within a budget of turns if the user has named no number."""
+"""Selection of the GPU allocation plans that the `plan` command simulates.
+
+Unless the user gives a count, a budget of simulated turns limits their number.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -12,22 +15,29 @@ from libra.planner.step_model import Prediction
 
 DEFAULT_PLANS: Final = 3
 _MOST_TURNS: Final = 400_000
-"""What all simulations of a plain `plan` may have together."""
+"""The default budget of agent turns across all simulations of one `plan` command."""
 _HOPELESS: Final = 1.3
-"""A plan is not simulated if its predicted step is so many times that of the best. The model errs by less."""
+"""The ratio to the best predicted step time above which a plan is not simulated.
+
+The analytical model's error is smaller than this.
+"""
 
 
 def affordable_plans(problem: Problem, sizes: TrajectorySizes, *, colocates: bool) -> int:
-    """Return how many splits are simulated by default, and as many colocated plans, beside the configured one."""
+    """Return how many disaggregated plans the simulation budget allows, besides the configured plan.
+
+    With `colocates`, the budget must also cover the same number of colocated plans.
+    """
     num_plans = int(_MOST_TURNS / turns_of_a_plan(problem, sizes)) - 1
     return max(0, min(DEFAULT_PLANS, num_plans // 2 if colocates else num_plans))
 
 
 def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -> dict[Plan, Prediction]:
-    """Return the model's best colocated plan, and then the best of other kinds.
+    """Return up to `count` colocated plans to simulate: the predicted best, then one per other kind.
 
-    A kind is a TP size with a trainer on all GPUs, or on a part. The model compares plans of one kind well, but is
-    too fast for a trainer on a part. So trainers on all GPUs come first.
+    A kind is a rollout TP size, combined with whether the trainer uses all GPUs or only some. The analytical
+    model ranks plans of one kind well, but is too optimistic about a trainer on only some GPUs. Trainers on
+    all GPUs therefore come first.
     """
     best = best_shared(problem, sizes)
     if best is None:
@@ -43,7 +53,7 @@ def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -
 
 
 def promising(timed: Iterable[tuple[Plan, float]], best_s: float) -> list[Plan]:
-    """Return the plans that a simulation could still find faster than one whose predicted step is `best_s`."""
+    """Return the plans whose predicted step time is close enough to `best_s` to be worth simulating."""
     return [plan for plan, step_s in timed if step_s <= _HOPELESS * best_s]
 
 

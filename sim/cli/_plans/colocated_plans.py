@@ -1,4 +1,4 @@
-"""`plan` for a colocated experiment: the best split beside the best colocated plan and the configured one."""
+"""Helpers for comparing a colocated job with the best colocated and disaggregated plans."""
 
 import sys
 from dataclasses import dataclass, replace
@@ -21,7 +21,11 @@ _OPEN_SIZES = dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """A plan with its row's name, and the settings that it needs beyond `plan_settings`."""
+    """A named GPU allocation plan and its predicted times, shown as one row of the `plan` table.
+
+    Attributes:
+        further: The config overrides that the plan needs in addition to `plan_settings`.
+    """
 
     name: str
     plan: Plan
@@ -30,17 +34,21 @@ class Option:
 
     @property
     def is_colocated(self) -> bool:
-        """Whether its trainer shares the replicas' GPUs."""
+        """Whether the trainer shares GPUs with the rollout replicas."""
         return bool(self.further.get("colocate"))
 
     @property
     def settings(self) -> dict[str, Any]:
-        """All its key paths and values."""
+        """All config overrides that apply this plan, by dotted key."""
         return plan_settings(self.plan) | self.further
 
 
 def best_split(problem: Problem, sizes: TrajectorySizes, num_best: int) -> Solution | UserError:
-    """Solve, or return why no split fits. Trainer sizes that were chosen for all GPUs yield if they leave none."""
+    """Return the best disaggregated GPU allocation, or the error that explains why none fits.
+
+    Trainer parallel sizes chosen for colocation may leave no GPUs for rollout. If nothing fits, the search is
+    therefore retried without them.
+    """
     try:
         return solve(problem, sizes, num_best=num_best)
     except UserError as error:
@@ -54,14 +62,17 @@ def best_split(problem: Problem, sizes: TrajectorySizes, num_best: int) -> Solut
 
 
 def split_settings(document: Document, resolved: Resolved) -> dict[str, Any]:
-    """What turns the experiment into a split with the same sync mode, whose default depends on `colocate`."""
+    """Return the overrides that make a colocated job disaggregated but keep its weight sync mode.
+
+    The default sync mode depends on `colocate`.
+    """
     return {"colocate": False, **sync_setting(resolved.experiment.cost.sync.mode, document, resolved)}
 
 
 def colocated_options(
     problem: Problem, sizes: TrajectorySizes, current: Plan | None, name: str
 ) -> list[Option]:
-    """The best colocated plan, and `current` under this name."""
+    """Return the best colocated plan and the `current` plan, which is labelled `name`."""
     shared, found = {"colocate": True}, best_shared(problem, sizes)
     options = [] if found is None or found[0] == current else [Option("best colocated", *found, shared)]
     if current is not None:

@@ -1,4 +1,4 @@
-"""States the host memory that a plan's trainer needs, where a node might lack it."""
+"""A note for plans whose trainer needs more host memory than a node might have."""
 
 from typing import Final
 
@@ -11,10 +11,10 @@ _NOTABLE_GIB: Final = 128.0
 
 
 def host_memory_note(problem: Problem, plan: Plan, *, is_colocated: bool) -> str:
-    """Return a line on the fullest node's host memory, or an empty text if any node has that much."""
+    """Return a note on the trainer's peak host memory per node, or "" if it is below 128 GiB."""
     layout, model = plan.train, problem.model
     memory, ranks = train_memory(model, layout), min(layout.num_gpus, problem.gpus_per_node)
-    # A colocated trainer also moves its optimizer state and reference model to the host between steps.
+    # A colocated trainer also offloads its optimizer state and reference model to the host between steps.
     kept_gib = ranks * (memory.optimizer_gib + memory.reference_gib if is_colocated else memory.host_gib)
     whole_state_gib = model.trained_params * state_bytes(layout) / GIB
     whole_weights_gib = model.trained_params * footprint_of(layout).number_bytes / GIB

@@ -1,4 +1,4 @@
-"""The verb `plan`: how an experiment's GPUs are best shared between trainer and replicas, and why."""
+"""The `plan` command, which finds and explains the best GPU allocation for training and rollout."""
 
 import argparse
 import json
@@ -57,7 +57,7 @@ _NOTABLE_GAIN: Final = 1.03
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare what `plan` takes beside an experiment."""
+    """Add the `plan` command's own options, other than those for the experiment."""
     add = parser.add_argument
     add(
         "--gpus",
@@ -90,7 +90,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def plan(args: argparse.Namespace) -> int:
-    """Solve and print."""
+    """Find and print the best allocation of the job's GPUs between training and rollout."""
     held = notes_for(args)
     job = _load(args, held)
     document, resolved = job.document, job.resolved
@@ -150,14 +150,18 @@ def _with_default_simulations(
 
 
 def _may_colocate(resolved: Resolved) -> bool:
-    """Whether the job colocates, or leaves its placement to Libra."""
+    """Return whether the job uses colocation or leaves its GPU placement to Libra."""
     document = resolved.document
     is_open = document.origin(("train_gpus",)) == PLANNED and value_at(document, "colocate") is None
     return resolved.experiment.colocate or is_open
 
 
 def _load(args: argparse.Namespace, held: Notes) -> Job:
-    """Return the job, whose trainer is free. One without a placement may need the GPUs of `--gpus` to find any."""
+    """Load the job, leaving the trainer's size for the planner to choose.
+
+    If the job has no GPU placement, its cluster is enlarged to `--gpus`, since no placement may fit
+    otherwise.
+    """
     document, notes = gather(args)
     cluster = cluster_of(document)
     is_placed = all(value_at(document, key) is not None for key in ("train_gpus", INSTANCES))
@@ -177,7 +181,10 @@ def _cluster(problem: Problem) -> dict[str, Any]:
 
 
 def _planned(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
-    """Return the job under the plan, or as it was given if it refuses that, as a planner's loans may."""
+    """Return the job with the best plan applied, or unchanged if that config is invalid.
+
+    The settings for lending GPUs to the trainer can conflict with the plan, for example.
+    """
     document = ready_for_plan(resolved.document)
     apply_overrides(document, _cluster(problem) | best.settings, PLANNED)
     try:
@@ -187,7 +194,7 @@ def _planned(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
 
 
 def _is_configured(resolved: Resolved) -> bool:
-    """Whether the experiment itself gives its split."""
+    """Return whether the user's config, and not Libra, sets the training and rollout GPU allocation."""
     paths = (("train_gpus",), ("heterogeneous_rollout", "instances"))
     return PLANNED not in map(resolved.document.origin, paths)
 
@@ -200,9 +207,13 @@ def _plan_split(
     current: Plan,
     given: Problem,
 ) -> tuple[Option, dict[str, Any]]:
-    """Print the best split beside the configured one, and return it with the content of the JSON file.
+    """Compare the best disaggregated plan with the configured one, and print the result.
 
-    given: the problem with the engines' layouts as configured.
+    Args:
+        given: The problem with the engines' parallel layouts as configured.
+
+    Returns:
+        The chosen option and the content for `--json`.
     """
     began_s = time.process_time()
     fits = (
@@ -241,7 +252,11 @@ def _plan_colocated(
     current: Plan,
     given: Problem,
 ) -> tuple[Option, dict[str, Any]]:
-    """Print the best split beside the colocated plans, and return the fastest with the content of the JSON file."""
+    """Compare the colocated plans with the best disaggregated one, and print the result.
+
+    Returns:
+        The fastest option and the content for `--json`.
+    """
     began_s = time.process_time()
     fits = current.rollout_gpus <= problem.num_gpus and _fits_in_memory(problem, current)
     name = "configured" if _is_configured(resolved) else "colocated"
@@ -277,12 +292,12 @@ def _plan_colocated(
 
 
 def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
-    """Whether the problem prices the plan's replicas in the plan's own layouts."""
+    """Return whether `problem` assumes the same attention DP layout for replicas as `plan`."""
     return replace(plan, attention_dp=problem.model.attention_dp) == plan
 
 
 def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
-    """Yield what the plan rests on without the table showing it."""
+    """Yield warnings about assumptions and limits of the best plan that the table does not show."""
     yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
     yield from bucket_cost(resolved, problem, sizes)
     yield from unmodelled_warnings(resolved)
@@ -316,7 +331,7 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
 
 
 def _check_outputs(args: argparse.Namespace, document: Document) -> None:
-    """Refuse before the search what could not be written, or would replace an input."""
+    """Raise UserError up front if an output file is unwritable or would overwrite an input."""
     for path in (args.json, args.write):
         if path is not None:
             check_writable(path)
@@ -338,7 +353,7 @@ def _fits_in_memory(problem: Problem, current: Plan) -> bool:
 
 
 def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[str]]:
-    """Return the trajectories to plan for, and the notes on their workload."""
+    """Return the trajectory lengths to plan for, and notes about their workload."""
     if history is not None:
         recorded = RecordedSource(last_attempt(history))
         return sizes_of(recorded), recorded.notes
@@ -368,7 +383,7 @@ def _print_table(problem: Problem, sizes: TrajectorySizes, options: list[Option]
 
 
 def _print_details(problem: Problem, solution: Solution, explain: bool, cpu_s: float) -> None:
-    """What else is known of the best split, and with `explain` those that lost."""
+    """Print details of the best disaggregated plan and, with `explain`, why the runners-up lost."""
     if solution.plan.train.recompute == "auto":
         layout = fit_recompute(problem.gpu, problem.model, solution.plan.train)
         print(f"the best plan recomputes {layout.recomputed_share(problem.model):.0%} of its layers")
@@ -382,7 +397,7 @@ def _print_details(problem: Problem, solution: Solution, explain: bool, cpu_s: f
 
 
 def _print_shared(problem: Problem, sizes: TrajectorySizes, best: Option) -> None:
-    """The best plan with shared GPUs, where it beats the best so far."""
+    """Print the best colocated plan if it is predicted to be faster than `best`."""
     streams = problem.trainer.mini_batches == 1
     found = best_shared(replace(problem, stream_training=streams), sizes)
     if found is not None and found[1].step_s < best.prediction.step_s:

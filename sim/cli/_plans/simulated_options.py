@@ -1,4 +1,4 @@
-"""Decides between the best split and the colocated plans by simulating them."""
+"""A simulation-based choice between the best disaggregated plan and the colocated plans."""
 
 import sys
 from math import inf
@@ -22,10 +22,14 @@ def fastest_simulated(
     options: list[Option],
     content: dict[str, Any],
 ) -> Option:
-    """Simulate these options and up to `count` colocated plans, print their steps, and return the fastest.
+    """Simulate `options` and up to `count` more colocated plans, print the times, and return the best.
 
-    content: of the JSON file. It has the step of the split among the options, and gets those of all.
-    Raises UserError.
+    Args:
+        content: The content for `--json`. It supplies the disaggregated option's simulated step time, and is
+            updated with the times of all options.
+
+    Raises:
+        UserError: If no plan completes its simulation.
     """
     options = [*options, *_further_options(problem, sizes, options, count)]
     steps_s = [
@@ -63,6 +67,6 @@ def _colocated_step_s(resolved: Resolved, problem: Problem, sizes: TrajectorySiz
     cluster = {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
     try:
         return StepSimulator(resolved, cluster | option.further)([option.plan], sizes, NUM_STEPS)[0]
-    except UserError as error:  # The planner's memory model is coarser than a job's own checks.
+    except UserError as error:  # The planner's memory model is coarser than the job's validation.
         print(f"note: {option.plan} cannot run: {error}", file=sys.stderr)
         return inf

@@ -1,4 +1,4 @@
-"""What `plan --simulate` adds: the best plans by the model as a short simulation finds them."""
+"""Short simulations of the analytical model's best plans, for `plan --simulate`."""
 
 import sys
 import time
@@ -17,22 +17,24 @@ from sim.results.text import columns_of_text
 from sim.runner.evaluation.steps import StepSimulator
 
 MAX_PLAN: Final = 90
-"""Characters of a plan in a table."""
+"""The maximum width of a plan's description in a table, in characters."""
 
 
 def simulate(
     resolved: Resolved, problem: Problem, sizes: TrajectorySizes, solution: Solution, current: Plan | None
 ) -> dict[str, Any]:
-    """The file content of `simulate_best`."""
+    """Call `simulate_best`, and return only the content for the JSON output."""
     return simulate_best(resolved, problem, sizes, solution, current)[1]
 
 
 def simulate_best(
     resolved: Resolved, problem: Problem, sizes: TrajectorySizes, solution: Solution, current: Plan | None
 ) -> tuple[Plan, dict[str, Any]]:
-    """Simulate the solution's best plans and the present one, print them, and return the winner and all for the file.
+    """Simulate the solver's best plans and the `current` one, and print their step times.
 
-    A run that plans with `evaluate_turns` would take the one that is named last.
+    Returns:
+        The winning plan, which a run that plans with `evaluate_turns` would also choose, and all results for
+            the JSON output.
     """
     cluster = {
         "cluster.num_nodes": problem.num_nodes,
@@ -44,7 +46,7 @@ def simulate_best(
     found = simulated(StepSimulator(resolved, cluster), plans, sizes)
     cpu_s = time.process_time() - began_s
     model = StepModel(problem, sizes)
-    # The problem may have another layout for the present plan's replicas.
+    # `problem` may assume a different layout for the current plan's replicas, so reuse its prediction.
     known = {current: solution.current}
     predicted_s = [(known.get(plan) or model.predict(plan)).step_s for plan in found.plans]
     ratio = resolved.experiment.global_resource_planner.evaluate_min_gain_ratio
@@ -79,5 +81,5 @@ def simulate_best(
 
 
 def plan_content(plan: Plan) -> dict[str, Any]:
-    """A plan as files have it."""
+    """Convert a plan to a JSON-serializable dict."""
     return {"train_gpus": plan.train_gpus, "rollout_gpus": plan.rollout_gpus, **to_plain(plan)}
