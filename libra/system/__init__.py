@@ -1,1 +1,1 @@
-"""What both drivers need from the machine: files, locks, tables, Slurm, and the import of code."""
+"""System utilities shared by the simulator and executor: files, locks, tables, Slurm and code loading."""

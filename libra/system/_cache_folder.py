@@ -1,11 +1,11 @@
-"""Where Libra keeps what it can always compute again."""
+"""The location of Libra's cache of recomputable files."""
 
 import os
 from pathlib import Path
 
 
 def cache_folder(name: str) -> Path:
-    """Return the user's folder for one kind of cached files. Raises RuntimeError if the user has no home."""
+    """Return the named subfolder of Libra's cache, raising RuntimeError if it needs a missing home directory."""
     if own := os.environ.get("LIBRA_CACHE_DIR"):  # noqa: TID251
         return Path(own, name)
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "libra", name)  # noqa: TID251

@@ -1,9 +1,10 @@
-"""Keeps the import paths of earlier releases working after modules were moved or merged.
+"""An import hook that keeps earlier releases' import paths working after modules were moved or merged.
 
-An old path imports the very module that now holds its names, so classes keep their identity, pickles load and
-patching works through either path. `python -m old.path` runs the new module. Nothing is loaded until it is asked for.
-When you move a released module or package, add a row to `REGROUPED`, and to `MOVED` when you merge one into another.
-The project's own code uses the new paths only.
+An old path imports the same module object as the new one, so classes keep their identity, pickles load and
+patching works through either path. `python -m old.path` runs the new module. Modules are loaded lazily.
+
+Add a row to `REGROUPED` when you move a released module or package, and to `MOVED` when you merge one into
+another. The project's own code uses only the new paths.
 """
 
 import sys
@@ -281,7 +282,7 @@ MOVED: Final = {
     "sim.validate": "sim.validation.validate",
     "sim.world.unnoticed": "sim.model.world.replica",
 }
-"""Old module path to new."""
+"""A map from old module paths to the modules that they were merged into or moved to."""
 REGROUPED: Final = {
     "libra.config._frameworks": "libra._frameworks",
     "libra.config.job._cell_files": "libra.config._sources.cell_files",
@@ -502,52 +503,52 @@ REGROUPED: Final = {
     "sim.traces": "sim.validation.traces",
     "sim.world": "sim.model.world",
 }
-"""Modules and packages that moved as a whole. A package takes along every module that has no row of its own."""
+"""The old and new paths of modules and packages that moved whole. A package's row covers its unlisted submodules."""
 _SPLIT_OFF: Final = {
     "libra.config._executor.block": "executor.config",
     "libra.config._executor.engines": "executor.engines.config",
     "libra.config._executor.sampling": "executor.tasks.episodes",
     "libra.config._executor.trainer": "executor.trainer.spec",
 }
-"""Modules whose classes were released under another, by which stored digests name them."""
+"""Modules that were split out of another, mapped to the original path, which stored digests still use."""
 _EMPTIED: Final = {"executor.trainer.backend", "libra.config.job._engines"}
-"""Packages that have no folder, since all their modules have moved."""
+"""Old packages that have no folder, because all their modules have moved."""
 
 
 def current_path(name: str) -> str:
-    """Return the path that a module has now. Any path that has not moved is returned as it is."""
+    """Return a module's current import path, which is `name` itself if it has not moved."""
     return _NEW_PATHS.get(name) or _below(name, _NEW_PATHS)
 
 
 def path_before_regrouping(name: str) -> str:
-    """Return the path by which stored digests name a module, so that moving it changes none of them."""
+    """Return a module's original import path, which code digests use so that moving it does not change them."""
     name = _SPLIT_OFF.get(name, name)
     return _OLD_PATHS.get(name) or _below(name, _OLD_PATHS)
 
 
 def moved_attribute(package: str, name: str) -> ModuleType:
-    """Return the module that once was `package.name`, for the package's `__getattr__`. Raises AttributeError."""
+    """Import the moved submodule `package.name` for the package's `__getattr__`, or raise AttributeError."""
     if f"{package}.{name}" not in REGROUPED:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return import_module(f"{package}.{name}")
 
 
 def _below(name: str, paths: Mapping[str, str]) -> str:
-    """Return `name` below the other path of its nearest package that has one."""
+    """Rewrite a module path by replacing its nearest parent package that appears in `paths`."""
     package, _, child = name.rpartition(".")
     return f"{paths.get(package) or _below(package, paths)}.{child}" if package else name
 
 
 _NEW_PATHS: Final = MOVED | REGROUPED
 _OLD_PATHS: Final = {new: old for old, new in REGROUPED.items()}
-# `from old_package import module` asks for the module below the package's new path.
+# `from old_package import module` looks the module up under the package's new path.
 _NEW_PATHS.update(
     {asked: new for old, new in _NEW_PATHS.items() if (asked := _below(old, _NEW_PATHS)) != new}
 )
 
 
 class _Aliases(MetaPathFinder, Loader):
-    """Finds and loads the old paths."""
+    """An import finder and loader that redirects old module paths to the new modules."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -558,7 +559,8 @@ class _Aliases(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self) if new != fullname and find_spec(new) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        # The import system returns what `sys.modules` holds after this call, so the empty `module` is discarded.
+        # The import system returns the `sys.modules` entry after this call, so the empty `module` is
+        # discarded.
         sys.modules[module.__name__] = import_module(current_path(module.__name__))
 
     def get_code(self, fullname: str) -> CodeType:
@@ -568,5 +570,5 @@ class _Aliases(MetaPathFinder, Loader):
         return compile(source, f"<{fullname}>", "exec")
 
 
-# First, so that a file which an older installation left at an old path is never loaded.
+# Insert it first, so that a stale file left at an old path by an older installation is never loaded.
 sys.meta_path.insert(0, _Aliases())

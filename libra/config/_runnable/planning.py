@@ -1,4 +1,4 @@
-"""Checks that a real run could apply the plans and make the loans that its job asks for."""
+"""Checks that a real run can apply the resource plans and GPU lending that its config requests."""
 
 from typing import Final
 
@@ -18,7 +18,7 @@ _TRAIN_GPUS: Final = ("force_train_gpus", "runtime_training_pool_target_gpus", "
 
 
 def plans_other_trainers(resolved: Resolved) -> bool:
-    """Whether plans may have another trainer than the one that runs, be it only for the record."""
+    """Return whether the planner may propose a different trainer layout, even if plans are only recorded."""
     experiment = resolved.experiment
     planner = experiment.global_resource_planner
     if planner.runtime_reconfigure_training is not None:
@@ -30,9 +30,9 @@ def plans_other_trainers(resolved: Resolved) -> bool:
 
 
 def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
-    """The plan that the `force_*` settings lead to, if they fix the size of the trainer and of the replicas.
+    """Return the plan that the `force_*` settings impose, or None unless they fix trainer and replica sizes.
 
-    Where the search has several layouts to choose from, this is the first. Call `check_plan_exists` before.
+    If several trainer layouts qualify, the first is used. Call `check_plan_exists` first.
     """
     planner = resolved.experiment.global_resource_planner
     if not (
@@ -51,9 +51,9 @@ def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
 
 
 def check_plan_exists(resolved: Resolved, layout: tuple[int, ...]) -> None:
-    """Raise UserError if the planner is on and could find no plan for a trainer that starts under this layout.
+    """Raise UserError if the planner is enabled but has no feasible plan for this initial trainer layout.
 
-    The refusal names the setting that gave the trainer's size, and what lets that size change.
+    The error names the setting that fixed the trainer's size, and how to let that size change.
     """
     abilities = abilities_of_trainer(resolved, layout)
     experiment = resolved.experiment
@@ -78,12 +78,15 @@ def check_plan_exists(resolved: Resolved, layout: tuple[int, ...]) -> None:
 
 
 def abilities_of_trainer(resolved: Resolved, layout: tuple[int, ...]) -> TrainerAbilities:
-    """Return what plans may ask of a real trainer that starts under this layout."""
+    """Return the constraints that a real trainer with this initial layout places on the planner.
+
+    The layout is fixed unless the config lets plans change the trainer.
+    """
     return TrainerAbilities(layout=() if plans_other_trainers(resolved) else layout)
 
 
 def check_engines_can_change(resolved: Resolved) -> None:
-    """Raise UserError if plans or loans would change engines that the run does not start."""
+    """Raise UserError if replanning or GPU lending is enabled with externally started engines."""
     planner = resolved.experiment.global_resource_planner
     if abilities_of(resolved.executor.launcher).starts_engines:
         return
@@ -101,7 +104,7 @@ def check_engines_can_change(resolved: Resolved) -> None:
 
 
 def check_gpus_to_lend(resolved: Resolved) -> None:
-    """Raise UserError if the GPUs that must serve during a loan leave none to train."""
+    """Raise UserError if the minimum number of rollout GPUs during lending leaves no GPU for training."""
     experiment = resolved.experiment
     planner = experiment.global_resource_planner
     key = "global_resource_planner.elastic_hybrid_min_rollout_gpus"

@@ -1,10 +1,10 @@
-"""The one statement of what a real run can do.
+"""The validation rules that decide whether the real executor can run a job.
 
-The executor refuses a job at its first broken rule. A simulation goes on and marks its result with every broken
-rule, and the planner's setup and a search's advice break none that another setup would keep.
+The executor rejects a job at the first violation. A simulation continues and lists all violations in its
+result. The planner and the search never recommend a setup with a violation that another setup avoids.
 
-The executor alone checks what needs its machine or its code: the model's files, a task's data and the
-combinations of its settings, vLLM's version and command line, and the nodes' memory.
+Checks that need the executor's machine or code are left to it: model files, task data and combinations of
+task settings, vLLM's version and command line, and node memory.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -38,41 +38,48 @@ from libra.cost.hardware import Model, find_model
 from libra.system._usercode.loading import located
 
 Rule: TypeAlias = Callable[[], object]
-"""A check of one job, which raises UserError if the job breaks it."""
+"""A check that raises UserError if the job is invalid."""
 
 _REFUSES: Final = "the executor would refuse this"
 _NO_MODEL: Final = "no model to train"
 _FORESIGHT: Final = "foresight"
-"""A policy that asks for this is meant as a yardstick, so it is no fault of the job."""
+"""The capability to see the future. Policies that need it are oracle baselines, so it is not a config error."""
 
 
 def require_settings(resolved: Resolved) -> None:
-    """Raise UserError for the first broken rule of those that need neither the model nor vLLM."""
+    """Run the config checks that need neither the model nor vLLM, raising UserError at the first failure."""
     for rule in (*_of_inputs(resolved), *_of_settings(resolved)):
         rule()
 
 
 def require_model_and_engines(resolved: Resolved, model: Model, installed: Installed | None) -> None:
-    """Raise UserError for the first broken rule of the others. installed: None for engines that others start."""
+    """Run the config checks that depend on the model or vLLM, raising UserError at the first failure.
+
+    Args:
+        installed: None for externally started engines.
+    """
     for rule in _of_model_and_engines(resolved, model, installed):
         rule()
 
 
 def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return every rule that the job breaks, judged by its priced model and a vLLM of no particular version.
+    """Return all errors that would stop the real executor from running this job.
 
-    given: what its policies may ask for, although a real run lacks it.
+    The checks use the simulated model and assume no particular vLLM version.
+
+    Args:
+        given: Capabilities that policies may request even though a real run lacks them.
     """
     return _broken([*_of_inputs(resolved), *_on_paper(resolved, given)])
 
 
 def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
-    """Return those of `obstacles` that would remain if the job named a model to train and its tasks."""
+    """Return the errors that would stop a real run even if the job specified a model and tasks."""
     return _broken(_on_paper(resolved, given))
 
 
 def engine_obstacles(resolved: Resolved) -> list[UserError]:
-    """Return those of `obstacles` that keep vLLM from starting, whichever framework starts it."""
+    """Return the config errors that would stop vLLM from starting under any RL framework."""
     model = find_model(resolved.experiment.model_arch_config)
     rollout = resolved.experiment.heterogeneous_rollout
     rules: list[Rule] = [
@@ -94,12 +101,12 @@ def _broken(rules: Iterable[Rule]) -> list[UserError]:
         try:
             rule()
         except UserError as error:
-            errors.append(UserError(error))  # without its frames
+            errors.append(UserError(error))  # Copy the error to drop its traceback.
     return errors
 
 
 def _on_paper(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
-    """Yield the rules with the stand-ins that `executor check --plan-only` has for the model and for vLLM."""
+    """Yield the setup checks, using the same placeholder model and vLLM as `executor check --plan-only`."""
     experiment = resolved.experiment
     model = find_model(experiment.model_arch_config)
     installed = vllm_on_paper(resolved) if abilities_of(resolved.executor.launcher).starts_engines else None
@@ -108,7 +115,7 @@ def _on_paper(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
     yield from _of_settings(resolved, given)
     yield partial(trainer.check_trainable, model, fsdp=experiment.trainer.fsdp)
     yield from _of_model_and_engines(resolved, model, installed)
-    # The executor checks these later, with the trainer, the files and the tasks that it has found.
+    # The executor runs these checks later, once it has the actual trainer, files and tasks.
     rollout = experiment.heterogeneous_rollout
     yield partial(
         speculation.check_draft_model, rollout.engine.speculation, model, rollout.max_model_len, on_paper=True
@@ -170,7 +177,10 @@ def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed
 
 
 def _check_sync_and_trainer(resolved: Resolved) -> None:
-    """A job that is not real has host sync by default, which its document then does not state."""
+    """Raise UserError if the weight sync mode or trainer exists only in the simulator.
+
+    Simulation-only jobs default to host sync without stating it, so the resolved mode is filled in first.
+    """
     document = resolved.document.copy()
     fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, DEFAULT)
     check_real_values(document)
@@ -185,10 +195,10 @@ def _check_sync_waiver(resolved: Resolved) -> None:
 
 
 def faults(resolved: Resolved) -> list[UserError]:
-    """Return the broken rules that make a simulation misleading.
+    """Return the config errors that make a simulation misleading, because the job could not really run.
 
-    A job that names a model to train is meant for the executor, and one that is priced as the executor's stands for
-    such a job. Any other may describe another framework, of which only vLLM is known.
+    A job with a model path is meant for the executor and gets all checks. One that models Libra's trainer
+    gets the setup checks. Any other may describe another framework, so only its vLLM settings are checked.
     """
     if resolved.executor.model_path:
         return obstacles(resolved, [_FORESIGHT])
@@ -198,7 +208,10 @@ def faults(resolved: Resolved) -> list[UserError]:
 
 
 def refusal_warnings(errors: list[UserError]) -> list[str]:
-    """Return a warning for each of a job's `faults`. It names no file, so that equal jobs have equal records."""
+    """Format each error as a warning that the executor would reject the job.
+
+    File locations are omitted, so that identical jobs have identical records.
+    """
     return [
         f"{_REFUSES}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
         for each in errors
@@ -206,7 +219,11 @@ def refusal_warnings(errors: list[UserError]) -> list[str]:
 
 
 def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
-    """Return in a few words each reason why the job cannot be trained as it stands. errors: its `faults`."""
+    """Return short reasons why the job can only be simulated, not trained for real.
+
+    Args:
+        errors: The result of `faults`.
+    """
     cost = resolved.experiment.cost
     reasons = [each.key or "see the warnings" for each in errors if each.key not in (SYNC_MODE, PROFILE)]
     if cost.profile not in (None, "libra"):

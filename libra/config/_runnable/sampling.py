@@ -1,4 +1,4 @@
-"""Checks that a job samples from a distribution that its loss knows."""
+"""Checks that a job's sampling settings are consistent with its training loss."""
 
 from typing import Final
 
@@ -8,12 +8,15 @@ from libra.config._executor.trainer import GrpoConfig
 from libra.core.errors import UserError
 
 _TEMPERATURES: Final = (0.01, 2.0)
-"""vLLM silently raises a lower temperature and rejects a higher one."""
+"""The temperature range that vLLM supports. It silently clamps lower values and rejects higher ones."""
 PROCESSED_LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
 
 
 def check_sampling(sampling: SamplingConfig, engines: EnginesConfig, grpo: GrpoConfig) -> None:
-    """A real run always trains, so the loss must know the distribution that is sampled from."""
+    """Raise UserError if the sampling settings are unsuitable for training.
+
+    A real run always trains, so the loss must match the distribution that tokens are sampled from.
+    """
     if sampling.temperature == 0:
         raise UserError(
             "0 makes all samples of a group equal, so there is nothing to learn; set 1",

@@ -1,4 +1,4 @@
-"""Checks that a vLLM can speculate as a job asks, and would still sample from the policy."""
+"""Checks that vLLM supports a job's speculative decoding settings and still samples from the policy."""
 
 import re
 from collections.abc import Sequence
@@ -21,28 +21,32 @@ from libra.cost.serving._speculation import KEY, SpeculationConfig
 
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
 _COMPLETE_FROM: Final = (0, 32)
-"""The earliest vLLM that drafts by batch size on a GPU with every method, and cuts a step at a stop string."""
+"""The first vLLM release with full speculative decoding support: every method can vary its drafts by batch
+size on a GPU, and a step is truncated at a stop string.
+"""
 _INEXACT: Final = re.compile(
     r"""rejection.sample.method["':= ]+(?!standard|block)(\w+)|(synthetic).acceptance"""
 )
 
 
 def proposer_of(installed: Installed) -> Literal["ngram", "ngram_gpu"]:
-    """Return the one n-gram proposer that runs in this vLLM as the simulator prices it."""
+    """Return the n-gram draft proposer that behaves in this vLLM build as the simulator models it."""
     return "ngram_gpu" if drafts_fully(installed) and installed.device is Device.CUDA else "ngram"
 
 
 def drafts_fully(installed: Installed) -> bool:
-    """Return whether this vLLM has all that `_COMPLETE_FROM` describes. One of no known version is taken to."""
+    """Return whether this vLLM is recent enough for full speculative decoding support, or of unknown version."""
     return (installed.release or _COMPLETE_FROM) >= _COMPLETE_FROM
 
 
 def check_speculation(
     experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, stop: Sequence[str]
 ) -> None:
-    """Raise UserError if this vLLM cannot speculate as asked, or would then sample something else.
+    """Raise UserError if the speculative decoding settings are unsupported or would bias sampling.
 
-    installed: None for external engines. stop: the strings that end a turn.
+    Args:
+        installed: None for external engines.
+        stop: The strings that end a turn.
     """
     speculation = experiment.heterogeneous_rollout.engine.speculation
     extra_args = [arg.replace("_", "-") for arg in config.engines.extra_args]
@@ -93,7 +97,7 @@ def check_speculation(
 
 
 def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
-    # A simulation and `check --plan-only` know no version, so only the real start can refuse one.
+    # Simulations and `check --plan-only` do not know the vLLM version, so only a real launch can reject it.
     if installed.version and not (installed.is_tested and drafts_fully(installed)):
         versions = " to ".join(f"{major}.{minor}" for major, minor in (_COMPLETE_FROM, VLLM_RANGE[1]))
         raise UserError(
@@ -112,7 +116,11 @@ def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
 def check_draft_model(
     speculation: SpeculationConfig, model: Model, max_model_len: int, *, on_paper: bool
 ) -> None:
-    """Raise UserError unless an EAGLE-3 draft is named and belongs to the model. on_paper: it may be elsewhere."""
+    """Raise UserError if EAGLE-3 is enabled but its draft model is missing or does not match the model.
+
+    Args:
+        on_paper: Accept a nonexistent draft folder, since it may be on another machine.
+    """
     if not (speculation.enabled and speculation.method == "eagle3"):
         return
     if not speculation.draft_model:

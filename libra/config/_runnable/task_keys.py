@@ -1,7 +1,8 @@
-"""Checks the keys of a built-in task for the simulator, which cannot import the tasks.
+"""Validation of built-in task settings for the simulator, which cannot import the tasks.
 
-`task_keys.yaml` is generated from their config classes. A mapping in it is a block, a list has a key's permitted
-values, and a text names its type. The numbers that the simulator uses also have their lower bound.
+The schema, `task_keys.yaml`, is generated from the tasks' config classes. In it, a mapping is a section, a
+list gives a key's allowed values, and a string gives its type. Numbers that the simulator uses also have a
+lower bound.
 """
 
 from collections.abc import Mapping
@@ -33,7 +34,7 @@ _TYPES: Final[Mapping[str, Any]] = {
 
 
 def check_task_keys(document: Document) -> list[str]:
-    """Check the settings of a built-in task, and return a warning if `kind` names no task at all.
+    """Validate a built-in task's settings, and return a warning if `workload.environment.kind` is unknown.
 
     Raises:
         UserError: If a key is unknown, or a value has the wrong type or is too low.

@@ -1,4 +1,4 @@
-"""Checks that a job has something to train on and to evaluate."""
+"""Checks that a job has a trainer and the tasks needed for training and evaluation."""
 
 from libra.config.policies._start_ahead import lacks_evaluation_room
 from libra.config.resolve import Resolved
@@ -8,7 +8,7 @@ from libra.workloads.environment import EnvironmentWorkload
 
 
 def check_tasks(resolved: Resolved) -> None:
-    """Raise UserError unless the job has tasks, or lengths that it asks to play back."""
+    """Raise UserError unless the job has real tasks or, in playback mode, trajectory lengths to replay."""
     workload = resolved.experiment.workload
     if not resolved.executor.playback and not isinstance(workload, EnvironmentWorkload):
         raise UserError(
@@ -27,7 +27,7 @@ def check_tasks(resolved: Resolved) -> None:
 
 
 def check_has_trainer(resolved: Resolved) -> None:
-    """Raise UserError for a job of rollouts only."""
+    """Raise UserError if the job is rollout-only, with no training GPUs."""
     if not resolved.experiment.training:
         raise UserError(
             "0; a real run trains, so give the trainer at least one GPU (or CPU process)", key="train_gpus"
@@ -35,7 +35,7 @@ def check_has_trainer(resolved: Resolved) -> None:
 
 
 def check_evaluation(resolved: Resolved) -> None:
-    """Raise UserError if evaluations would have no tasks, or no room for their environments."""
+    """Raise UserError if evaluation has no tasks, or sandbox prewarming reserves no environments for it."""
     experiment, evaluation = resolved.experiment, resolved.executor.evaluation
     if experiment.start_ahead.enabled and lacks_evaluation_room(experiment, evaluation):
         raise UserError(

@@ -10,7 +10,7 @@ from libra.cost.hardware import Model
 
 
 def check_trainable(model: Model, *, fsdp: bool) -> None:
-    """Raise UserError unless the chosen backend trains a model of this precision and family."""
+    """Raise UserError unless the training backend supports the model's precision and architecture."""
     key = "executor.model_path"
     if (model.weight_dtype, model.kv_dtype) != ("bf16", "bf16"):
         raise UserError(
@@ -21,14 +21,14 @@ def check_trainable(model: Model, *, fsdp: bool) -> None:
 
 
 def check_seed(resolved: Resolved) -> None:
-    """Raise UserError if the trainer is given another seed than the experiment."""
+    """Raise UserError if the trainer's seed conflicts with the experiment's seed."""
     own, shared = resolved.executor.trainer.seed, resolved.experiment.seed
     if own not in (0, shared):
         raise UserError(f"{own}, but seed is {shared}; give it once", key="executor.trainer.seed")
 
 
 def check_longest_trajectory(resolved: Resolved) -> None:
-    """Raise UserError if the trainer is told to accept less than the engines may generate."""
+    """Raise UserError if the trainer's maximum sequence length is below the engines' `max_model_len`."""
     accepted = resolved.executor.trainer.max_seq_length_tokens
     longest = resolved.experiment.heterogeneous_rollout.max_model_len
     if accepted < longest:
@@ -39,7 +39,7 @@ def check_longest_trajectory(resolved: Resolved) -> None:
 
 
 def check_routing_replay(config: TrainerConfig, model: Model) -> None:
-    """Raise UserError unless the trainer can send tokens to the engine's experts, if it is asked to."""
+    """Raise UserError if MoE routing replay is enabled with FSDP, a dense model or shared prompts."""
     if config.routing_replay and config.fsdp:
         raise UserError(
             "true, which the FSDP backend does not implement; set it to false",
@@ -59,7 +59,10 @@ def check_routing_replay(config: TrainerConfig, model: Model) -> None:
 
 
 def check_group_size(grpo: GrpoConfig, group_size: int) -> None:
-    """Raise UserError if groups are too small for the advantage estimator, whose file must be located."""
+    """Raise UserError if prompt groups are too small for the advantage estimator.
+
+    A custom estimator's file path must already be resolved.
+    """
     if group_size < 2 and traits_of(grpo.advantage).skips_equal_rewards:
         raise UserError(
             f"a group of {group_size} has no advantage to learn from; set n_samples to at least 2"
@@ -69,7 +72,7 @@ def check_group_size(grpo: GrpoConfig, group_size: int) -> None:
 def check_backend_settings(
     trainer: TrainerConfig, engines: EnginesConfig, installed: Installed | None
 ) -> None:
-    """Raise UserError for an adapter that the engines could not load, or for code that the backend would not run."""
+    """Raise UserError if the engines cannot load LoRA adapters, or `trust_remote_code` is set with Megatron."""
     if trainer.lora and (installed is None or has_own_worker_extension(engines)):
         raise UserError(
             "the engines need Libra's worker extension to load adapters; let Libra start them, without "

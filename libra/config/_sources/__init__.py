@@ -1,1 +1,1 @@
-"""Where settings come from besides the user's file: Python arguments, variables and shipped examples."""
+"""Config sources other than the user's file: Python arguments, environment variables and bundled examples."""

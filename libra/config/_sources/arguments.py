@@ -1,5 +1,5 @@
 # pyright: standard
-"""Turns the arguments of the Python interface into a config document, as the command line does with its own."""
+"""Conversion of Python API arguments into a config tree, mirroring the command line."""
 
 import dataclasses
 import os
@@ -35,7 +35,7 @@ from libra.system.tables._frames import is_frame, stored_frame
 
 Experiment: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 Policy: TypeAlias = type[Any] | str | Mapping[str, Any] | tuple[type[Any] | str, Any]
-"""A class, a name, a section of an experiment, or a pair of a class or name and its settings."""
+"""A policy given as a class, a name, a config section, or a (class or name, settings) pair."""
 Arms: TypeAlias = Mapping[str, Policy | None] | Iterable[Policy | None]
 
 _AXES: Final[dict[Role, tuple[str, str]]] = {
@@ -43,9 +43,9 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
     "admission": ("admission", "admissions="),
     "planning": ("planner", "planners="),
     "training": ("training", "trainings="),
-    "recovery": ("recovery", "recoveries="),  # Only `check_policy` takes one.
+    "recovery": ("recovery", "recoveries="),  # Only `check_policy` accepts a recovery policy.
 }
-"""The axis and the argument of `sweep` for each role."""
+"""The sweep axis name and the `sweep` argument for each policy role."""
 _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
 _FURTHER_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
 _STRATEGY: Final = "heterogeneous_rollout.scheduling.load_balance_strategy"
@@ -53,7 +53,10 @@ _ENABLED: Final = "global_resource_planner.enabled"
 
 
 def document_of(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
-    """The experiment with its overrides, completed. Libra itself gives `given_document` to `job_of`."""
+    """Load an experiment's config, apply the overrides and fill in omitted settings.
+
+    Libra itself passes `given_document` to `job_of` instead.
+    """
     document = given_document(experiment, overrides, seed)
     say(complete(document))
     return document
@@ -65,7 +68,11 @@ def say(notes: Iterable[str]) -> None:
 
 
 def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
-    """The experiment with its overrides. Raises UserError for a file that cannot be read or is not there."""
+    """Load an experiment's config and apply the overrides and seed.
+
+    Raises:
+        UserError: If the file is missing or unreadable.
+    """
     if isinstance(experiment, Mapping):
         document = mapping_document(plain(experiment, "the experiment"))
     elif isinstance(experiment, (str, os.PathLike)):
@@ -74,7 +81,8 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
         raise UserError(f"experiment: give a name, a path or a mapping, not {experiment!r:.80}")
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
-    expand_short_keys(document)  # as for a file, so that an override may name a key below a short one
+    # Expand shorthand keys first, as for a file, so that an override can target a key nested under one.
+    expand_short_keys(document)
     apply_overrides(document, plain(overrides or {}, "set="), SET)
     if seed is not None:
         document.replace("seed", plain(seed, "seed="), origin.argument("seed="))
@@ -83,16 +91,21 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
 
 
 def with_python_names(message: str) -> str:
-    """Return the message as it is, since text has no parts to word. Libra uses `worded_for_python`."""
+    """Return the message unchanged, since a plain string has no structured option names to reword.
+
+    Libra itself uses `worded_for_python`.
+    """
     return message
 
 
 def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
-    """The value as an experiment file would have it. A `Path` becomes absolute, and a class its name.
+    """Recursively convert a Python value to the plain YAML types of a config file.
 
-    A DataFrame that is a workload or its `path` is stored, and becomes the path of that file.
+    A `Path` becomes an absolute path, and a class becomes its name. A DataFrame given as a workload or its
+    `path` is saved and replaced by the file's path.
 
-    Raises UserError, which names the argument and the keys that lead to the value.
+    Raises:
+        UserError: If a value cannot be converted. The message includes `argument` and the key path.
     """
     if len(keys) > MAX_DEPTH:
         raise UserError(f"{argument}: {keys[0]}: values are nested more than {MAX_DEPTH} levels deep")
@@ -111,7 +124,7 @@ def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
     if isinstance(value, Mapping):
         return {str(key): plain(item, argument, (*keys, str(key))) for key, item in value.items()}
     place = ": ".join([argument, ".".join(keys)] if keys else [argument])
-    if hasattr(value, "tolist"):  # of numpy or pandas
+    if hasattr(value, "tolist"):  # A numpy or pandas array.
         return plain(value.tolist(), argument, keys)
     if isinstance(value, range) and value[MAX_CELLS:]:
         raise UserError(f"{place}: {value} has more than {MAX_CELLS:,} values, the limit of a sweep")
@@ -123,7 +136,11 @@ def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
 
 
 def put_policies(document: Document, roles: Mapping[Role, Policy | None], config: Any) -> None:
-    """Write the policies that `run` was given. config: the settings of the router, or of the only policy."""
+    """Write the policies passed to `run` into the config tree.
+
+    Args:
+        config: The settings of the router, or of the only policy given.
+    """
     given: dict[Role, Policy] = {role: policy for role, policy in roles.items() if policy is not None}
     is_empty = config is None or (isinstance(config, Mapping) and not config)
     if not is_empty and "routing" not in given and len(given) != 1:
@@ -144,7 +161,7 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
 
 
 def _assigned_settings(document: Document, role: Role) -> dict[str, Any]:
-    """Return the settings of a role's policy that come from `set=`."""
+    """Return the settings of this role's policy that were overridden with `set=`."""
     section = value_at(document, section_key(role))
     return {
         name: value
@@ -154,7 +171,7 @@ def _assigned_settings(document: Document, role: Role) -> dict[str, Any]:
 
 
 def _check_own_settings(document: Document, policy: Policy) -> None:
-    """Raise UserError if a field of a policy's config was given as a key of the experiment."""
+    """Raise UserError if a policy's setting was mistakenly given as a top-level experiment key."""
     if not isinstance(policy, type):
         return
     for name in sorted(_own_settings(policy) & _unknown(document.tree)):
@@ -163,7 +180,7 @@ def _check_own_settings(document: Document, policy: Policy) -> None:
 
 
 def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]], keys: Iterable[str]) -> None:
-    """Raise UserError if one of these keys of a sweep's experiment is a setting of a user's policy in an arm."""
+    """Raise UserError if a top-level key in `keys` is really a setting of a custom policy in the sweep."""
     unknown = _unknown(keys)
     if not unknown:
         return
@@ -171,7 +188,7 @@ def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]],
         kind = str(overrides.get(section_key(role), {}).get(kind_key(role)))
         try:
             entry = find_policy(role, kind)
-        except UserError:  # Validation explains a policy that cannot be found.
+        except UserError:  # Validation reports a missing policy.
             continue
         misplaced = _own_settings(entry.policy) & unknown
         if entry.is_own and misplaced:
@@ -191,7 +208,7 @@ def _unknown(keys: Iterable[str]) -> set[str]:
 
 
 def _own_settings(policy: type) -> set[str]:
-    with suppress(Exception):  # Validation explains a class without a config.
+    with suppress(Exception):  # Validation reports a class without a config.
         if config := config_class(policy):
             return {field.name for field in dataclasses.fields(config)}
     return set()
@@ -209,9 +226,11 @@ def put_sweep(
     trainings: Arms | None = None,
     as_is: str = "",
 ) -> None:
-    """Write the arguments of `sweep` into the document's `sweep:` block.
+    """Write the arguments of `sweep` into the config's `sweep:` section.
 
-    as_is: the name of a first point on each new axis, which leaves the experiment as it is.
+    Args:
+        as_is: If given, each new axis starts with a variant of this name that leaves the experiment
+            unchanged.
     """
     if document.tree.get("sweep") is None:
         document.replace("sweep", {}, "sweep()")
@@ -235,7 +254,8 @@ def put_sweep(
             new[_AXES[role]] = first | _points(role, given)
             _check_settings_of_arms(role, new[_AXES[role]], keys)
     if new:
-        # Replacing only these axes keeps the origins of the others, which their relative paths depend on.
+        # Replace only these axes. The others keep their origins, against which their relative paths are
+        # resolved.
         block["axes"] = {axis: {} for axis, _ in new} | axes
     for (axis, argument), points in new.items():
         document.replace(f"sweep.axes.{axis}", points, argument)
@@ -245,7 +265,8 @@ def put_sweep(
         document.replace("sweep.baseline", {compared: point}, "baseline=")
     if seeds is not None:
         if isinstance(seeds, Iterable) and not isinstance(seeds, str):
-            seeds = list(islice(seeds, MAX_CELLS + 1))  # one more, so that too many are refused
+            # Take one extra, so that validation rejects an overlong list.
+            seeds = list(islice(seeds, MAX_CELLS + 1))
         document.replace("sweep.seeds", plain(seeds, "seeds="), "seeds=")
     if metric is not None:
         document.replace("sweep.metric", metric, "metric=")
@@ -269,10 +290,10 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
 
 
 def _check_not_settings_of(before: object, policy: object, role: Role, argument: str) -> None:
-    """Raise UserError if an arm is only the settings of the class that is listed before it."""
+    """Raise UserError if a policy list has a class and its settings as two entries instead of one pair."""
     if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind_key(role) in policy:
         return
-    # Settings that a built-in policy has are a valid arm by themselves.
+    # The settings of a built-in policy are a valid sweep variant on their own.
     configs = [entry.config for (its_role, _), entry in BUILT_IN.items() if its_role == role]
     built_in = {field.name for config in configs for field in dataclasses.fields(config)}
     if policy.keys() <= _own_settings(before) and not policy.keys() <= built_in:
@@ -290,7 +311,11 @@ def _arm_name(role: Role, policy: Policy | None, overrides: Mapping[str, Any]) -
 
 
 def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) -> dict[str, Any]:
-    """None stands for the role's default policy, or for no planner. A method stands where a router does."""
+    """Return the config overrides that select a policy for this role.
+
+    None selects the default policy, or no planner. A named method (a preset of settings) may replace a
+    router.
+    """
     if role == "routing" and (method := method_settings(policy)) is not None:
         if config:
             raise UserError(f"config=: {policy} is a method of several settings; change them with set=")
@@ -303,7 +328,7 @@ def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) ->
 
 def _check_role(role: Role, kind: Any, argument: str) -> None:
     entry = None
-    with suppress(UserError):  # Validation explains a policy that cannot be found.
+    with suppress(UserError):  # Validation reports a missing policy.
         entry = find_policy(role, str(kind))
     try:
         if entry is None:
@@ -329,7 +354,7 @@ def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, A
 
 
 def _settings(config: Any, argument: str) -> dict[str, Any]:
-    """A policy's own fields, from a mapping or an instance of its config class."""
+    """Convert a mapping or a policy config instance to a dict of settings."""
     settings = {} if config is None else plain(config, argument)
     if not isinstance(settings, dict):
         raise UserError(
@@ -337,7 +362,7 @@ def _settings(config: Any, argument: str) -> dict[str, Any]:
         )
     if dataclasses.is_dataclass(
         config
-    ):  # shared fields come from the experiment, unless the user has set them
+    ):  # Shared fields come from the experiment, unless the user has set them.
         for field in dataclasses.fields(config):
             factory = field.default_factory
             default = field.default if factory is dataclasses.MISSING else factory()
@@ -347,12 +372,12 @@ def _settings(config: Any, argument: str) -> dict[str, Any]:
 
 
 def scheduling_of(policy: Policy, config: Any) -> dict[str, Any]:
-    """The section `heterogeneous_rollout.scheduling` of a policy and its own fields."""
+    """Build the `heterogeneous_rollout.scheduling` config section for a router and its settings."""
     return _section("routing", policy, config, "policy=")
 
 
 def _name_of(policy: type[Any]) -> str:
-    """The name of a built-in policy, else `module:Class`, when that leads to this very class."""
+    """Return a policy class's built-in name, or else `module:Class`, which must resolve to this same class."""
     for entry in BUILT_IN.values():
         if entry.policy is policy:
             return entry.kind

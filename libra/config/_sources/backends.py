@@ -1,5 +1,5 @@
 # pyright: standard
-"""Reads the argument `backend=` of the Python interface, which says where a sweep or a real run executes."""
+"""Parsing of the Python API's `backend=` argument, which selects where a sweep or training run executes."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,12 +9,17 @@ from libra.config._sources.arguments import plain
 from libra.core.errors import UserError
 
 BackendName: TypeAlias = str | Mapping[str, Any]
-"""`local`, `slurm` or `ray`, or a mapping with one of these as `kind`, and its settings."""
+"""Either `local`, `slurm` or `ray`, or a mapping with one of these as `kind` plus its settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChosenBackend:
-    """overrides: key paths of the experiment's `slurm:` block, with their values. address: of a Ray cluster."""
+    """A validated choice of execution backend: local, Slurm or Ray.
+
+    Attributes:
+        overrides: Values for the experiment's `slurm:` section, by dotted key.
+        address: The Ray cluster's address.
+    """
 
     kind: str
     overrides: Mapping[str, Any]
@@ -22,7 +27,11 @@ class ChosenBackend:
 
 
 def chosen_backend(backend: BackendName, kinds: Sequence[str], *, wait: bool = True) -> ChosenBackend:
-    """Check `backend=` and `wait=`. kinds: those that the caller offers. Raises UserError."""
+    """Parse the `backend=` and `wait=` arguments, raising UserError if they are invalid.
+
+    Args:
+        kinds: The backends that the caller supports.
+    """
     settings = plain(backend, "backend=") if isinstance(backend, Mapping) else {"kind": backend}
     kind = str(settings.pop("kind", ""))
     if kind not in kinds:

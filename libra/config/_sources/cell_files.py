@@ -1,4 +1,4 @@
-"""Locates the experiment files that the sweep of a real job writes, one for each cell."""
+"""Lookup of the config files that a sweep of a training job writes, one per cell (grid point and seed)."""
 
 import json
 from collections.abc import Mapping
@@ -10,20 +10,24 @@ from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
 
 JOBS: Final = "jobs"
-"""The folder of these files in a sweep's directory."""
+"""The subfolder of a sweep's directory that contains one config file per simulation."""
 HEADER: Final = "# Written by `python -m sim sweep`"
 _SWEEP_FILE: Final = "sweep.json"
 
 
 def cell_file(sweep: Path, name: str) -> Path:
-    """Return the path of a cell's experiment file."""
+    """Return the path of the config file for one cell (simulation) of a sweep."""
     return sweep / JOBS / f"{name}.yaml"
 
 
 def find_cell_file(given: Path, cell: str | None) -> Path | None:
-    """Return the file of the cell that a sweep's folder and `cell`, or a cell's folder, name.
+    """Return the config file of one sweep cell (simulation), or None if `given` is not a sweep or cell folder.
 
-    Returns None if `given` is neither kind of folder. Raises UserError.
+    Args:
+        cell: The cell's name, needed if `given` is the sweep's folder.
+
+    Raises:
+        UserError: If the cell is invalid or has no file.
     """
     folder = given.parent if given.name in ("manifest.json", _SWEEP_FILE) else given
     if folder.is_dir() and folder.parent.name == "cells" and "seed=" in folder.name:
@@ -38,7 +42,7 @@ def find_cell_file(given: Path, cell: str | None) -> Path | None:
 
 
 def existing_cell_file(sweep: Path, name: str) -> Path:
-    """Return a cell's experiment file. Raises UserError if the sweep wrote none."""
+    """Return the config file of one sweep cell (simulation), raising UserError if it does not exist."""
     if not (file := cell_file(sweep, name)).is_file():
         raise UserError(
             f"{sweep}: has no file for this cell, which only a sweep of a job with executor.model_path writes; "
@@ -48,13 +52,13 @@ def existing_cell_file(sweep: Path, name: str) -> Path:
 
 
 def cell_name(point: Mapping[str, str], seed: int | str) -> str:
-    """Return `axis=point,...,seed=n`, percent-encoded."""
+    """Return the percent-encoded name of one simulation in a sweep: `axis=point,...,seed=n`."""
     pairs = [*point.items(), ("seed", str(seed))]
     return ",".join(f"{quote(axis, safe='')}={quote(name, safe='')}" for axis, name in pairs)
 
 
 def _full_name(file: Path, cell: str | None) -> str:
-    """Return the cell's name with its axes in the sweep's order, and by default its first seed."""
+    """Return a sweep cell's canonical name, with axes in the sweep's order and the first seed by default."""
     try:
         described = json.loads(file.read_bytes())
         axes: dict[str, list[str]] = dict(described["axes"])

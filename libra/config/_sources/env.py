@@ -1,8 +1,9 @@
-"""Environment variables as settings of an experiment: file < environment < `--set`.
+"""Config overrides from environment variables, with the precedence file < environment < `--set`.
 
-Only command lines call this. A run stores what came of it, so a replay never reads the environment. An empty variable
-counts as unset. One that the program, workload or router at hand does not read is left alone, whatever it holds:
-shells keep what was exported for the last job. Notes name variables and never their values.
+Only the command-line tools apply them. A run stores the resulting config, so a replay never reads the
+environment. An empty variable counts as unset. Variables that the current program, workload or router does
+not use are ignored without validation, because shells keep exports from earlier jobs. Notes list variable
+names, never values.
 """
 
 import difflib
@@ -46,15 +47,21 @@ from libra.cost.model_config import is_hub_id
 Program: TypeAlias = Literal["sim", "executor"]
 
 OUR_PREFIXES: Final = ("GRP_", "CMLFQ_")
-"""An unknown name that begins so is an error."""
+"""Prefixes reserved by Libra. An unknown variable with one of them is an error."""
 SHARED_PREFIXES: Final = ("MEGATRON_", "ROLLOUT_", "R2E_")
-"""And so a warning: it may be another program's."""
+"""Prefixes that other programs may use too. An unknown variable with one of them only causes a warning."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Readers:
-    """Who is there to read settings. workload: kind of the real environment. router: names of its settings.
-    is_real_job: the simulator then reads the executor's settings too. priced_only: only those that it prices."""
+    """The program, workload and router in use, which determine the environment variables that apply.
+
+    Attributes:
+        workload: The `kind` of the task environment.
+        router: The names of the router's settings.
+        is_real_job: Whether this is a training job, for which the simulator reads executor settings too.
+        priced_only: Limit the simulator to the executor settings that it models.
+    """
 
     program: Program
     workload: Any
@@ -80,7 +87,10 @@ class _Readers:
 def configure(
     document: Document, sets: Sequence[str], program: Program, variables: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Apply variables and `--set`, and price the trained model. Libra itself uses `apply_settings` and `job_of`."""
+    """Apply environment variables and `--set`, and make the cost model use the model being trained.
+
+    Libra itself uses `apply_settings` and `job_of` instead.
+    """
     notes = apply_settings(document, sets, program, variables, priced_only=True)
     default_to_hub_model(document)
     if program == "sim" and origin_at(document, "model_arch_config") != MODEL_PATH.origin:
@@ -97,10 +107,15 @@ def apply_settings(
     *,
     priced_only: bool = False,
 ) -> list[str]:
-    """Apply variables, then `--set` assignments. Returns lines for stderr. Raises UserError.
+    """Apply environment variables, then `--set` assignments, and return notes and warnings for stderr.
 
-    variables: in place of the process's environment. priced_only: for a sweep that an earlier release began, whose
-    simulator read only those of the executor's variables that it priced.
+    Args:
+        variables: Replaces `os.environ`.
+        priced_only: Make the simulator read only the executor variables that it models, for sweeps begun by
+            an earlier release.
+
+    Raises:
+        UserError: If a variable or assignment is invalid.
     """
     ambient = os.environ if variables is None else variables  # noqa: TID251 - this is the place that reads it
     texts = {name: text.strip() for name, text in ambient.items() if text.strip() and is_looked_at(name)}
@@ -128,7 +143,7 @@ def apply_settings(
 
 
 def is_looked_at(name: str) -> bool:
-    """Whether a variable of this name may set something, or be complained of."""
+    """Return whether this environment variable may change the config or trigger a warning or error."""
     return name in VARIABLES or name.startswith(OUR_PREFIXES + SHARED_PREFIXES) or _refusal(name) is not None
 
 
@@ -137,14 +152,14 @@ def _refusal(name: str) -> Refusal | None:
 
 
 def _matches(name: str, pattern: str) -> bool:
-    """Most patterns are plain names, which are not worth compiling."""
+    """Match a name against a shell pattern, without compiling the many patterns that are plain names."""
     return name == pattern if pattern.isidentifier() else fnmatchcase(name, pattern)
 
 
 def _readers(
     document: Document, sets: Sequence[str], program: Program, texts: Mapping[str, str], priced_only: bool
 ) -> _Readers:
-    """Workload and router as they will be in the end."""
+    """Determine the workload and router that will be in effect after all overrides."""
     final = document.copy()
     if SCHEDULER_TYPE.name in texts:
         final.replace(SCHEDULER_TYPE.keys, texts[SCHEDULER_TYPE.name], SCHEDULER_TYPE.origin)
@@ -154,7 +169,7 @@ def _readers(
 
 
 def _judge(name: str, readers: _Readers) -> Iterator[str]:
-    """Of a name without a row: a warning, UserError, or nothing where it is another workload's."""
+    """Yield a warning or raise UserError for an unsupported variable, unless it belongs to another workload."""
     refusal = _refusal(name)
     if refusal is None:
         nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
@@ -173,12 +188,12 @@ def _value(row: Variable, text: str) -> Any:
     try:
         return row.kind.read(text)
     except (ValueError, KeyError):
-        given = "" if "@" in text else f", not {text[:40]!r}"  # an address may hold a password
+        given = "" if "@" in text else f", not {text[:40]!r}"  # A URL may contain a password.
         raise UserError(f"{row.origin}: must be {row.kind.wanted}{given}") from None
 
 
 def _drop_other_routers_settings(document: Document, readers: _Readers) -> None:
-    """Whoever names another router than the file's cannot want those that only the file's has."""
+    """If the router is overridden, remove the settings that only the config file's router accepts."""
     for name in router_defaults(document).keys() - readers.router - {"scheduler_type"}:
         if value_at(document, f"{ROUTER}.{name}") is not None:
             del value_at(document, ROUTER)[name]
@@ -195,7 +210,7 @@ def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> 
 
 
 def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
-    """A `--set` of a variable's first key replaces it in its other keys too, which would contradict that one."""
+    """For a variable that sets several keys, copy a `--set` of its first key to the others to avoid conflicts."""
     for row in rows:
         first, _, others = row.keys.partition(" ")
         for key in others.split():
@@ -204,7 +219,10 @@ def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
 
 
 def _follow_model(document: Document, path: str, readers: _Readers) -> None:
-    """Costs are those of the model that runs, by its catalogue name where it has one: measurements go by names."""
+    """Point `model_arch_config` at the model in `MODEL_PATH`, so that the cost model matches what runs.
+
+    The model's catalogue name is preferred, because measurements are looked up by name.
+    """
     key = "model_arch_config"
     is_overridden = (
         readers.read_key(MODEL_PATH.keys) and origin_at(document, MODEL_PATH.keys) != MODEL_PATH.origin
@@ -213,7 +231,8 @@ def _follow_model(document: Document, path: str, readers: _Readers) -> None:
     origin = origin_at(document, key)
     if is_overridden or (origin.rank in (Rank.VARIABLE, Rank.ASSIGNMENT) and origin != CPU_SCALE.origin):
         return
-    if on_cpu and not _has_experts(path):  # the CPU's calibration is for a dense model, which has no EP
+    # The CPU calibration is for a dense model, which has no expert parallelism.
+    if on_cpu and not _has_experts(path):
         return
     whole = str(Path(path).resolve())
     if is_hub_id(path, Path()):
@@ -237,7 +256,10 @@ def _has_experts(path: str) -> bool:
 
 
 def _check_tp_lists(document: Document) -> None:
-    """Later checks would blame the cluster of the file, or come only with the first search."""
+    """Raise UserError if rollout TP sizes from environment variables do not fit the cluster.
+
+    Later checks would blame the file's cluster settings, or fail only at the planner's first search.
+    """
     for row, trainer in ((INITIAL_TP_LIST, "train_gpus"), (FORCED_TP_LIST, f"{PLANNER}.force_train_gpus")):
         if origin_at(document, row.keys) != row.origin:
             continue

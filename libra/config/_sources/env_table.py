@@ -1,8 +1,8 @@
 """The table of environment variables, from which docs/reference/environment.md is generated.
 
-A row says which setting a variable changes and how its text is parsed. Unsupported variables of the public Libra
-artifact are listed with a reason and an alternative. Those that identify a process (RANK, MASTER_ADDR, SLURM_*,
-WANDB_*) belong to other programs and are not listed.
+Each row gives the setting that a variable changes and how to parse it. Unsupported variables of the public
+Libra artifact are listed with a reason and an alternative. Variables that identify a process (RANK,
+MASTER_ADDR, SLURM_*, WANDB_*) belong to other programs and are not listed.
 """
 
 import math
@@ -18,7 +18,12 @@ from libra.planner.transition import Strategy
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A type. wanted: completes "must be ...". read: raises ValueError or KeyError for any other text."""
+    """The value type of an environment variable.
+
+    Attributes:
+        wanted: The description that follows "must be" in error messages.
+        read: The parser, which raises ValueError or KeyError for invalid text.
+    """
 
     wanted: str
     read: Callable[[str], Any]
@@ -26,11 +31,13 @@ class Kind:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """One row. Its default is that of its keys.
+    """A supported environment variable and the config keys that it sets, whose defaults it shares.
 
-    keys: dotted key paths that get the value, with blanks between. implies: settings without which it would have no
-    effect; they count where it is not 0, and neither a file nor another variable gives them. workload: the only
-    `kind` of environment that reads it; empty for all.
+    Attributes:
+        keys: The space-separated dotted keys that receive the value.
+        implies: Settings that the variable needs to take effect. They apply if its value is nonzero and no
+            file or other variable sets them.
+        workload: The only task environment `kind` that reads it, or empty for all.
     """
 
     name: str
@@ -42,16 +49,18 @@ class Variable:
 
     @property
     def origin(self) -> Origin:
-        """Of the values that it sets, as `--show-config` and errors name it."""
+        """The source label that `--show-config` and errors show for values set by this variable."""
         return variable(self.name)
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Variables of the public Libra artifact that mean nothing here.
+    """A group of environment variables that the public Libra artifact reads but this package does not support.
 
-    names: shell patterns, with blanks between. workload: see `Variable`. is_shared: other programs use such names
-    too, so finding one is a warning.
+    Attributes:
+        names: Space-separated shell patterns.
+        workload: The only task environment `kind` concerned, or empty for all.
+        is_shared: Whether other programs use these names too, so that setting one only causes a warning.
     """
 
     names: str
@@ -61,7 +70,7 @@ class Refusal:
 
 
 def one_of(*names: str, **others: str) -> Kind:
-    """A choice. others: further spellings, and what they stand for."""
+    """Return a variable type that accepts any of `names`, plus the aliases in `others` (alias=name)."""
     known = {name: name for name in names} | others
     return Kind(" or ".join(known), known.__getitem__)
 
@@ -302,7 +311,7 @@ TABLE: Final[dict[str, tuple[Variable, ...]]] = {
     "Applying plans": _CHANGES,
     "Workloads": _WORKLOADS,
 }
-"""By heading. Of two rows with the same key the later wins."""
+"""The supported variables, by documentation heading. If two set the same key, the later wins."""
 
 VARIABLES: Final = {row.name: row for rows in TABLE.values() for row in rows}
 

@@ -1,4 +1,4 @@
-"""The methods that the benchmark and the search name, as settings that can stand where a router does."""
+"""Named presets of settings ("methods") from the benchmark and the search, accepted in place of a router."""
 
 from copy import deepcopy
 from functools import cache
@@ -21,22 +21,22 @@ _MECHANISMS: Final[dict[str, dict[str, Any]]] = {
     "group_drafts": {f"{_ENGINE}.speculation.enabled": True, f"{_ENGINE}.speculation.group_drafts": True},
     "fp8": {f"{_ENGINE}.quantization": "fp8", f"{_ENGINE}.kv_cache_dtype": "fp8"},
 }
-"""What a search may add to a setup, besides policies and the pool."""
+"""The optional features that a search may enable, besides policies and the Elastic Hybrid Pool."""
 
 
 def methods_in(path: Path) -> dict[str, dict[str, Any]]:
-    """Return the settings of each method of a file, by name."""
+    """Return the config overrides of each variant on a sweep file's `method` axis, by name."""
     document = load_document(path)
     return points_of("method", document.tree["sweep"]["axes"]["method"], document)
 
 
 def method_settings(name: object) -> dict[str, Any] | None:
-    """Return the settings of a method or a mechanism, and None for anything else."""
+    """Return the config overrides of a named benchmark method or optional feature, or None if unknown."""
     return deepcopy(named_methods().get(name)) if isinstance(name, str) else None
 
 
 @cache
 def named_methods() -> dict[str, dict[str, Any]]:
-    """Return all of them, but for those with the name of a built-in router."""
+    """Return the overrides of all benchmark methods and optional features not named like a built-in router."""
     methods = methods_in(METHODS) | methods_in(LAYOUT_METHODS) | _MECHANISMS
     return {name: settings for name, settings in methods.items() if ("routing", name) not in BUILT_IN}

@@ -1,4 +1,7 @@
-"""`LIBRA_CPU_SCALE`: an experiment for GPUs, shrunk so that the tiny model runs it on CPUs over the same nodes."""
+"""Support for `LIBRA_CPU_SCALE`, which shrinks a GPU experiment to a CPU smoke test.
+
+The test runs the tiny model on the same nodes.
+"""
 
 from typing import Any, Final, cast
 
@@ -12,7 +15,7 @@ from libra.config.unchecked import origin_at, router_defaults, value_at
 
 ON_CPU: Final[dict[str, Any]] = {
     "hardware_config": "CPU",
-    "model_arch_config": "Qwen3-tiny",  # the only one with costs on a CPU
+    "model_arch_config": "Qwen3-tiny",  # The only model with a CPU cost calibration.
     "cost.rollout.calibrations": [],
     f"{ROLLOUT}.engine.block_size": 32,
     f"{ROLLOUT}.engine.max_num_seqs": 32,
@@ -20,9 +23,9 @@ ON_CPU: Final[dict[str, Any]] = {
     "executor.engines.dtype": "float32",
     "executor.engines.kv_cache_memory_bytes": 1 << 26,
     "executor.trainer.dtype": "float32",
-    "executor.trainer.grpo.max_empty_batches": 1_000_000,  # a random model earns no reward
+    "executor.trainer.grpo.max_empty_batches": 1_000_000,  # A randomly initialized model earns no reward.
 }
-"""Set after the other variables and before `--set`."""
+"""The overrides for a CPU smoke test, applied after other environment variables and before `--set`."""
 
 _NODE: Final = "cluster.gpus_per_node"
 _OF_PLANS: Final = (
@@ -48,21 +51,24 @@ _SIZES: Final = (
     *(f"{PLANNER}.{name}" for name in _OF_PLANS),
 )
 _CHOICES: Final = (f"{PLANNER}.allowed_rollout_tp", f"{PLANNER}.allowed_train_tp")
-"""Lists in which a degree stands once."""
+"""The keys that list allowed TP sizes, which must stay free of duplicates."""
 
 
 _BUCKETS: Final = f"{ROUTER}.cmlfq_buckets"
 
 
 def shrink(document: Document, scale: int) -> None:
-    """Divide every TP degree and number of GPUs, whoever gave it; none falls below 1, and 0 stays 0."""
+    """Divide every TP size and GPU count in the config by `scale`, regardless of where it was set.
+
+    Positive values never fall below 1, and 0 stays 0.
+    """
     buckets = {
         f"{ROUTER}.{name}": to_plain(default)
         for name, default in router_defaults(document).items()
         if name.endswith("_buckets") and isinstance(default, tuple)
     }
     if _BUCKETS in buckets and value_at(document, _BUCKETS) is None:
-        # Once they are divided, the default buckets would pass for given ones.
+        # After scaling, the default buckets would be mistaken for user-specified ones.
         fill(document, {f"{_BUCKETS}_follow_plan": True}, CPU_SCALE.origin)
     defaults = {_NODE: ClusterConfig().gpus_per_node, **buckets}
     for key in (*_SIZES, *_CHOICES, *buckets):
@@ -71,12 +77,12 @@ def shrink(document: Document, scale: int) -> None:
             value, origin = defaults.get(key), DEFAULT
         divided = _divided(value, scale, once=key in _CHOICES)
         if divided != value:
-            rank = max(origin.rank, Rank.FILE)  # A divided default is no default.
+            rank = max(origin.rank, Rank.FILE)  # A scaled default must rank as an explicit value.
             document.replace(key, divided, origin.derived(f"{origin} / {CPU_SCALE.origin}", rank))
 
 
 def _divided(value: Any, scale: int, *, once: bool = False) -> Any:
-    if isinstance(value, dict):  # an instance, a bucket or the trainer's least size
+    if isinstance(value, dict):  # An engine instance, a bucket or the trainer's minimum size.
         entries = cast(Tree, value).items()
         return {
             key: _divided(item, scale, once=True) if key in ("tp", "at_least") else item

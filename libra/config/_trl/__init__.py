@@ -1,1 +1,1 @@
-"""TRL's and verl's names of Libra's settings, and the translation of a `GRPOConfig`."""
+"""The TRL and verl equivalents of Libra's settings, and the translation of a TRL `GRPOConfig`."""

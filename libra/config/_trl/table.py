@@ -1,6 +1,7 @@
-"""The settings of TRL's `GRPOConfig` and peft's `LoraConfig`, with what becomes of each in Libra.
+"""Tables that map the settings of TRL's `GRPOConfig` and peft's `LoraConfig` to Libra's config.
 
-`executor.train`, `advise`, the hints for unknown keys and the manual all read this. Defaults are those of TRL 1.20.
+They are used by `executor.train`, `advise`, the hints for unknown keys and the manual. Defaults are those of
+TRL 1.20.
 """
 
 from typing import Any, Final, NamedTuple
@@ -11,7 +12,13 @@ _ACTOR: Final = "actor."
 
 
 class Setting(NamedTuple):
-    """key: Libra's. verl: its name there, without `actor_rollout_ref`. is_copied: the value needs no conversion."""
+    """A TRL or peft setting's default value and its equivalents in Libra and verl.
+
+    Attributes:
+        key: Libra's config key.
+        verl: The name in verl, without the `actor_rollout_ref` prefix.
+        is_copied: Whether the value needs no conversion.
+    """
 
     default: Any
     key: str
@@ -87,7 +94,9 @@ MODIFIERS: Final[dict[str, Any]] = {
     "num_processes": 1,
     **dict.fromkeys(("push_to_hub", "hub_model_id", "hub_private_repo", "hub_token", "hub_revision")),
 }
-"""Further settings that are read, with their defaults. None has its own key. `num_processes` is accelerate's."""
+"""The defaults of TRL settings that Libra reads but that have no single equivalent key. `num_processes` comes
+from accelerate.
+"""
 
 NEUTRAL: Final = (
     "seed", "temperature", "top_p", "top_k", "weight_decay", "chat_template_kwargs", "trust_remote_code",
@@ -95,7 +104,9 @@ NEUTRAL: Final = (
     "logging_steps", "output_dir", "use_cpu", "resume_from_checkpoint", "reward_weights", "model_init_kwargs",
     "push_to_hub", "hub_model_id", "hub_private_repo", "hub_token", "hub_revision",
 )  # fmt: skip
-"""Settings that do not ask for TRL's algorithm: Libra has a key of the same name, or they are no part of one."""
+"""The settings that do not switch a job to TRL's algorithm defaults, because Libra has a key of the same name
+or they do not affect the algorithm.
+"""
 
 _OFF: Final = (
     "min_p", "generation_kwargs", "vllm_structured_outputs_regex", "vllm_guided_decoding_regex", "sync_ref_model",
@@ -114,7 +125,7 @@ ONLY: Final[dict[str, tuple[Any, ...]]] = {
     "off_policy_mask_threshold": (None,),
     **dict.fromkeys(_OFF, (False, None, {}, "")),
 }
-"""What Libra lacks, with the values that ask for none of it. Any other is refused."""
+"""The TRL features that Libra lacks, each with the values that disable it. Any other value is rejected."""
 
 OWN_WAY: Final = {
     "Libra runs its own vLLM": (
@@ -146,7 +157,7 @@ OWN_WAY: Final = {
         r"greater_is_better|length_column_name"
     ),
 }
-"""Settings of TRL's machinery, which change no gradient, by what Libra does in their place."""
+"""Regexes for TRL infrastructure settings that do not affect gradients, keyed by the reason Libra ignores them."""
 
 LORA: Final = {
     "r": Setting(8, "trainer.lora.rank", "model.lora_rank"),
@@ -162,7 +173,9 @@ LORA_ONLY: Final[dict[str, tuple[Any, ...]]] = {
     "megatron_core": ("megatron.core",),
     "qalora_group_size": (16,),
 }
-"""As `ONLY`. Any other field must be empty or off, unless it describes a stored adapter."""
+"""The only accepted values of these `LoraConfig` fields. Other unsupported fields must be empty or off,
+unless they are a saved adapter's metadata.
+"""
 LORA_DESCRIBES: Final = (
     "peft_version",
     "auto_mapping",
@@ -173,7 +186,7 @@ LORA_DESCRIBES: Final = (
 
 
 def key_for(name: str) -> str:
-    """Return Libra's key for the last part of a name in TRL, peft or verl; empty if there is none."""
+    """Return Libra's config key for a TRL, peft or verl setting (its last dotted part), or "" if none."""
     rows = SETTINGS | LORA
     in_verl = (each.key for each in rows.values() if each.verl.rpartition(".")[2] == name)
     return rows[name].key if name in rows else next(in_verl, "")

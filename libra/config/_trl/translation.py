@@ -1,4 +1,4 @@
-"""Translates the values of a `GRPOConfig` or `LoraConfig` into the keys of a job. Neither library is needed."""
+"""Translation of TRL `GRPOConfig` and peft `LoraConfig` values into Libra's config, without either library."""
 
 import difflib
 import math
@@ -23,7 +23,7 @@ DEFAULTS: Final = {name: each.default for name, each in SETTINGS.items()} | MODI
 _SCHEDULES: Final = (
     "linear", "cosine", "cosine_with_min_lr", "cosine_with_restarts", "constant", "constant_with_warmup",
 )  # fmt: skip
-"""Without further arguments, `cosine_with_restarts` has one cycle."""
+"""The supported learning rate schedules. Without extra arguments, `cosine_with_restarts` has a single cycle."""
 _OTHER_TRACKERS: Final = (
     "all", "azure_ml", "clearml", "codecarbon", "comet_ml", "dagshub", "dvclive", "flyte", "mlflow", "neptune",
     "swanlab", "trackio",
@@ -62,17 +62,24 @@ _MAPPINGS: Final = ("chat_template_kwargs", "model_init_kwargs", "lr_scheduler_k
 
 
 def chooses_algorithm(given: Mapping[str, Any]) -> bool:
-    """Return whether any of these settings belongs to TRL's algorithm, and so asks for TRL's defaults."""
+    """Return whether any given setting configures TRL's algorithm, in which case TRL's defaults apply."""
     return any(
         value is not None and name not in NEUTRAL and not _own_way(name) for name, value in given.items()
     )
 
 
 class Translation:
-    """keys: Libra's, by dotted path. refused: why, by TRL's name. notes: what Libra does otherwise, for the user.
+    """A builder that translates TRL settings into Libra config keys and collects the problems.
 
-    unused: the settings of TRL's machinery. given: TRL's settings that are not at their defaults, or all.
-    own: Libra's keys that will override these. What follows from a setting, or describes it, follows from them.
+    Args:
+        given: TRL's settings, either all or only the non-default ones.
+        own: Libra keys that will override the result. Derived values and notes take them into account.
+
+    Attributes:
+        keys: The translated values, by dotted key.
+        refused: The error message for each rejected TRL setting.
+        notes: Messages on where Libra behaves differently.
+        unused: The ignored TRL infrastructure settings.
     """
 
     def __init__(self, given: Mapping[str, Any], own: Mapping[str, Any] | None = None) -> None:
@@ -100,7 +107,10 @@ class Translation:
                 self._values[name] = value
 
     def _own_count(self, key: str) -> int:
-        """Return the caller's value of a key, or 0. Validation reports one that is malformed."""
+        """Return the caller's override for a key if it is a positive integer, else 0.
+
+        Validation reports bad values.
+        """
         value = self._own.get(key)
         return value if type(value) is int and value > 0 else 0
 
@@ -118,7 +128,7 @@ class Translation:
                 self.keys[each.key] = self._values[name]
 
     def add_loss(self) -> None:
-        """Add the advantage and the loss."""
+        """Translate TRL's advantage and loss settings into `keys`."""
         values = self._values
         kind, level, scaling = (
             values["loss_type"],
@@ -180,7 +190,7 @@ class Translation:
             self._note(key, "importance weights against the engine are per token, and at most 2")
 
     def add_optimizer(self, num_updates: int) -> None:
-        """Add AdamW and its schedule over so many optimizer steps."""
+        """Translate the AdamW and learning rate schedule settings for a run of `num_updates` optimizer steps."""
         values = self._values
         self._copy(ADAM)
         if not _ADAMS.fullmatch(optimizer := str(values["optim"])):
@@ -206,7 +216,7 @@ class Translation:
             )
 
     def add_only_given(self) -> None:
-        """Add the key of each `NEUTRAL` setting that is given, and none of TRL's defaults."""
+        """Translate only the explicitly given non-algorithm (`NEUTRAL`) settings, without TRL's defaults."""
         for name in NEUTRAL:
             if name in SETTINGS and name != "report_to" and self._given.get(name) is not None:
                 self.keys[SETTINGS[name].key] = self._values[name]
@@ -217,7 +227,11 @@ class Translation:
         self._account_for_the_rest()
 
     def add_run(self, num_rows: int, evaluates: bool, total_steps: int = 0) -> None:
-        """Add everything for so many prompts, and refuse unknown names. total_steps: in place of `max_steps`."""
+        """Translate all TRL settings for a dataset of `num_rows` prompts, and reject unknown names.
+
+        Args:
+            total_steps: If nonzero, overrides `max_steps`.
+        """
         values = self._values
         updates, prompts = self._add_batch()
         per_epoch = num_rows // prompts * updates
@@ -234,9 +248,8 @@ class Translation:
         self._copy("")
         self.add_loss()
         self.add_optimizer(num_updates)
-        self.keys[f"{GRPO}max_empty_batches"] = (
-            steps + 1
-        )  # TRL goes on, and a constant reward gets its warning.
+        # TRL keeps training through empty batches, and a constant reward already triggers a warning.
+        self.keys[f"{GRPO}max_empty_batches"] = steps + 1
         if num_updates % updates:
             self.notes.append(
                 f"the last batch is completed, so there are {steps * updates} updates, not {num_updates}"
@@ -272,7 +285,7 @@ class Translation:
         self._account_for_the_rest()
 
     def _add_batch(self) -> tuple[int, int]:
-        """Return the optimizer steps and the prompts of a train step."""
+        """Translate the batch settings, and return the numbers of optimizer steps and prompts per train step."""
         values = self._values
         micro = values["per_device_train_batch_size"] * values["num_processes"]
         accumulation, steps = values["gradient_accumulation_steps"], values["steps_per_generation"]
@@ -313,7 +326,7 @@ class Translation:
             self._note("trainer.dtype", "GPUs compute in bfloat16 and CPUs in float32")
 
     def _add_loading(self) -> str:
-        """Add where and how the model is loaded, and return the name of its dtype."""
+        """Translate the device and model loading settings, and return the name of the model's dtype."""
         if self._values["use_cpu"]:
             self.keys["hardware_config"] = "CPU"
         options: dict[str, Any] = self._values["model_init_kwargs"] or {}
@@ -351,7 +364,7 @@ class Translation:
         self.unused += [f"{', '.join(names)} ({way})" for way, names in replaced.items()]
 
     def add_lora(self, given: Mapping[str, Any]) -> None:
-        """Add the fields of a `LoraConfig`."""
+        """Translate the fields of a peft `LoraConfig` into `trainer.lora` keys."""
         for name, value in given.items():
             if problem := _lora_problem(name, value):
                 self.refused[name] = f"peft_config: {name}={value!r:.60} {problem}"
@@ -371,7 +384,7 @@ def _own_way(name: str) -> str:
 
 
 def _instead_of(name: str) -> str:
-    """Return the fix for a keyword that is unknown."""
+    """Return the suggested fix for an unknown keyword argument."""
     keys = (each.key for each in SETTINGS.values() if name in (each.key, each.key.rpartition(".")[2]))
     if key := next(keys, ""):
         return f"give Libra's key in set={{{key!r}: ...}}"
@@ -380,7 +393,7 @@ def _instead_of(name: str) -> str:
 
 
 def _lora_problem(name: str, value: Any) -> str:
-    """Return what is wrong with a field of a `LoraConfig`, with the fix, or ""."""
+    """Return an error message and fix for a `LoraConfig` field, or "" if it is supported."""
     if name == "target_modules":
         if isinstance(value, str):
             return "" if value == "all-linear" else "is a pattern; list the layers"
@@ -402,12 +415,12 @@ def _are_names(value: Any) -> bool:
 
 
 def _steps(count: float, total: int) -> int:
-    """A number below 1 is a share of all steps."""
+    """Convert `count` to a number of steps, treating a value below 1 as a fraction of `total`."""
     return int(count) if count >= 1 else math.ceil(count * total)
 
 
 def _wanted_type(name: str, value: Any) -> str:
-    """Describe the type that a setting must have, if the value lacks it."""
+    """Return a description of the setting's expected type if `value` does not match it, or else ""."""
     if name == "report_to":
         return (
             ""

@@ -1,1 +1,1 @@
-"""The job that simulator and executor share: its trainer, its model and its planned split."""
+"""The job settings shared by simulator and executor: the trainer, the model and the GPU allocation."""

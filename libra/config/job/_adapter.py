@@ -1,4 +1,4 @@
-"""Read a peft adapter that training starts from, and turn a job that names one into a LoRA job on its base model."""
+"""Support for starting training from a saved peft adapter, as a LoRA job on its base model."""
 
 import json
 import math
@@ -25,14 +25,21 @@ _HARMLESS: Final = (
     *("auto_mapping", "ensure_weight_tying", "eva_config", "exclude_modules", "fan_in_fan_out", "inference_mode"),
     *("init_lora_weights", "layers_pattern", "layers_to_transform", "runtime_config", "target_modules", "use_rslora"),
 )  # fmt: skip
-"""Any other switch or list that is set counts as a variant of LoRA, so that those of later peft releases do too."""
+"""The adapter settings that are compatible with plain LoRA. Any other flag or list that is set counts as a
+LoRA variant, which also catches those of future peft releases.
+"""
 _SAME_BASE: Final = (None, True, False, "gaussian", "eva", "orthogonal")
-"""The values of `init_lora_weights` that leave the base model's weights alone."""
+"""The values of `init_lora_weights` that leave the base model's weights unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredAdapter:
-    """An adapter's files. base: the hub id or folder that they name, or "". shapes: of each matrix, by name."""
+    """The metadata of a LoRA adapter saved on disk.
+
+    Attributes:
+        base: The base model's hub id or folder, or "".
+        shapes: The shape of each matrix, by name.
+    """
 
     lora: LoraConfig
     base: str
@@ -40,7 +47,11 @@ class StoredAdapter:
 
 
 def read_adapter(folder: Path) -> StoredAdapter:
-    """Return the adapter in `folder`. Raises UserError unless it is plain LoRA, which is what vLLM serves."""
+    """Read the metadata of the adapter in `folder`.
+
+    Raises:
+        UserError: If it is unreadable or not plain LoRA, the only kind that vLLM serves.
+    """
     path, file = folder / ADAPTER_CONFIG, folder / ADAPTER_WEIGHTS
     try:
         settings: Any = json.loads(path.read_bytes())
@@ -64,7 +75,7 @@ def read_adapter(folder: Path) -> StoredAdapter:
     alpha = float(alpha) * (math.sqrt(rank) if settings.get("use_rslora") else 1)
     lora = LoraConfig(rank, alpha, _targets(shapes, rank, file), str(folder))
     base, revision = str(settings.get("base_model_name_or_path") or ""), settings.get("revision")
-    if not Path(base).is_dir():  # It may be a folder in another machine's hub cache.
+    if not Path(base).is_dir():  # The path may point into another machine's Hugging Face cache.
         base, revision = hub_snapshot(base) or (base, revision)
     return StoredAdapter(lora, f"{base}@{revision}" if revision and is_hub_id(base, folder) else base, shapes)
 
@@ -84,7 +95,7 @@ def _check_method(settings: dict[str, Any], path: Path) -> None:
 
 
 def _targets(shapes: dict[str, tuple[int, ...]], rank: int, file: Path) -> tuple[str, ...]:
-    """Return the names of the adapted layers. Raises UserError unless each has two matrices of this rank."""
+    """Return the names of the adapted layers, raising UserError unless each has A and B matrices of this rank."""
     if not shapes:
         raise UserError(f"{file}: holds no weights; save the adapter again, with all of them gathered")
     names: list[str] = []
@@ -102,7 +113,7 @@ def _targets(shapes: dict[str, tuple[int, ...]], rank: int, file: Path) -> tuple
 
 
 def hub_snapshot(folder: str) -> tuple[str, str] | None:
-    """Return the hub id and the commit of a folder in the hub's cache, or None for any other folder."""
+    """Parse the hub id and commit from a Hugging Face cache path, or return None for any other path."""
     match = re.search(r"/models--([^/]+)/snapshots/([0-9a-f]{40})/?$", folder)
     return match and (match[1].replace("--", "/"), match[2])
 
@@ -113,7 +124,7 @@ def matrix_key(name: str) -> str:
 
 
 def base_model(name: str, folder: Path) -> str:
-    """Return the base of the adapter `name`, or `name` if that is a model. folder: what both are relative to."""
+    """Return the base model if `name` is an adapter, or else `name`. Paths are relative to `folder`."""
     path = (folder / name).resolve()
     if not (path / ADAPTER_CONFIG).is_file() or (path / "config.json").is_file():
         return name
@@ -128,7 +139,11 @@ def base_model(name: str, folder: Path) -> str:
 
 
 def follow_adapter(document: Document) -> None:
-    """Give a job that starts from an adapter its base model and its `trainer.lora`, in place. Raises UserError."""
+    """If the job starts from a saved adapter, set its base model and `trainer.lora` from it, in place.
+
+    Raises:
+        UserError: If the adapter is invalid or conflicts with the config.
+    """
     name, folder = value_at(document, _MODEL), document.folder_of(("executor", "model_path"))
     key = "executor.trainer.lora" if value_at(document, "executor.trainer.lora") else "trainer.lora"
     path_key = f"{key}.adapter_path"

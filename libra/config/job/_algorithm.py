@@ -1,7 +1,7 @@
-"""What a job's advantage estimator and loss imply for its other settings, in the simulator and the executor alike.
+"""The defaults and constraints implied by a job's advantage estimator and loss, for simulator and executor.
 
-A user's estimator declares its properties in lines such as `my_estimator.skips_equal_rewards = True`. They are read
-from its source, which is never run here: it may import torch, and the simulator needs none.
+A custom estimator declares its properties in lines such as `my_estimator.skips_equal_rewards = True`. Its
+source is parsed but never run here, because it may import torch, which the simulator does not need.
 """
 
 import ast
@@ -23,12 +23,13 @@ SECTION: Final = "executor.trainer.grpo"
 
 
 _CLIP_RANGES: Final = {"gspo": (3e-4, 4e-4), "cispo": (1.0, 4.0)}
-"""GSPO's is from arXiv:2507.18071. CISPO has no lower bound (arXiv:2506.13585), and 5 is one of the upper bounds that
-arXiv:2510.13786 found equally good."""
+"""The default (low, high) clip range of each loss. GSPO's is from arXiv:2507.18071. CISPO has no lower bound
+(arXiv:2506.13585), and 5 is one of the upper bounds that arXiv:2510.13786 found equally good.
+"""
 
 
 def traits_of(name: str) -> Traits:
-    """Return what an estimator declares. Raises UserError."""
+    """Return an advantage estimator's declared properties, raising UserError if its source cannot be parsed."""
     if name in ESTIMATORS:
         return ESTIMATORS[name]
     keys = {f"{name.rpartition(':')[2]}.{each.name}": each.name for each in fields(Traits)}
@@ -44,7 +45,7 @@ def traits_of(name: str) -> Traits:
 
 
 def parsed_source(name: str) -> ast.Module:
-    """Parse the file that holds a user's function. Raises UserError."""
+    """Parse the file that defines a user's `source:function`, raising UserError if it is invalid or lacks it."""
     source, _, function = name.rpartition(":")
     try:
         spec = None if is_file(source) else importlib.util.find_spec(source)
@@ -62,9 +63,12 @@ def parsed_source(name: str) -> ast.Module:
 
 
 def checked_estimator(document: Document) -> Traits:
-    """Check that the job's estimator and loss fit its other settings, and return the former's traits.
+    """Validate the job's advantage estimator and loss, and return the estimator's properties.
 
-    A malformed name counts as the default, since validation reports it later. Raises UserError.
+    A malformed name is treated as the default, since validation reports it later.
+
+    Raises:
+        UserError: If either cannot be found or conflicts with other settings.
     """
     traits = ESTIMATORS["grpo"]
     for key in ("loss", "advantage"):
@@ -98,7 +102,7 @@ def checked_estimator(document: Document) -> Traits:
 
 
 def implied_defaults(document: Document) -> dict[str, Any]:
-    """Return the settings that go with the job's estimator and loss, by dotted key."""
+    """Return the default settings implied by the job's advantage estimator and loss, by dotted key."""
     advantage, loss = (str(value_at(document, f"{SECTION}.{key}")) for key in ("advantage", "loss"))
     found: dict[str, Any] = {}
     if loss == "cispo" or (advantage == "dr_grpo" and loss != "gspo"):

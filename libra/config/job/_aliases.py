@@ -1,4 +1,4 @@
-"""The settings that have a second spelling under `executor`, and which of the two counts."""
+"""Config keys that have an alias under `executor`, and the rules for merging the two."""
 
 from dataclasses import asdict
 from typing import Any, Final, cast
@@ -26,31 +26,35 @@ FIRST_DEFAULTS: Final[dict[str, Any]] = {
     "train_etp_size": 1,
     **{f"optimizer.{name}": value for name, value in asdict(_FIRST_OPTIMIZER).items()},
 }
-"""The aliases under `executor.trainer`, with the values that early versions stored where a file gave none."""
+"""The alias keys under `executor.trainer`, with the defaults that early releases stored for them."""
 
 ALIASES: Final = {
     f"{_OWN}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
     for name in FIRST_DEFAULTS
 }
-"""Keys that are moved to their shared spelling. A stored configuration has only that one."""
+"""The canonical key that replaces each alias. Stored configs contain only the canonical key."""
 
 MIRRORED: Final = {
     f"{_OWN}.dtype": "trainer.dtype",
     f"{_OWN}.grpo.mini_batches": "trainer.mini_batches",
     "executor.weight_sync.mode": SYNC_MODE,
 }
-"""Keys that hold the same value under both spellings."""
+"""The `executor` keys that are kept equal to a canonical key, mapped to that key."""
 
 
 def rename_aliases(document: Document) -> None:
-    """Give each setting one spelling, in place. Raises UserError."""
+    """Merge alias keys into their canonical keys in place, raising UserError on a conflict."""
     for alias, key in (ALIASES | MIRRORED).items():
         if alias in ALIASES or value_at(document, key) is not None:
             merge_alias(document, alias, key)
 
 
 def merge_alias(document: Document, alias: str, key: str) -> None:
-    """Move an alias's value to its key, unless that has one of a higher rank. Raises UserError for a tie."""
+    """Move an alias's value to `key`, unless `key` was set by a higher-precedence source.
+
+    Raises:
+        UserError: If the values differ and have equal precedence.
+    """
     value, origin = value_at(document, alias), origin_at(document, alias)
     shared = value_at(document, key)
     if key.removeprefix("trainer.") in _OPEN_AT_ZERO:
@@ -71,12 +75,12 @@ def merge_alias(document: Document, alias: str, key: str) -> None:
 
 
 def shown(value: Any) -> str:
-    """Return a value as YAML spells it."""
+    """Format a value for a message, with booleans in lowercase as in YAML."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def set_default(document: Document, key: str, value: Any, origin: str) -> None:
-    """Set a key that has no value, unless a section above it is malformed."""
+    """Set a dotted key if it is absent, unless a parent section is malformed."""
     node: Any = document.tree
     for name in key.split("."):
         if not isinstance(node, dict):
@@ -88,7 +92,7 @@ def set_default(document: Document, key: str, value: Any, origin: str) -> None:
 
 
 def remove(document: Document, key: str) -> None:
-    """Remove a key, if the document has it."""
+    """Remove a dotted key from the config, if present."""
     section, _, name = key.rpartition(".")
     if isinstance(holder := value_at(document, section) if section else document.tree, dict):
         cast(Tree, holder).pop(name, None)

@@ -1,4 +1,4 @@
-"""Reads an age limit of none, and checks the two limits of asynchrony against each other."""
+"""Parsing and cross-checks of the two async training limits: the staleness bound and the rollout lookahead."""
 
 from math import ceil, isfinite
 from typing import Any
@@ -11,7 +11,10 @@ from libra.core.errors import UserError
 
 
 def names_no_age_limit(document: Document) -> bool:
-    """Return whether the document switches the age limit off. Without the other limit, null leaves it open."""
+    """Return whether the config disables the staleness bound.
+
+    `none` disables it. Null does so only if `max_batches_ahead` is set, and otherwise leaves it unspecified.
+    """
     value = document.tree.get(AGE, 0)
     if isinstance(value, str):
         return value.lower() == "none"
@@ -19,7 +22,11 @@ def names_no_age_limit(document: Document) -> bool:
 
 
 def read_age_limit(document: Document) -> None:
-    """Replace an age limit of none by the number that stands for it, in place. Raises UserError."""
+    """Replace a disabled staleness bound with the sentinel `NO_AGE_LIMIT`, in place.
+
+    Raises:
+        UserError: If `max_batches_ahead` is not set.
+    """
     if not names_no_age_limit(document):
         return
     if value_at(document, AHEAD) is None:
@@ -28,7 +35,7 @@ def read_age_limit(document: Document) -> None:
 
 
 def missing_work_ahead(document: Document) -> UserError:
-    """Return the error for a job with neither limit."""
+    """Return the error for a job that has neither a staleness bound nor `max_batches_ahead`."""
     return UserError(
         f"none would let any amount of work start ahead; set {AHEAD} too, for example to 1",
         place=origin_at(document, AGE),
@@ -37,18 +44,22 @@ def missing_work_ahead(document: Document) -> UserError:
 
 
 def given_batches_ahead(document: Document) -> float | None:
-    """Return the work ahead that the document gives. Validation reports a value that is malformed."""
+    """Return `max_batches_ahead`, or None if it is unset or malformed. Validation reports the latter."""
     value = value_at(document, AHEAD)
     return value if type(value) in (int, float) and isfinite(value) and value >= 0 else None
 
 
 def least_age_limit(document: Document) -> int:
-    """Return the smallest age limit under which the trainer can wait for all that the document starts ahead."""
+    """Return the smallest staleness bound that lets the trainer use all of the `max_batches_ahead` lookahead."""
     return ceil(given_batches_ahead(document) or 0)
 
 
 def check_work_ahead(experiment: ExperimentConfig, training: Any, document: Document) -> None:
-    """Refuse work ahead that a waiting trainer could never take in time. training: that policy's config."""
+    """Raise UserError if the rollout lookahead exceeds the staleness bound under `on_stale: wait`.
+
+    Args:
+        training: The training policy's config.
+    """
     ahead, age = experiment.batches_ahead, experiment.max_head_offpolicyness
     if experiment.training and ahead > age and getattr(training, "on_stale", None) == "wait":
         raise UserError(

@@ -1,6 +1,7 @@
-"""Derives `workload.limits`, `.slots` and `.evaluation` of a real job from its task and its `executor` block.
+"""Derivation of a training job's episode limits, tool concurrency and evaluation load.
 
-The simulator cannot import the tasks, so it reads what their episodes are bound by from these three keys.
+The simulator cannot import the tasks, so it reads these from `workload.limits`, `.slots` and `.evaluation`,
+which are filled in from the task and `executor` settings.
 """
 
 from collections.abc import Mapping
@@ -31,18 +32,22 @@ _RATE: Final = f"{_TASK}.searxng.max_requests_per_s"
 PER_NODE: Final = f"{_TASK}.slots_per_node"
 
 DEFAULTS: Final = {_SANDBOX: 8, _GRADER: 2, _JUDGE: 8, _RATE: 20}
-"""The simulator cannot import the tasks, so a test compares these and the next three with them."""
+"""The tasks' default concurrency and rate limits. The simulator cannot import the tasks, so a test checks
+these and the next three constants against them.
+"""
 INDEX_SUFFIX: Final = ".sqlite"
 INDEX_CONNECTIONS: Final = 4
 SHARE_OF_CORES: Final = 0.75
 ASSUMED_CORES_PER_GPU: Final = 12
-"""A DGX H100 has 112 cores for its 8 GPUs, and a DGX A100 has 128. Some other nodes have 96 or fewer."""
+"""The CPU cores assumed per GPU if the job gives none. A DGX H100 has 112 cores for 8 GPUs, and a DGX A100
+has 128. Some other nodes have 96 or fewer.
+"""
 
 EVALUATION: Final = "workload.evaluation"
 
 
 class _Setting(NamedTuple):
-    """A limit of an environment, and the key under `workload.environment` that changes it. 0 is no limit."""
+    """An episode limit's default (0 for unlimited) and the key under `workload.environment` that overrides it."""
 
     default: int = 0
     key: str = ""
@@ -70,21 +75,31 @@ BUILT_IN: Final = {
     "r2e_gym": _Environment(_Setting(4, "max_turns"), _OF_TURN, _Setting(0, "max_prompt_tokens")),
     "search_r1": _Environment(_Setting(5, "dialogue.max_turns"), _OF_DIALOGUE),
 }
-"""The simulator cannot import the environments, so a test compares this table with them."""
+"""The turn and token limits of each built-in environment. The simulator cannot import the environments, so a
+test checks this table against them.
+"""
 
 
 def with_episode_limits(document: Document, *, runs: bool) -> Document:
-    """Return the document with `workload.limits` set from the executor's and the environment's. Raises UserError."""
+    """Return the config with `workload.limits` set to the turn and token limits of a real run.
+
+    Raises:
+        UserError: If the config sets a different value.
+    """
     if not _is_derived(document, runs=runs) or document.tree.get("executor") is None:
         return document
-    # Played lengths are forced on the engines, whatever the limits are.
+    # Playback forces the engines to generate the given lengths, regardless of the limits.
     limits = None if executor_settings(document).playback else asdict(real_limits(document))
     return set_derived(document, _LIMITS, limits, "executor.sampling, workload.environment and max_model_len")
 
 
 def with_episode_slots(document: Document, *, runs: bool) -> Document:
-    """Return the document with `workload.slots` set from a built-in task's keys. Raises UserError."""
-    # The slots of any other task are in its code, so only the user can state them.
+    """Return the config with `workload.slots` set to a built-in task's concurrency limits.
+
+    Raises:
+        UserError: If the config sets a different value.
+    """
+    # Any other task's concurrency limits are in its code, so only the user can specify them.
     if not _is_derived(document, runs=runs) or not _is_built_in(document):
         return document
     slots, named = _real_slots(document), " and ".join(_task(document).keys.values())
@@ -93,7 +108,11 @@ def with_episode_slots(document: Document, *, runs: bool) -> Document:
 
 
 def with_evaluation_load(document: Document, *, runs: bool) -> Document:
-    """Return the document with `workload.evaluation` set from `executor.evaluation`. Raises UserError."""
+    """Return the config with `workload.evaluation` derived from `executor.evaluation`.
+
+    Raises:
+        UserError: If the config sets a different value.
+    """
     if not _is_derived(document, runs=runs) or document.tree.get("executor") is None:
         return document
     load = _evaluation_load(document)
@@ -101,16 +120,20 @@ def with_evaluation_load(document: Document, *, runs: bool) -> Document:
 
 
 def _is_derived(document: Document, *, runs: bool) -> bool:
-    """Return whether the job has real episodes whose settings are to be derived.
+    """Return whether the job uses a real task environment whose workload settings should be derived.
 
     Args:
-        runs: The executor reads it. Otherwise a stored configuration stays as it is, because a replay needs that.
+        runs: Whether the config is for the executor. If not, a stored config is left unchanged for replay.
     """
     return value_at(document, "workload.kind") == "environment" and (runs or not document.stored)
 
 
 def set_derived(document: Document, key: str, value: object, source: str) -> Document:
-    """Return the document with a value that follows from `source`. Raises UserError if it gives another."""
+    """Return the config with `key` set to a derived value, raising UserError if the user set a different one.
+
+    Args:
+        source: What the value derives from, for the error message.
+    """
     given = value_at(document, key)
     if given == value:
         return document
@@ -123,9 +146,12 @@ def set_derived(document: Document, key: str, value: object, source: str) -> Doc
 
 
 def real_limits(document: Document, max_new_tokens: int = 0) -> EpisodeLimits:
-    """The limits of a user's own environment are in its code, so only the executor's are known.
+    """Return the turn and token limits that apply to episodes in a real run.
 
-    max_new_tokens: in place of that of training.
+    A custom environment's limits are in its code, so only the executor's limits are known.
+
+    Args:
+        max_new_tokens: If nonzero, overrides the training value.
     """
     kind = "cipher" if value_at(document, "workload.environment") is None else _own(document, "kind")
     environment = BUILT_IN.get(str(kind), _Environment())
@@ -146,21 +172,26 @@ def _value(document: Document, setting: _Setting) -> int:
 
 
 class _Task(NamedTuple):
-    """keys: the key of the job behind each field of `EpisodeSlots`. fixed: the fields that no key sets."""
+    """The sources of a built-in task's concurrency limits.
+
+    Attributes:
+        keys: The config key that sets each `EpisodeSlots` field.
+        fixed: The values of the fields that no key sets.
+    """
 
     keys: Mapping[str, str]
     fixed: Mapping[str, Any]
 
 
 def slot_keys(document: Document) -> dict[str, str]:
-    """Return the key that sets each number of `workload.slots`, by its name there."""
+    """Return the config key that controls each concurrency limit in `workload.slots`, by field name."""
     if _is_built_in(document):
         return dict(_task(document).keys)
     return {name: f"{SLOTS}.{name}" for name in ("calls", "calls_per_node", "calls_per_s", "rewards")}
 
 
 def assumes_cores(document: Document) -> bool:
-    """Return whether the job's slots follow the cores of nodes that it does not describe."""
+    """Return whether the per-node tool concurrency is based on an assumed CPU core count."""
     follows_cores = value_at(document, f"{SLOTS}.calls_per_node") and not given_size(document, PER_NODE)
     return bool(follows_cores) and _is_built_in(document) and not _stated_cores(document)
 
@@ -169,7 +200,7 @@ def _is_built_in(document: Document) -> bool:
     if value_at(document, "workload.kind") != "environment":
         return False
     kind = str(_own(document, "kind") or "cipher")
-    return kind in BUILT_IN and kind != "agent"  # An outside agent runs its own tools.
+    return kind in BUILT_IN and kind != "agent"  # An external agent runs its own tools.
 
 
 def _own(document: Document, key: str) -> Any:
@@ -198,7 +229,7 @@ def _task(document: Document) -> _Task:
             return _Task({"rewards": _JUDGE}, {})
         case "search_r1" if _own(document, "backend") == "searxng":
             return _Task({"calls_per_s": _RATE}, {})
-        case "search_r1" if _own(document, "corpus_path"):  # The made-up corpus answers at once.
+        case "search_r1" if _own(document, "corpus_path"):  # The synthetic corpus responds instantly.
             has_index = str(_own(document, "corpus_path")).endswith(INDEX_SUFFIX)
             return _Task({}, {"calls": INDEX_CONNECTIONS if has_index else 1})
         case _:
@@ -208,14 +239,14 @@ def _task(document: Document) -> _Task:
 def _real_slots(document: Document) -> EpisodeSlots | None:
     task = _task(document)
     numbers: dict[str, Any] = {name: _number(document, key) for name, key in task.keys.items()}
-    if "calls_per_node" in numbers:  # Only a limit that is given holds for all nodes together.
+    if "calls_per_node" in numbers:  # Only an explicit limit applies across all nodes.
         numbers["calls"] = given_size(document, _SANDBOX) or None
     slots = EpisodeSlots(**numbers, **task.fixed)
     return None if slots == EpisodeSlots() else slots
 
 
 def _number(document: Document, key: str) -> float | None:
-    """Return the limit that a key stands for. The executor reports a value that is malformed."""
+    """Return the concurrency or rate limit that a key sets, or its default. The executor reports bad values."""
     if key == PER_NODE:
         cores = _stated_cores(document) or ASSUMED_CORES_PER_GPU * _gpus_per_node(document)
         return given_size(document, key) or max(1, int(SHARE_OF_CORES * cores))
@@ -231,13 +262,13 @@ def _gpus_per_node(document: Document) -> int:
 
 
 def _stated_cores(document: Document) -> int:
-    """Return the cores that `slurm.options` asks for on each node, or 0."""
+    """Return the CPU cores per node requested in `slurm.options`, or 0."""
     given: Any = value_at(document, "slurm.options")
     try:
         options = [str(each) for each in given or ()]
         per_task = [int(each) for each in option_values(options, "--cpus-per-task")]
         per_gpu = [int(each) for each in option_values(options, "--cpus-per-gpu")]
-    except (TypeError, ValueError):  # The executor reports such options.
+    except (TypeError, ValueError):  # The executor reports malformed options.
         return 0
     if per_task:
         return per_task[-1]
@@ -246,7 +277,8 @@ def _stated_cores(document: Document) -> int:
 
 def _evaluation_load(document: Document) -> EvaluationLoad | None:
     config = executor_settings(document).evaluation
-    if not (config.is_on and config.max_tasks):  # Only the held-out data could tell their size.
+    # Without `max_tasks`, the size is unknown until the held-out data is read.
+    if not (config.is_on and config.max_tasks):
         return None
     turn_tokens = (
         real_limits(document, config.max_new_tokens).max_turn_tokens if config.max_new_tokens else None

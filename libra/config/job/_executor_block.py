@@ -1,4 +1,4 @@
-"""Reads the `executor:` block, and gives it the settings that follow from the rest of the experiment."""
+"""Parsing of the `executor:` config section, with values derived from the rest of the experiment."""
 
 from dataclasses import asdict, fields, replace
 from typing import Final
@@ -14,35 +14,37 @@ from libra.cost.training._keys import TrainerKeys
 
 _COMPILE_S: Final = 300.0
 _LOAD_S_PER_GIB: Final = 20.0
-"""Both are assumptions, which give a model of 32B parameters half an hour."""
+"""The startup seconds allowed per GiB of weights. This and `_COMPILE_S` are assumptions that give a 32B model
+half an hour.
+"""
 
 
 def executor_settings(document: Document) -> ExecutorConfig:
-    """Return the block as the document has it now, with its defaults. Raises UserError."""
+    """Parse the config's `executor:` section with defaults applied, raising UserError if it is invalid."""
     block = document.tree.get("executor")
     if block is None:
         return ExecutorConfig()
     if lacks_sync_waiver(document):
-        # Only a real run needs the waiver, so `libra.config._runnable` asks for it.
+        # Only a real run needs `required: false`, so `libra.config._runnable` checks for it.
         block = block | {"weight_sync": block["weight_sync"] | {"required": False}}
     return validate(ExecutorConfig, block, document, ("executor",))
 
 
 def lacks_sync_waiver(document: Document) -> bool:
-    """Return whether the block switches weight sync off, and leaves `required` at its default."""
+    """Return whether the config sets `executor.weight_sync.mode` to `none` without also setting `required`."""
     sync = document.section(("executor", "weight_sync")).tree
     return sync.get("mode") == "none" and "required" not in sync
 
 
 def check_executor_keys(document: Document) -> None:
-    """Raise UserError for an unknown key or a wrong value in the block. Libra itself uses `executor_settings`."""
+    """Raise UserError if the `executor:` section is invalid. Libra itself uses `executor_settings`."""
     executor_settings(document)
 
 
 def with_derived_settings(
     config: ExecutorConfig, experiment: ExperimentConfig, document: Document
 ) -> ExecutorConfig:
-    """Return the block with the shared trainer settings, and the defaults that depend on the experiment."""
+    """Return the executor config with shared `trainer` settings and derived defaults filled in."""
     trainer = with_shared_settings(config.trainer, experiment)
     if value_at(document, "executor.trainer.max_seq_length_tokens") is None:
         trainer = replace(trainer, max_seq_length_tokens=experiment.heterogeneous_rollout.max_model_len)
@@ -55,7 +57,10 @@ def with_derived_settings(
 
 
 def with_shared_settings(own: TrainerConfig, experiment: ExperimentConfig) -> TrainerConfig:
-    """Copy the section `trainer` into `own`. What it leaves open is chosen later, by `executor.startup.trainer`."""
+    """Return the executor's trainer config with the experiment's top-level `trainer` settings copied in.
+
+    Unspecified values are chosen later, by `executor.startup.trainer`.
+    """
     shared = experiment.trainer
     switches = asdict(shared.optimizer)
     if not shared.optimizer.optimizer_cpu_offload:
@@ -68,6 +73,6 @@ def with_shared_settings(own: TrainerConfig, experiment: ExperimentConfig) -> Tr
 
 
 def _startup_timeout_s(experiment: ExperimentConfig, least_s: float) -> float:
-    """Allow for compiling on a GPU, and for reading the weights and pinning their optimizer state."""
+    """Return `least_s` plus time for GPU compilation, loading the weights and pinning optimizer state."""
     compile_s = 0.0 if experiment.hardware_config == "CPU" else _COMPILE_S
     return least_s + compile_s + _LOAD_S_PER_GIB * int(experiment.model.weight_bytes / GIB)

@@ -1,5 +1,8 @@
-"""Turns `max_count` in `heterogeneous_rollout.instances` into as many replicas as fit beside the trainer, and
-`train_gpus: {at_least: N}` into the GPUs that the replicas leave."""
+"""Resolution of replica counts and trainer sizes that scale with the cluster.
+
+`max_count` in `heterogeneous_rollout.instances` becomes as many replicas as fit beside the trainer.
+`train_gpus: {at_least: N}` becomes the GPUs that the replicas leave free.
+"""
 
 from math import lcm
 from typing import Any, Final, cast
@@ -13,19 +16,23 @@ from libra.core.errors import UserError
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 _LEAST: Final = "train_gpus.at_least"
 _PINS: Final = ("force_train_gpus", "fixed_train_gpus", "runtime_training_pool_target_gpus")
-"""The planner's keys that name a size of the trainer, which then does not grow by itself."""
+"""The planner keys that fix the trainer's size, which stops it from growing into free GPUs."""
 _KEY: Final = "max_count"
 
 
 def has_max_count(document: Document) -> bool:
-    """Return whether any entry, or the trainer, leaves its size to the room that there is."""
+    """Return whether a replica count (`max_count`) or the trainer size (`at_least`) depends on the free GPUs."""
     return _is_trainer_open(document) or any(_KEY in entry for entry in _entries(document))
 
 
 def expand_max_counts(document: Document) -> None:
-    """Replace each `max_count` by a `count`, in place. Earlier entries are served first. Raises UserError.
+    """Replace each `max_count` with the number of rollout replicas that fit, in place.
 
-    An entry keeps at least one replica, so that a cluster which is too small is refused as it is otherwise.
+    Earlier entries get GPUs first. Each keeps at least one replica, so that an undersized cluster fails the
+    usual check.
+
+    Raises:
+        UserError: If `max_count` or `at_least` is invalid.
     """
     entries = _entries(document)
     fixed_gpus = sum(_gpus(entry) * _size(entry, "count") for entry in entries if _KEY not in entry)
@@ -43,7 +50,7 @@ def expand_max_counts(document: Document) -> None:
 
 
 def least_train_gpus(document: Document) -> int:
-    """Return the trainer's given size, or the least one. Validation reports one that is malformed."""
+    """Return the configured `train_gpus`, or its `at_least` minimum. Validation reports malformed values."""
     return given_size(document, _LEAST) or given_size(document, "train_gpus")
 
 
@@ -52,7 +59,7 @@ def _is_trainer_open(document: Document) -> bool:
 
 
 def _grow_trainer(document: Document, free_gpus: int) -> None:
-    """Add to the trainer as many of the free GPUs as its layout can take. Raises UserError."""
+    """Give the trainer as many free GPUs as its layout allows, raising UserError if `at_least` is invalid."""
     given, origin = value_at(document, "train_gpus"), origin_at(document, "train_gpus")
     least = given_size(document, _LEAST)
     if not least or len(given) > 1:
@@ -70,7 +77,7 @@ def _grow_trainer(document: Document, free_gpus: int) -> None:
 
 
 def _entries(document: Document) -> list[Tree]:
-    """Validation reports whatever else stands in the list."""
+    """Return the rollout instance entries that are mappings. Validation reports the others."""
     listed = value_at(document, _INSTANCES)
     entries = cast(list[Any], listed) if isinstance(listed, list) else []
     return [cast(Tree, entry) for entry in entries if isinstance(entry, dict)]

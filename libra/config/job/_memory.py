@@ -1,4 +1,7 @@
-"""The defaults of Libra's own trainer: a memory plan and shared prompts. Earlier runs keep what they ran with."""
+"""Defaults for Libra's trainer: automatic memory planning and prompt sharing.
+
+Earlier runs keep the settings that they ran with.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -42,22 +45,28 @@ _DEFAULTED: Final = (
 )
 _LEAST_CHUNK_TOKENS: Final = 1024
 _MEGATRON_LAUNCH_S: Final = 2.75e-3
-"""The least time of a layer in a micro-batch. It is fitted to passes of Qwen3-4B in micro-batches of 1,024 tokens,
-which took 17.8 s on an H200 (benchmarks/data/h200/at_88f2e5fa/ladder.txt)."""
+"""The minimum time per layer and micro-batch in Megatron. It is fitted to passes of Qwen3-4B in micro-batches
+of 1,024 tokens, which took 17.8 s on an H200 (benchmarks/data/h200/at_88f2e5fa/ladder.txt).
+"""
 
 
 def with_memory_defaults(document: Document) -> Document:
-    """Return the document with these defaults, if Libra's trainer runs it. Raises UserError."""
+    """Return the config with memory planning and prompt sharing defaults, if it uses Libra's trainer.
+
+    Raises:
+        UserError: If the executor settings are invalid or conflict with the cost model's.
+    """
     if document.stored:
         return _as_it_ran(document)
     document = document.copy()
-    for key in _DEFAULTED:  # A resolved document is resolved again after a change, which may move them.
+    # Clear earlier defaults, because a config is resolved again after a change that may affect them.
+    for key in _DEFAULTED:
         if origin_at(document, key) == DEFAULT:
             remove(document, key)
     if value_at(document, IMPLEMENTATION) != "libra":
         return document
     executor = executor_settings(document)
-    # A CPU's memory is the host's, which all ranks and engines share, so `hardware_config` does not tell its size.
+    # On CPUs, all ranks and engines share host memory, so `hardware_config` does not give its size.
     set_default(document, PLANS_MEMORY, value_at(document, "hardware_config") != "CPU", DEFAULT)
     set_default(document, _VERSION, 1 if value_at(document, "hardware_config") == "CPU" else 2, DEFAULT)
     if value_at(document, _VERSION) == 2:
@@ -75,7 +84,11 @@ def with_memory_defaults(document: Document) -> Document:
 
 
 def _follow_sleeping_engines(document: Document, executor: ExecutorConfig) -> None:
-    """Give the memory plan what the executor reserves for a sleeping engine. Raises UserError."""
+    """Copy the executor's memory reserve for a sleeping engine to the cost model's settings.
+
+    Raises:
+        UserError: If the config sets a different value.
+    """
     kept_gib = executor.engines.sleeping_gib
     set_default(document, _SLEEPING, kept_gib, DEFAULT)
     if (given := value_at(document, _SLEEPING)) not in (None, kept_gib):
@@ -87,7 +100,7 @@ def _follow_sleeping_engines(document: Document, executor: ExecutorConfig) -> No
 
 
 def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
-    """Whether Libra starts the engines, and they hold nothing that the cost model does not count."""
+    """Return whether Libra starts the engines and the cost model accounts for all their memory."""
     engines = executor.engines
     drafts = value_at(document, "heterogeneous_rollout.engine.speculation.enabled")
     is_plain = not (engines.extra_args or engines.dtype == "float32" or drafts)
@@ -98,12 +111,18 @@ def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
 
 
 def _may_share_prompts(document: Document, executor: ExecutorConfig) -> bool:
-    """FSDP cannot share them, and with routing replay each trajectory has its own experts for the prompt."""
+    """Return whether a group's trajectories can share one training pass over their prompt.
+
+    FSDP does not support this, and with routing replay each trajectory has its own experts for the prompt.
+    """
     return not (value_at(document, "trainer.fsdp") or executor.trainer.routing_replay)
 
 
 def _as_it_ran(document: Document) -> Document:
-    """Before the memory plan, a colocated optimizer was offloaded whatever its keys said, and engines slept."""
+    """Force optimizer offload in a stored colocated config that predates memory planning.
+
+    Those releases always offloaded the optimizer and put the engines to sleep.
+    """
     is_colocated = value_at(document, "colocate") is True and value_at(document, IMPLEMENTATION) == "libra"
     if not is_colocated or value_at(document, PLANS_MEMORY) is not None:
         return document
@@ -114,7 +133,10 @@ def _as_it_ran(document: Document) -> Document:
 
 
 def without_savings(document: Document, experiment: ExperimentConfig) -> Document | None:
-    """Return a copy of a job without the keys that can only save memory, or None if it has none to leave out."""
+    """Return a copy of the config without the user's memory-saving settings.
+
+    Return None if there are none to remove, or under version 1 of the memory plan.
+    """
     trainer, rollout = experiment.trainer, experiment.heterogeneous_rollout
     saves = {
         PLANS_MEMORY: not trainer.plan_memory,
@@ -137,7 +159,7 @@ def without_savings(document: Document, experiment: ExperimentConfig) -> Documen
 
 
 def leanest_settings(experiment: ExperimentConfig) -> dict[str, Any]:
-    """Return the settings with which the trainer needs the least GPU memory. None of them changes what is learned."""
+    """Return the settings that minimize the trainer's GPU memory without changing what is learned."""
     settings: dict[str, Any] = {
         _RECOMPUTE: "full",
         _LAYERS: 0,
@@ -149,15 +171,16 @@ def leanest_settings(experiment: ExperimentConfig) -> dict[str, Any]:
 
 
 def is_left_to_plan(document: Document, key: str) -> bool:
-    """Return whether the user leaves a memory key to Libra, by omitting it or by giving `auto` or 0."""
+    """Return whether the user lets Libra choose a memory setting, by omitting it or giving `auto` or 0."""
     value = value_at(document, key)
     return is_chosen(document, key) or value == "auto" or (type(value) is int and value == 0)
 
 
 def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the memory settings of a run that did not record its choices, as far as the job leaves them open.
+    """Return the memory settings to carry over when resuming a run that did not record its automatic choices.
 
-    The plan itself is not stored. It follows from these keys and the job's sizes, so it comes out the same.
+    The job's explicit settings take precedence. The memory plan is not stored, but follows deterministically
+    from these keys and the job's sizes.
     """
     before = Document(dict(stored))
     had_plan = bool(value_at(before, PLANS_MEMORY))
@@ -166,11 +189,12 @@ def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[s
     kept: dict[str, Any] = {PLANS_MEMORY: had_plan, _VERSION: value_at(before, _VERSION) or 1}
     if not value_at(before, _SHARES):
         kept[_SHARES] = False
-    # The keys of a group only make sense together, so the experiment replaces all of them or none.
+    # The keys in a group depend on each other, so the experiment overrides all of them or none.
     groups: list[tuple[str, ...]] = [(_RECOMPUTE, _LAYERS), (_ENGINES,)]
     if value_at(before, _OFFLOAD):
         groups.append((_OFFLOAD, _FRACTION))
-    elif value_at(before, PLANS_MEMORY) is not None:  # Without that key, a stored false was only the default.
+    # Without `plan_memory`, a stored false was only the default.
+    elif value_at(before, PLANS_MEMORY) is not None:
         groups.append((_OFFLOAD,))
     for keys in groups:
         if all(value_at(document, key) is None for key in keys):

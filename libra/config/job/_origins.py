@@ -1,4 +1,4 @@
-"""The origins of the values that Libra chooses for a job, and how such values are set, found and explained."""
+"""Helpers to set, track and explain the config values that Libra chooses automatically."""
 
 import os
 import re
@@ -32,7 +32,7 @@ _HOW: Final = {
 
 
 def fill(document: Document, settings: Mapping[str, Any], origin: str = CHOSEN) -> dict[str, Any]:
-    """Set those of the keys that have no value, and return them. A key that the experiment gives never changes."""
+    """Set the config keys that have no value yet, and return the settings that were applied."""
     missing = {key: value for key, value in settings.items() if value_at(document, key) is None}
     for key, value in missing.items():
         document.replace(key, value, origin)
@@ -40,35 +40,35 @@ def fill(document: Document, settings: Mapping[str, Any], origin: str = CHOSEN) 
 
 
 def given_size(document: Document, key: str, default: int = 0) -> int:
-    """Return the whole number that the experiment gives, or the default. Validation reports one that is malformed."""
+    """Return the non-negative integer at a config key, or `default`. Validation reports malformed values."""
     value = value_at(document, key)
     return value if type(value) is int and value >= 0 else default
 
 
 def is_chosen(document: Document, key: str) -> bool:
-    """Return whether the key's value is Libra's choice or a default, and not the user's."""
+    """Return whether a config value is a default or chosen by Libra, rather than set by the user."""
     return value_at(document, key) is None or origin_at(document, key).rank <= Rank.CHOSEN
 
 
 def choices_of(document: Document) -> dict[str, tuple[Any, Origin]]:
-    """Return each value that Libra chose with its origin, by key."""
+    """Return each automatically chosen config value and its origin, by key."""
     keys = (dotted(path) for path, origin in document.origins.items() if origin in _HOW)
     return {key: (value_at(document, key), origin_at(document, key)) for key in keys}
 
 
 def point_origin(document: Document, axis: str, name: str) -> Origin:
-    """Return the origin of the values that a point of the document's sweep sets."""
+    """Return the origin (source label) for config values set by one point of a sweep axis."""
     axes = document.origin(("sweep", "axes", axis, name))
     return axes.derived(f"{axes}: {axis}={name}", Rank.POINT)
 
 
 def stored_choice(label: str) -> Origin:
-    """Return the origin that a sweep has stored under this label."""
+    """Rebuild the origin of an automatically chosen config value from the label that a sweep stored."""
     return Origin(label, Rank.CHOSEN)
 
 
 def with_choices_named(error: UserError, document: Document) -> UserError:
-    """Return the error with a remark on each value that it mentions and that Libra chose, and the user did not."""
+    """Return the error with a note on which of the values it mentions were chosen by Libra, not the user."""
     text = "".join(map(str, error.statement)).replace("colocated", "colocate")
     words = set(re.findall(r"[\w.]+", text))
     remarks = [
@@ -84,7 +84,10 @@ def with_choices_named(error: UserError, document: Document) -> UserError:
 
 
 def with_variables_named(error: UserError, document: Document) -> UserError:
-    """Return an error about a variable with those that it contradicts, since a shell keeps old exports."""
+    """Return an error about an environment variable with a hint to unset the variables that conflict with it.
+
+    A shell may still export them from an earlier job.
+    """
     exported = {path: document.origin(path) for path in document.origins}
     exported = {path: origin for path, origin in exported.items() if origin.rank is Rank.VARIABLE}
     is_about_one = any(Place(origin.label) in error.statement for origin in exported.values())
@@ -102,7 +105,7 @@ def _with_remark(error: UserError, remark: Text) -> UserError:
 
 
 def two_files_warnings(document: Document) -> list[str]:
-    """Return a warning for each assigned file name that both the current folder and the experiment's have."""
+    """Return a warning for each `--set` file path that exists in both the current and the experiment's folder."""
     warnings: list[str] = []
     for path, value in leaves(document.tree, lambda _, value: isinstance(value, dict)):
         if len(document.origin(path).folders) < 2 or not _may_name_file(path, value):

@@ -1,4 +1,4 @@
-"""Apply `cost.profile`, which fills in the settings that describe one RL framework (`catalogue/profiles.yaml`)."""
+"""Support for `cost.profile`, a preset of settings that model one RL framework (`catalogue/profiles.yaml`)."""
 
 from dataclasses import asdict
 from typing import Any, Final, cast
@@ -16,7 +16,7 @@ VERSIONS: Final = {
     "verl": "fitted to broadcasts of verl's commit 1dda039b, and to logs of other versions",
     "slime": "fitted to no version",
 }
-"""What each framework's profile describes. Other versions may be much faster or slower."""
+"""The framework versions that each profile models. Other versions may be much faster or slower."""
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}
 _COMPUTE: Final = "cost.train.compute"
 _RESUBMISSION_WAIT: Final = "cost.rollout.resubmission_wait_s"
@@ -31,14 +31,18 @@ _ADDED: Final = (
     ("cost.rollout", "network_latency"),
     ("cost.rollout", "full_b200_bandwidth"),
 )
-"""Switches that are on by default, and were off in effect before they existed."""
+"""The cost model flags that default to true, but were effectively false in releases that lacked them."""
 
 
 def with_profile(document: Document, *, runs: bool) -> Document:
-    """Return the document with its profile's settings where it gives none. runs: the executor reads it."""
+    """Return the config with unset keys filled from its `cost.profile` preset.
+
+    Args:
+        runs: Whether the config is for the executor, which rejects other frameworks' profiles.
+    """
     name = value_at(document, PROFILE)
     if not isinstance(name, str) or name not in catalogue("profiles"):
-        return document  # validation reports an unknown name
+        return document  # Validation reports an unknown name.
     if runs:
         check_real_profile(document)
     document = document.copy()
@@ -49,7 +53,7 @@ def with_profile(document: Document, *, runs: bool) -> Document:
 
 
 def check_real_profile(document: Document) -> None:
-    """Raise UserError if the profile describes another framework than Libra's executor."""
+    """Raise UserError if `cost.profile` models a framework other than Libra."""
     name = value_at(document, PROFILE)
     if name not in (None, "libra"):
         raise UserError(
@@ -58,7 +62,7 @@ def check_real_profile(document: Document) -> None:
 
 
 def with_recorded_costs(config: Tree) -> Tree:
-    """Return a stored configuration with the cost models that its policies saw, if it predates the fitted ones."""
+    """Return an earlier release's stored config with the cost model settings that its run used."""
     document = Document(config).copy()
     if value_at(document, "cost.rollout") is not None and _is_open(config, "cost.rollout.estimates"):
         for key, value in _UNFITTED.items():
@@ -71,7 +75,8 @@ def with_recorded_costs(config: Tree) -> Tree:
     hardware = value_at(document, "hardware_config")
     has_own_factor = isinstance(hardware, dict) and "engine_bandwidth_factor" in hardware
     if has_own_factor and value_at(document, "cost.rollout") is not None and _is_open(config, _B200):
-        document.replace(_B200, True, DEFAULT)  # The record's own factor counted then, too.
+        # Earlier releases also applied the stored `engine_bandwidth_factor`.
+        document.replace(_B200, True, DEFAULT)
     if isinstance(hardware, dict) and _is_open(config, "cost.rollout.bounded"):
         document.tree["hardware_config"] = _matched_exactly(cast(Tree, hardware))
     for key in ("workload", "workload.simulated"):
@@ -80,7 +85,7 @@ def with_recorded_costs(config: Tree) -> Tree:
 
 
 def _keep_recorded_workload(document: Document, key: str) -> None:
-    """Earlier runs trained on a trace's own groups, and let a drift span all prompts."""
+    """Restore earlier releases' workload defaults: a trace keeps its own groups, and drift spans all prompts."""
     workload = value_at(document, key)
     if not isinstance(workload, dict):
         return
@@ -95,7 +100,7 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
 
 
 def _matched_exactly(hardware: Tree) -> Tree:
-    """Describe a GPU so that only a catalogue entry of exactly its speed lends it measurements and constants."""
+    """Return a GPU spec that inherits measurements and constants only from a catalogue GPU of identical speed."""
     gpu = find_gpu(hardware)
     twin = catalogue_twin(gpu)
     figures = {key: value for key, value in asdict(gpu).items() if key not in ("base", "architecture")}
@@ -103,7 +108,7 @@ def _matched_exactly(hardware: Tree) -> Tree:
 
 
 def _is_open(tree: Tree, key: str) -> bool:
-    """Whether a key has no value, and no section above it is malformed."""
+    """Return whether a dotted key is absent and no parent section is malformed."""
     node: Any = tree
     for name in key.split("."):
         if not isinstance(node, dict):

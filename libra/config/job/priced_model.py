@@ -1,4 +1,7 @@
-"""Keeps the priced model (`model_arch_config`) in step with the trained one (`executor.model_path`)."""
+"""Helpers that keep the simulated model consistent with the model being trained.
+
+The former is `model_arch_config`, and the latter is `executor.model_path`.
+"""
 
 import difflib
 import re
@@ -20,9 +23,12 @@ _TRAINED: Final = "executor.model_path"
 
 
 def default_to_hub_model(document: Document) -> None:
-    """An experiment that names a hub model of the catalogue and no `model_arch_config` is priced as that model.
+    """Default `model_arch_config` to the model being trained, if that is a hub model in the cost catalogue.
 
-    One that names an adapter gets its base model first. Raises UserError.
+    A LoRA adapter is first resolved to its base model.
+
+    Raises:
+        UserError: If the adapter is invalid.
     """
     follow_adapter(document)
     name = value_at(document, _TRAINED)
@@ -35,7 +41,7 @@ def default_to_hub_model(document: Document) -> None:
 
 
 def _closest_hub_id(name: str) -> str | None:
-    """Return the hub id of the catalogue's model whose name is closest to `name`, if one is close."""
+    """Return the hub id of the catalogue model whose name is most similar to `name`, or None if none is close."""
     hub_ids = {
         model.lower(): found[0]
         for model, entry in catalogue("models").items()
@@ -47,7 +53,11 @@ def _closest_hub_id(name: str) -> str | None:
 
 
 def require_trained_model(document: Document) -> None:
-    """Without `model_arch_config`, a simulation prices the trained model or nothing. Raises UserError."""
+    """Default the simulated model (`model_arch_config`) to the model being trained.
+
+    Raises:
+        UserError: If the model in `executor.model_path` cannot be found or read.
+    """
     name, origin = value_at(document, _TRAINED), origin_at(document, _TRAINED)
     if value_at(document, _PRICED) is not None or not name or not isinstance(name, str):
         return
@@ -68,7 +78,7 @@ def require_trained_model(document: Document) -> None:
 
 
 def price_mismatch(priced: str | Mapping[str, Any], trained: Model, path: str) -> str:
-    """A sentence if `priced` has another shape than the model at `path`, otherwise ""."""
+    """Return a warning if the simulated model (`priced`) differs in shape from the trained model, or else ""."""
     model = find_model(priced)
     if model.same_shape(replace(trained, weight_dtype=model.weight_dtype, kv_dtype=model.kv_dtype)):
         return ""
@@ -79,7 +89,7 @@ def price_mismatch(priced: str | Mapping[str, Any], trained: Model, path: str) -
 
 
 def price_warnings(document: Document) -> list[str]:
-    """What the simulator says if it cannot confirm that it prices the model that the executor would train."""
+    """Return a warning if the simulated model may differ from the one that the executor would train."""
     name, tree = (
         value_at(document, _TRAINED),
         {_PRICED: ExperimentConfig.__dataclass_fields__[_PRICED].default},
@@ -94,7 +104,7 @@ def price_warnings(document: Document) -> list[str]:
     try:
         found = price_mismatch(priced, find_model(path), path)
     except UserError:
-        # A folder often exists only on the cluster, so a stated model_arch_config is trusted.
+        # A model folder often exists only on the cluster, so an explicit `model_arch_config` is trusted.
         if not isinstance(priced, str) or is_model_path(priced) or (_PRICED in document.tree and not on_hub):
             return []
         found = (
@@ -105,7 +115,7 @@ def price_warnings(document: Document) -> list[str]:
 
 
 def model_warnings(experiment: ExperimentConfig) -> list[str]:
-    """What a reader of a prediction should know about the way in which its model is priced."""
+    """Return caveats about the cost model's accuracy for this experiment's model and speculative decoding."""
     model = experiment.model
     found = model.caveats(experiment.heterogeneous_rollout.max_model_len)
     if (speculation := experiment.heterogeneous_rollout.engine.speculation).enabled:

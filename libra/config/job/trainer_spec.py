@@ -1,8 +1,8 @@
-"""Merges the two spellings of the trainer and weight sync settings, so that every program reads the same job.
+"""Merging of aliased trainer and weight sync settings, so that every program reads the same job.
 
-`trainer.*` and `cost.sync.mode` hold the result. The same settings under `executor` are aliases, and two different
-values are an error. A real job (`is_real_job`) also gets the executor's defaults
-and what its loss implies. This happens before validation, which then reports malformed values at their origin.
+`trainer.*` and `cost.sync.mode` contain the result. The same settings under `executor` are aliases, and
+conflicting values are an error. A training job (`is_real_job`) also gets the executor's defaults and those
+implied by its loss. This runs before validation, which then reports malformed values at their source.
 """
 
 from contextlib import suppress
@@ -13,7 +13,7 @@ from libra.config._launchers import abilities_of
 from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document, Tree
 from libra.config.job._algorithm import checked_estimator, implied_defaults
-from libra.config.job._aliases import ALIASES as ALIASES  # released under this module
+from libra.config.job._aliases import ALIASES as ALIASES  # Re-exported for compatibility.
 from libra.config.job._aliases import FIRST_DEFAULTS, merge_alias, remove, rename_aliases, set_default, shown
 from libra.config.job._aliases import MIRRORED as MIRRORED
 from libra.config.job._aliases import SYNC_MODE as SYNC_MODE
@@ -32,11 +32,15 @@ _EXTRA_PASS: Final = "cost.train.recompute_logprobs"
 _SKIPS: Final = "cost.train.skip_equal_rewards"
 
 PRICED: Final = (*ALIASES, *MIRRORED, f"{_OWN}.micro_batch_size", "executor.weight_sync.required")
-"""The keys under `executor` whose environment variables the simulator reads too, in a real job."""
+"""The `executor` keys that the simulator models. It always reads their environment variables for a training job."""
 
 
 def is_real_job(document: Document) -> bool:
-    """Whether the document describes a job for the executor: it has an environment, a model, a trainer or a sync."""
+    """Return whether the config describes a training job for the executor, rather than only a simulation.
+
+    Such a job has a task environment, the `libra` cost profile, or executor model, trainer or weight sync
+    settings.
+    """
     keys = ("executor.model_path", _OWN, "executor.weight_sync")
     has_keys = any(value_at(document, key) is not None for key in keys)
     if value_at(document, "cost.profile") == "libra":
@@ -45,11 +49,17 @@ def is_real_job(document: Document) -> bool:
 
 
 def unified(document: Document, *, runs: bool) -> Document:
-    """A copy of the document that gives each setting one value. runs: the executor reads it. Raises UserError."""
+    """Return the config with aliased keys merged and, for a training job, the executor's defaults applied.
+
+    Args:
+        runs: Whether the config is for the executor.
+
+    Raises:
+        UserError: If settings conflict.
+    """
     if _predates_merging(document) and not runs:
-        return (
-            document  # its policies saw `trainer` and `cost` as they are stored, and a replay needs the same
-        )
+        # A replay needs `trainer` and `cost` exactly as stored, since that is what the policies saw.
+        return document
     document = document.copy()
     if _predates_merging(document):
         _keep_what_ran(document)
@@ -59,7 +69,7 @@ def unified(document: Document, *, runs: bool) -> Document:
     if _is_positive(value_at(document, _FRACTION)):
         set_default(document, _OFFLOAD, True, origin_at(document, _FRACTION))
     executor = ExecutorConfig()
-    with suppress(UserError):  # Validation reports it, together with the experiment's other mistakes.
+    with suppress(UserError):  # Validation reports this along with the config's other errors.
         executor = executor_settings(document)
     if is_real:
         _apply_real_defaults(document, executor, runs)
@@ -73,7 +83,10 @@ def unified(document: Document, *, runs: bool) -> Document:
 
 
 def ready_for_plan(document: Document) -> Document:
-    """A copy without defaults or second spellings, in which nothing contradicts the `trainer` settings of a plan."""
+    """Return a copy of the config that a resource plan's `trainer` settings can safely override.
+
+    Aliases are merged and `micro_batch_size` is removed, since they could conflict. No defaults are added.
+    """
     document = document.copy()
     rename_aliases(document)
     remove(document, f"{_OWN}.micro_batch_size")
@@ -81,14 +94,14 @@ def ready_for_plan(document: Document) -> Document:
 
 
 def without_aliases(tree: Tree) -> Tree:
-    """Remove the aliases from a resolved tree, in place."""
+    """Remove the `executor.trainer` alias keys from a resolved config tree, in place."""
     for alias in ALIASES:
         remove(Document(tree), alias)
     return tree
 
 
 def check_real_values(document: Document) -> None:
-    """Raise UserError for a sync mode or a trainer that only the simulator has."""
+    """Raise UserError if the weight sync mode or trainer implementation exists only in the simulator."""
     for key, simulated, fix in ((SYNC_MODE, "host", "disk or direct"), (IMPLEMENTATION, "generic", "libra")):
         if value_at(document, key) == simulated:
             raise UserError(
@@ -103,11 +116,12 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
     set_default(document, IMPLEMENTATION, "libra", DEFAULT)
     if runs:
         check_real_values(document)
-    # Playback and length penalties set apart the rewards that a workload gives as equal.
+    # Playback and length penalties make rewards differ even in groups that the workload marks as equal.
     is_apart = executor.playback or executor.overlong.penalty > 0
-    # Under TRL's convention the KL term covers the groups of equal rewards too.
+    # Under TRL's convention, the KL term also applies to groups with equal rewards.
     is_apart |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
-    # Where the answer is given, as in a resolved configuration, the user's file may be gone.
+    # Skip the estimator if the key is already set, as in a resolved config, because the user's file may be
+    # gone.
     if value_at(document, _SKIPS) is None:
         skips = document.stored or checked_estimator(document).skips_equal_rewards
         set_default(document, _SKIPS, skips and not is_apart, DEFAULT)
@@ -118,7 +132,10 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
 
 
 def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
-    """A KL term needs a reference model, and old log-probs need a pass of their own from the second mini-batch on."""
+    """Derive from the loss whether training needs a reference model and an extra log-prob pass.
+
+    A KL term needs the reference model. Old log-probs need their own pass from the second mini-batch on.
+    """
     grpo = executor.trainer.grpo
     for key, value, cause in (
         (_REFERENCE, grpo.kl_coef > 0, f"{_OWN}.grpo.kl_coef"),
@@ -136,13 +153,13 @@ def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
 
 
 def _follow_micro_batch_size(document: Document, size: int) -> None:
-    """A micro-batch of n trajectories is a budget of n of the longest."""
+    """Convert a micro-batch size in trajectories to a token budget of `size * max_model_len`."""
     key = f"{_OWN}.micro_batch_size"
     longest = value_at(document, "heterogeneous_rollout.max_model_len")
     longest = longest or HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
     tokens, origin = value_at(document, _TOKENS), origin_at(document, key)
-    # A size of 1 is also the default, which a resolved configuration has beside its tokens. Alone, it overrules the
-    # memory plan.
+    # A size of 1 is also the default, which a resolved config stores beside its token budget. Without a
+    # budget, it overrides the memory plan.
     asks_for_one = value_at(document, key) == 1 and tokens is None and not document.stored
     if type(longest) is not int or (size < 2 and not asks_for_one):
         return
@@ -164,7 +181,7 @@ def _follow_micro_batch_size(document: Document, size: int) -> None:
 
 
 def is_stored(document: Document) -> bool:
-    """Guess whether a run stored this configuration. Libra itself reads `Document.stored`."""
+    """Guess from its keys whether this config was saved by a run. Libra itself reads `Document.stored`."""
     stored = (
         _REFERENCE,
         "trainer.expert_tensor_parallel_size",
@@ -175,12 +192,12 @@ def is_stored(document: Document) -> bool:
 
 
 def _predates_merging(document: Document) -> bool:
-    """Whether an early version stored this configuration, with the spellings unmerged."""
+    """Return whether this config was stored by an early release that did not merge aliased keys."""
     return document.stored and value_at(document, IMPLEMENTATION) is None
 
 
 def _keep_what_ran(document: Document) -> None:
-    """Drop the stored defaults, and the values that only the simulator read."""
+    """Remove the defaults and simulator-only values from a config stored by an early release."""
     for (alias, key), default in zip(ALIASES.items(), FIRST_DEFAULTS.values(), strict=True):
         remove(document, alias if value_at(document, alias) in (None, default) else key)
     for key in (SYNC_MODE, _EXTRA_PASS, _REFERENCE, _TOKENS):

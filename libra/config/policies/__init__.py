@@ -1,1 +1,1 @@
-"""Where an experiment names its policies, and which code these run."""
+"""The config sections that select policies, and the snapshots of the code that those policies run."""

@@ -1,4 +1,4 @@
-"""Keeps a run or sweep that began under the earlier defaults of `cmlfq` on those rules."""
+"""Compatibility for runs and sweeps that began under earlier releases' C-MLFQ router defaults."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -9,7 +9,7 @@ from libra.config.unchecked import value_at
 
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _MARK: Final = "cmlfq_count_tool_tokens"
-"""No release up to 0.4 stored this key, and all of them ran as with false."""
+"""The key that identifies an old config. Releases up to 0.4 did not store it and behaved as if it were false."""
 _EARLIER: Final[dict[str, Any]] = {
     _MARK: False,
     "cmlfq_predict_start": True,
@@ -19,7 +19,7 @@ _EARLIER: Final[dict[str, Any]] = {
     "cmlfq_spill_ratio": 1.25,
 }
 EARLIER_DEFAULT: Final = Origin("an earlier default")
-"""The origin of the values that such a run keeps."""
+"""The source label of settings that keep an earlier release's default."""
 KEPT_RULES: Final = (
     "it began under the earlier defaults of cmlfq, and keeps them; "
     "for its authors' rules, begin in another folder"
@@ -27,7 +27,7 @@ KEPT_RULES: Final = (
 
 
 def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored configuration with the rules under which its `cmlfq` ran.
+    """Return a stored config with missing C-MLFQ settings filled in as earlier releases behaved.
 
     The first release spilled only from a full bucket, and had no key for that.
     """
@@ -35,7 +35,10 @@ def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_fixed_buckets(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored configuration for a replay. In no release up to 0.5 did the buckets follow the plan."""
+    """Return a stored config for replay, with C-MLFQ's buckets fixed unless it specifies otherwise.
+
+    In releases up to 0.5, the buckets never followed the resource plan.
+    """
     return _with_defaults(stored, {"cmlfq_buckets_follow_plan": False})
 
 
@@ -47,9 +50,10 @@ def _with_defaults(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> di
 
 
 def keep_earlier_rules(document: Document, stored: Mapping[str, Any] | None = None) -> bool:
-    """Give `cmlfq` its earlier defaults, in place, and return whether the experiment has that router.
+    """Apply earlier releases' C-MLFQ defaults to the config in place, and return whether they were applied.
 
-    stored: the configuration of the run that it resumes. Nothing changes if that run has today's rules.
+    Args:
+        stored: The config of the run being resumed. Nothing changes if that run used the current defaults.
     """
     router = _cmlfq_of(document)
     began = _EARLIER if stored is None else _cmlfq_of(Document(with_stored_rules(stored)))

@@ -1,4 +1,4 @@
-"""Gives a policy that replaces the experiment's own those settings of it that it does not name."""
+"""Inheritance of unspecified settings when a policy replaces the one in the experiment's config."""
 
 from dataclasses import Field
 from typing import Any
@@ -11,13 +11,14 @@ from libra.policies.registry import ROUTER_ALIASES, Role
 
 
 def inherit_settings(arm: Document, base: Document, *, obeys_names: bool = True) -> list[str]:
-    """Add the settings that the arm's policies inherit from the experiment's, in place, and return their keys.
+    """Copy unset policy settings from the base config into a variant (`arm`), and return the copied keys.
 
-    Two policies share a setting only if both configs have it from one class. Equal names alone may mean anything.
+    A setting is inherited only if both policies' configs get it from the same class, because equal names may
+    have different meanings.
 
     Args:
-        obeys_names: An arm that names `load_balance` does not inherit the strategy that an alias such as
-            `round_robin` stands for. It is false only for sweeps that an earlier release began.
+        obeys_names: If true, a variant that specifies `load_balance` does not inherit the strategy implied by
+            an alias such as `round_robin`. False only for sweeps begun by an earlier release.
     """
     inherited: list[str] = []
     for role in SECTIONS:
@@ -41,9 +42,14 @@ def inherit_settings(arm: Document, base: Document, *, obeys_names: bool = True)
 
 
 def _settings_of(document: Document, role: Role, *, with_alias: bool = True) -> Tree:
-    """Return what the role's section sets. `with_alias` adds the strategy that a router's alias stands for."""
+    """Return the settings in a policy role's config section.
+
+    Args:
+        with_alias: Include the load balancing strategy that a router alias implies.
+    """
     section: Any = value_at(document, section_key(role))
-    settings: Tree = {**section} if isinstance(section, dict) else {}  # Validation explains anything else.
+    # Validation reports a section that is not a mapping.
+    settings: Tree = {**section} if isinstance(section, dict) else {}
     kind = str(settings.pop(kind_key(role), ""))
     if with_alias and role == "routing" and kind in ROUTER_ALIASES:
         settings.setdefault("load_balance_strategy", ROUTER_ALIASES[kind])

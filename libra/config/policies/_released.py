@@ -1,4 +1,7 @@
-"""The calls by which earlier releases hashed and pickled policies, on top of snapshots. Libra itself uses none."""
+"""Compatibility wrappers for earlier releases' API for hashing and pickling policies.
+
+They are built on snapshots, and Libra itself does not use them.
+"""
 
 import hashlib
 import pickle
@@ -24,7 +27,10 @@ from libra.system._usercode.snapshot import SUFFIX, is_saved
 
 @dataclass(frozen=True, slots=True)
 class PolicyCode:
-    """See `libra.system._usercode.digest.Code`. Both digests cover code and data."""
+    """The digests of a policy's code, and the user modules and classes that it uses.
+
+    Both digests cover code and data. See `libra.system._usercode.digest.Code`.
+    """
 
     digest: str
     code_digest: str
@@ -34,7 +40,7 @@ class PolicyCode:
 
     @property
     def source_digest(self) -> str:
-        """SHA-256 of the modules' files as they are now."""
+        """The SHA-256 of the current contents of the modules' source files."""
         files = [Path(file) for module in self.modules if (file := file_of(module))]
         digests = sorted(hashlib.sha256(file.read_bytes()).digest() for file in files if file.is_file())
         return hashlib.sha256(b"".join(digests)).hexdigest()
@@ -42,7 +48,7 @@ class PolicyCode:
 
 @dataclass(frozen=True, slots=True)
 class PackedPolicy:
-    """One policy of a snapshot. pickled: empty if it cannot travel, and `problem` says why."""
+    """A pickled policy class and its digests. If pickling failed, `pickled` is empty and `problem` says why."""
 
     role: Role
     kind: str

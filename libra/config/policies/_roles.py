@@ -1,4 +1,4 @@
-"""Recognises a policy that was given for another role than it was written for."""
+"""Detection of a policy passed in the wrong role, such as a router given as the admission policy."""
 
 from typing import Final
 
@@ -13,7 +13,7 @@ ARGUMENTS: Final[dict[Role, str]] = {
     "planning": "planner",
     "training": "training",
 }
-"""The argument of `sim.run` and `executor.run` for each role."""
+"""The argument of `sim.run` and `executor.run` that takes the policy for each role."""
 _NOUNS: Final[dict[Role, str]] = {
     "routing": "a router",
     "admission": "an admission policy",
@@ -26,7 +26,7 @@ _ESSENTIAL: Final[dict[Role, str]] = {
     "admission": "StartTrajectory",
     "training": "StartTrainStep",
 }
-"""The action without which a run stalls. A planner has none, and may use any of these."""
+"""The action that each policy role must issue, or the run stalls. A planner has none, and may use any of these."""
 
 
 def check_built_in_role(role: Role, kind: str) -> None:
@@ -39,7 +39,10 @@ def check_built_in_role(role: Role, kind: str) -> None:
 
 
 def check_role(entry: PolicyEntry) -> None:
-    """Raise UserError if a user's class names what another role is built from, and nothing of its own role."""
+    """Raise UserError if a custom policy appears to be written for a different role.
+
+    That is, its code references another role's classes or actions, and none of its own role's.
+    """
     if not entry.is_own or entry.role not in ARGUMENTS:
         return
     names = code_of(entry.policy).names - {entry.policy.__name__}
@@ -54,7 +57,7 @@ def check_role(entry: PolicyEntry) -> None:
 
 
 def _parts_of(role: Role, *, with_action: bool) -> set[str]:
-    """Return the names of the role's built-in classes, of its helper, and of its essential action."""
+    """Return the class names typical of a policy role: its built-in policies, helpers and required action."""
     parts = {entry.policy.__name__ for entry in BUILT_IN.values() if entry.role == role}
     parts |= {"routing": {"Placement"}, "planning": {"Splitter", "Split", "splitter"}}.get(role, set[str]())
     if with_action and role in _ESSENTIAL:

@@ -1,4 +1,4 @@
-"""Takes the snapshot of an experiment's own policies, for the cells of a sweep, a real job and a later replay."""
+"""Snapshots of user-defined policy classes, for use by sweep workers, training jobs and replays."""
 
 import hashlib
 import pickle
@@ -21,12 +21,12 @@ from libra.system._usercode.pickling import Call, with_hints
 from libra.system._usercode.snapshot import SUFFIX, Snapshot, capture, is_saved, load_saved
 
 Key: TypeAlias = tuple[Role, str]
-"""A policy's role, and its name in the experiment."""
+"""A policy's role and its name in the config."""
 _ENVIRONMENT: Final = "workload.environment.kind"
 
 
 class CapturedPolicies(Mapping[Any, PolicyEntry]):
-    """`Document.policies` that can be pickled. Another process restores the classes when it looks one up."""
+    """A picklable mapping of policies for `Document.policies`. Other processes restore the classes on lookup."""
 
     def __init__(self, entries: Mapping[Key, PolicyEntry]) -> None:
         self.snapshot = capture({each.kind: each.policy for each in entries.values()})
@@ -49,21 +49,21 @@ class CapturedPolicies(Mapping[Any, PolicyEntry]):
         return len(self._places)
 
     def copies(self) -> dict[Any, PolicyEntry]:
-        """Return the policies with new classes and module data, or none if they cannot be copied."""
+        """Return the policies with fresh copies of their classes and module data, or {} if copying fails."""
         try:
             classes = self.snapshot.copies()
-        except Exception:  # There is no copy, or an object refuses to be loaded in its own way.
+        except Exception:  # No copy was captured, or an object raised its own error while being unpickled.
             return {}
         return {key: self._entry(key, place, classes) for key, place in self._places.items()}
 
     def pickled(self, key: Key) -> bytes:
-        """Return the content of a file that `FILE.pickle:Class` can name."""
+        """Return the pickle file content for one policy, which a config can reference as `FILE.pickle:Class`."""
         place = self._places[key]
         arguments = key[0], self.snapshot.saved(place), self.snapshot.names[place], self._digests[key]
         return pickle.dumps((Call(saved_entry, arguments), ()))
 
     def file_name(self, key: Key) -> str:
-        """Return a name that only this version of the policy and its companions has."""
+        """Return a policy's pickle file name, which includes a hash of all the policies captured with it."""
         together = hashlib.sha256("".join(self._digests.values()).encode()).hexdigest()
         return f"{key[0]}-{together[:12]}{SUFFIX}"
 
@@ -72,15 +72,18 @@ class CapturedPolicies(Mapping[Any, PolicyEntry]):
 
 
 def is_from_main(kind: str) -> bool:
-    """Whether the name is that of a class in a notebook or in the script that runs."""
+    """Return whether `kind` refers to a class defined in `__main__`, that is, a notebook or the running script."""
     return kind.startswith("__main__:")
 
 
 def own_policies(document: Document) -> dict[Key, PolicyEntry]:
-    """Return the user's policies that a document names.
+    """Load the user-defined policies that a config specifies.
 
-    Resolving the document explains a file that cannot be loaded. Raises UserError for a class of a notebook or
-    script, which the process that resolves it may not have.
+    Files that fail to load are skipped here and reported when the config is resolved.
+
+    Raises:
+        UserError: If a class from a notebook or script fails to load, since the resolving process may not
+            have it.
     """
     found: dict[Key, PolicyEntry] = {}
     for key in own_kinds(document):
@@ -93,7 +96,7 @@ def own_policies(document: Document) -> dict[Key, PolicyEntry]:
 
 
 def check_can_travel(snapshot: Snapshot, alternative: str = "") -> None:
-    """Raise UserError unless another process has a way to get these classes."""
+    """Raise UserError if the snapshot's classes cannot be sent to another process."""
     if not snapshot.can_travel:
         name = next((each for each in snapshot.names if is_from_main(each)), snapshot.names[0])
         alternative = (
@@ -106,10 +109,18 @@ def check_can_travel(snapshot: Snapshot, alternative: str = "") -> None:
 
 
 def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[str, bytes]:
-    """Make the document name snapshots in `folder` for its own classes, and return those files by name.
+    """Pickle the config's user-defined classes, and point the config at those files in `folder`.
 
-    A name stays where it is known to give the same class in a new process. by_hash: each version of a class gets a
-    file of its own. Raises UserError.
+    A reference is left unchanged if a new process is known to import the same class from it.
+
+    Args:
+        by_hash: Give each version of a class its own file name.
+
+    Returns:
+        The files' contents by name, for the caller to write.
+
+    Raises:
+        UserError: If a class cannot be pickled.
     """
     files: dict[str, bytes] = {}
 
@@ -133,9 +144,10 @@ def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[st
 
 
 def spare_copies(document: Document) -> tuple[dict[str, str], dict[str, bytes]]:
-    """Return snapshots of the policies that a document names by a file or module of the user's.
+    """Pickle the policies that a config loads from user files or modules, as a fallback if those go missing.
 
-    They serve where those are missing. Returns their file names by policy, and their contents by file name.
+    Returns:
+        The file names by policy, and the contents by file name.
     """
     entries = {
         key: entry
@@ -149,7 +161,7 @@ def spare_copies(document: Document) -> tuple[dict[str, str], dict[str, bytes]]:
 
 
 def _environment(document: Document) -> Snapshot | None:
-    """Capture the environment's class if this process has loaded it. Any other is what its file gives."""
+    """Snapshot the environment class if this process has loaded it and a fresh import might differ, else None."""
     kind = located(str(value_at(document, _ENVIRONMENT)), document.folder_of(tuple(_ENVIRONMENT.split("."))))
     if module_name(kind.rpartition(":")[0]) not in sys.modules:
         return None
@@ -158,9 +170,10 @@ def _environment(document: Document) -> Snapshot | None:
 
 
 def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
-    """Save the policies that no later process could import in a run's folder. Returns notes on what was left out.
+    """Pickle notebook or script policies into a run's folder, and return notes on any failures.
 
-    The manifest has the hashes of the policies, not of this file, whose bytes differ between processes.
+    No later process could import them. The manifest stores the policies' hashes rather than this file's,
+    because its bytes differ between processes.
     """
     own: dict[Key, PolicyEntry] = {
         (each.role, each.kind): each for each in entries if is_from_main(each.kind)
@@ -179,7 +192,7 @@ def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
 
 
 def load_stored(folder: Path) -> list[PolicyEntry]:
-    """Return the policies of `store`. This runs code from the folder. Raises UserError."""
+    """Load the policies that `store` saved, raising UserError on failure. This runs code from the folder."""
     return load_saved(
         folder / POLICIES_FILE, lambda saved: [with_hints(*pickle.loads(each)) for each in saved]
     )
@@ -187,7 +200,10 @@ def load_stored(folder: Path) -> list[PolicyEntry]:
 
 @cache
 def _restored(snapshot: Snapshot) -> list[Any]:
-    """A worker runs many cells. If the classes cannot travel, it has run their script again."""
+    """Restore a snapshot's classes, cached because a sweep worker runs many simulations.
+
+    Unpicklable classes are looked up by name, since the worker has rerun their script.
+    """
     if snapshot.can_travel:
         return snapshot.restore()
     classes = [load_class(name) for name in snapshot.names]

@@ -1,4 +1,4 @@
-"""Derives the limits of `start_ahead` from an experiment, and refuses admission policies that it cannot work with."""
+"""The limits of sandbox prewarming (`start_ahead`), and a check that the admission policy supports it."""
 
 from libra.config._executor.block import EvaluationConfig
 from libra.config.document import Document
@@ -10,7 +10,7 @@ from libra.policies.registry import PolicyEntry
 
 
 def ahead_limits(experiment: ExperimentConfig) -> AheadLimits | None:
-    """Return what `start_ahead` allows the rollouts, or None if it is off."""
+    """Return the limits on live and prewarmed rollout environments, or None if sandbox prewarming is off."""
     config, in_flight = experiment.start_ahead, experiment.max_concurrent_rollouts
     if not config.enabled:
         return None
@@ -24,20 +24,20 @@ def ahead_limits(experiment: ExperimentConfig) -> AheadLimits | None:
 
 
 def evaluation_limit(experiment: ExperimentConfig) -> int | None:
-    """Return how many environments an evaluation may have open, or None if `start_ahead` is off."""
+    """Return how many environments an evaluation may have open, or None if sandbox prewarming is off."""
     config = experiment.start_ahead
     return (config.evaluation_environments or experiment.max_concurrent_rollouts) if config.enabled else None
 
 
 def lacks_evaluation_room(experiment: ExperimentConfig, evaluation: EvaluationConfig) -> bool:
-    """Return whether `start_ahead.max_environments` keeps nothing free for evaluations between train steps."""
+    """Return whether `start_ahead.max_environments` reserves no environments for periodic evaluations."""
     config = experiment.start_ahead
     evaluates = evaluation.is_on and evaluation.interval_steps > 0
     return evaluates and config.max_environments is not None and not config.evaluation_environments
 
 
 def check_admission(experiment: ExperimentConfig, admission: PolicyEntry, document: Document) -> None:
-    """Raise UserError unless it is known which trajectories the policy admits next."""
+    """Raise UserError if sandbox prewarming is on but the admission policy may take prompts out of order."""
     if experiment.start_ahead.enabled and not getattr(admission.policy, "admits_in_order", False):
         fix = "give its class admits_in_order = True if it does" if admission.is_own else "choose another"
         raise UserError(

@@ -1,4 +1,4 @@
-"""Which actions of a router a verl job serves. The job and its simulation check a router in the same way."""
+"""A check that a router uses only actions that a verl job supports, shared by the job and its simulation."""
 
 from collections.abc import Iterator
 from types import FunctionType
@@ -14,15 +14,19 @@ _OPTIONAL: Final = {
     "AbortTurn": "its aborts have no effect, and a running turn moves only at the end of a chunk",
     "MigrateTrajectory": "its kv_transfer is false, and a trajectory that moves is prefilled again",
 }
-"""Actions that every router has to manage without, and what that means for it."""
+"""The actions that verl does not support but any router must tolerate losing, each with the consequence."""
 _REFUSED: Final = frozenset(each.__name__ for each in get_args(Action)) - _SERVED - _OPTIONAL.keys()
 _LIBRAS_POLICIES: Final = ("libra.policies.", "libra.methods.")
 _SHARED_LOOP: Final = "libra.policies.routing.placement"
-"""It names `MigrateTrajectory` only to pass on a router's own."""
+"""A module excluded from the scan, because it references `MigrateTrajectory` only to forward a router's action."""
 
 
 def check_router(entry: PolicyEntry) -> list[str]:
-    """Return a line for each action that the router names and can do without. Raises UserError for any other."""
+    """Check that a router can run under verl, and return a warning for each optional action that verl lacks.
+
+    Raises:
+        UserError: If the router uses any other unsupported action.
+    """
     names = set(_names_in_libra(entry.policy)) | (code_of(entry.policy).names if entry.is_own else set[str]())
     if needed := sorted(names & _REFUSED):
         raise UserError(
@@ -36,7 +40,7 @@ def check_router(entry: PolicyEntry) -> list[str]:
 
 
 def _names_in_libra(policy: type[Any]) -> Iterator[str]:
-    """Yield the names that Libra's own part of a policy looks up, which `code_of` leaves out."""
+    """Yield the identifiers referenced by the Libra code that a policy builds on, which `code_of` omits."""
     pending: list[Any] = list(policy.__mro__)
     seen: set[object] = set()
     while pending:

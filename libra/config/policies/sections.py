@@ -1,4 +1,4 @@
-"""Where an experiment names its policies, and what a name implies for other settings."""
+"""The config section of each policy role, and the settings implied by the choice of policy."""
 
 from collections.abc import Container, Iterator
 from typing import Any, Final, cast
@@ -18,23 +18,23 @@ SECTIONS: Final[dict[Role, KeyPath]] = {
     "admission": ("policies", "admission"),
     "routing": ("heterogeneous_rollout", "scheduling"),
 }
-"""Where each role's section stands, in the order in which the controller asks the policies."""
+"""The config path of each policy role's section, in the order in which the controller calls the policies."""
 
 _PLANNER: Final = "global_resource_planner"
 
 
 def section_key(role: Role) -> str:
-    """Return the key path of the role's section."""
+    """Return the dotted key of a policy role's config section."""
     return ".".join(map(str, SECTIONS[role]))
 
 
 def kind_key(role: Role) -> str:
-    """Return the key that names the policy within the role's section."""
+    """Return the key that selects the policy within a role's config section."""
     return "scheduler_type" if role == "routing" else "kind"
 
 
 def own_kinds(document: Document) -> Iterator[tuple[Role, str]]:
-    """Yield the role and the name of each of the user's own policies, with a file's path made absolute."""
+    """Yield the role and name of each user-defined policy in the config, with file paths made absolute."""
     for role in SECTIONS:
         kind = value_at(document, f"{section_key(role)}.{kind_key(role)}")
         if isinstance(kind, str) and ":" in kind:
@@ -42,7 +42,10 @@ def own_kinds(document: Document) -> Iterator[tuple[Role, str]]:
 
 
 def with_implied_settings(document: Document) -> Document:
-    """Return the document, or a copy with the settings that its policies' names imply. Raises UserError."""
+    """Return the config with the settings implied by its choice of policies, raising UserError on a conflict.
+
+    The input is not modified.
+    """
     implied = _of_router_alias(document) | _of_own_planner(document) | _of_files(document)
     if implied:
         document = document.copy()
@@ -52,7 +55,7 @@ def with_implied_settings(document: Document) -> Document:
 
 
 def _of_files(document: Document) -> dict[str, tuple[Any, str]]:
-    """Return policies' files by their absolute paths, so that the stored run replays from any folder."""
+    """Return overrides that make policy file paths absolute, so that a stored run replays from any folder."""
     kinds = {f"{section_key(role)}.{kind_key(role)}": kind for role, kind in own_kinds(document)}
     return {
         key: (kind, origin_at(document, key))
@@ -78,7 +81,7 @@ def _of_router_alias(document: Document) -> dict[str, tuple[Any, str]]:
 
 
 def _of_own_planner(document: Document) -> dict[str, tuple[Any, str]]:
-    """A user's planner switches planning on, and starts from the split that the experiment gives."""
+    """Return the defaults for a custom planner: enable planning, and start from the configured GPU allocation."""
     if "planning" not in dict(own_kinds(document)):
         return {}
     origin = origin_at(document, "policies.planning.kind")
@@ -94,9 +97,9 @@ def _of_own_planner(document: Document) -> dict[str, tuple[Any, str]]:
 
 
 def check_unused_planner(document: Document) -> None:
-    """Raise UserError if the experiment names a planner while planning is off.
+    """Raise UserError if the config specifies a planner. Call this only if planning is disabled.
 
-    The built-in one may be named beside an explicit `enabled: false`, which is how a sweep switches it off.
+    The built-in planner is allowed with an explicit `enabled: false`, which is how a sweep turns it off.
     """
     section: Tree = value_at(document, "policies.planning") or {}
     if not section or (section == {"kind": "replan"} and value_at(document, f"{_PLANNER}.enabled") is False):
@@ -110,11 +113,14 @@ def check_unused_planner(document: Document) -> None:
 
 
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
-    """Return a stored configuration as its run read it. The first release could ignore a planner, and `cmlfq`
-    had other defaults. Both releases had other cost models, which measured steps did not correct."""
+    """Return a stored config with the defaults of the release that ran it, so that it replays identically.
+
+    The first release could ignore a planner and had different `cmlfq` defaults. Both early releases had
+    different cost models, which measured step times did not correct.
+    """
     config = with_fixed_buckets(with_stored_rules(with_recorded_costs(config)))
     if config.get("stream_training") and config.get("colocate"):
-        config = {"streaming_rule": "small_parts", **config}  # No release up to 0.5 stored this key.
+        config = {"streaming_rule": "small_parts", **config}  # Releases up to 0.5 did not store this key.
     if isinstance(config.get(_PLANNER), dict):
         earlier = {
             "correct_by_measured_steps": False,
