@@ -1,1 +1,1 @@
-"""What is worked out and checked before a run starts any process."""
+"""Planning and validation that happen before a training run starts any process."""

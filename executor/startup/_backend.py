@@ -1,4 +1,4 @@
-"""Choose the trainer's backend for the model that really runs, and say what that needs of engines and checkpoints."""
+"""Selects Megatron or FSDP for the model, and handles the choice's effects on engines and checkpoints."""
 
 from pathlib import Path
 
@@ -19,7 +19,11 @@ from libra.cost.model_config import ModelConfig
 
 
 def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:
-    """Set `trainer.fsdp` if Megatron lacks the family of the model in `folder`. Raises UserError."""
+    """Return the config with `trainer.fsdp` set if Megatron does not support the model in `folder`.
+
+    Raises:
+        UserError: If the model or config does not work with FSDP.
+    """
     if resolved.experiment.trainer.fsdp or not (folder / "config.json").is_file():
         return resolved
     config = ModelConfig.read(folder)
@@ -37,7 +41,7 @@ def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:
 
 
 def described_backend(trainer: TrainerConfig, shape: ModelShape) -> str:
-    """Return one line about the FSDP backend, or "" for Megatron."""
+    """Return a one-line status message about the FSDP backend, or "" if Megatron is used."""
     if not trainer.fsdp:
         return ""
     line, model = "training with transformers and FSDP2", shape.priced.with_lora(trainer.lora)
@@ -50,7 +54,7 @@ def described_backend(trainer: TrainerConfig, shape: ModelShape) -> str:
 
 
 def engine_flags(trainer: TrainerConfig, shape: ModelShape) -> tuple[str, ...]:
-    """Return the arguments that make vLLM serve what this trainer trains."""
+    """Return the vLLM flags needed to serve the model or LoRA adapter that this trainer trains."""
     flags = ("--language-model-only",) * trainer.fsdp + ("--trust-remote-code",) * trainer.trust_remote_code
     if trainer.lora is None:
         return flags
@@ -66,7 +70,7 @@ def check_backend(
     model: Path,
     resumes: Path | None,
 ) -> None:
-    """Refuse a model whose weights the engines cannot reload, and a checkpoint that this trainer cannot resume."""
+    """Reject a model whose weights vLLM cannot reload, or a checkpoint that the trainer cannot resume."""
     if not trainer.lora and (model / "config.json").is_file() and _is_gpt_oss(model):
         raise UserError(
             f"model {model}: vLLM keeps gpt-oss's old experts and attention sinks when it reloads weights, so "
@@ -74,7 +78,8 @@ def check_backend(
             fix=("set ", Key("trainer.lora")),
         )
     saved = sorted((resumes / CHECKPOINTS).glob("step-*[0-9]/trainer/trainer.json")) if resumes else []
-    if saved and any(model.glob("*.safetensors")):  # Otherwise the trainer checks it, after the download.
+    # Without local weights, the trainer runs this check after the download.
+    if saved and any(model.glob("*.safetensors")):
         check_resumable(saved[-1].parent, trainer, model)
 
 

@@ -1,4 +1,4 @@
-"""Copies a job's settings and the user's code when it is submitted, for `libra.system._usercode.submitted`."""
+"""Copies a job's config files and user code at submission, for `libra.system._usercode.submitted`."""
 
 import shutil
 from collections.abc import Iterator, Sequence
@@ -15,39 +15,44 @@ from libra.system._usercode.submitted import copy_of, settings_read
 
 
 def submitted_folder(root: Path) -> Path:
-    """Return where the run's newest job has its copies."""
+    """Return the folder with the config files and user code copied at the run's latest submission."""
     return root.resolve() / "logs" / "submitted"
 
 
 def freeze(plans: Sequence[RunPlan], root: Path) -> None:
-    """Replace the copies of an earlier submission. Raises OSError."""
+    """Copy the job's config files and user code into the run folder, replacing earlier copies.
+
+    Raises:
+        OSError: If copying fails.
+    """
     folder = submitted_folder(root)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     files = {*settings_read, *_own_code(plans)}
     for file in filter(
         Path.is_file, {*files, *map(Path.resolve, files)}
-    ):  # A link may be read by either name.
+    ):  # A symlink may be read by its own path or by its target's.
         copy = copy_of(file, folder)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, copy)
 
 
 def _own_code(plans: Sequence[RunPlan]) -> set[Path]:
-    """Return the files that the jobs name, and the user's modules that these may import."""
+    """Return the code files that the configs refer to, and the user modules that they may import."""
     sources: list[str] = []
     for document in (plan.resolved.document for plan in plans):
         for place, source in _sources(document.tree, ()):
             file = (document.folder_of(place) / source).resolve()
             sources.append(str(file) if is_file(source) else source)
-            # `executor.train` keeps the snapshots of a job's functions beside the files that it names.
+            # `executor.train` stores the snapshots of a job's functions next to the files that the config
+            # refers to.
             for saved in file.parent.glob(f"*{SUFFIX}") if file.parent.suffix == ".job" else [file]:
                 sources += texts_in(saved) if saved.suffix == SUFFIX else ()
     return files_behind(sources)
 
 
 def _sources(value: Any, place: KeyPath) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the part before the colon of every text that may name code."""
+    """Yield (key path, source) for each string in a config tree that looks like `source:name`."""
     if isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _sources(item, (*place, key))

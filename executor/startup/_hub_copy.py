@@ -1,6 +1,6 @@
-"""Copies a hub model from this host's own cache into the run's folder, where every node can read it.
+"""Copies a Hugging Face model from this host's local cache to the run folder, for all nodes to read.
 
-The copy has the layout of the hub's cache, so a node finds the model by its name and needs no network.
+The copy uses the Hub cache layout, so nodes can find the model by name without network access.
 """
 
 import os
@@ -24,17 +24,21 @@ _Plan = TypeVar("_Plan", bound=RunPlan)
 
 
 def copies_first(root: Path | None) -> AbstractContextManager[None]:
-    """Prefer the copies in the run's folder `root` to the user's hub cache."""
+    """Return a context in which Hub models are looked up in run folder `root` before the user's cache."""
     return looking_first_in(root and root / HUB_CACHE)
 
 
 def needs_copy(plan: RunPlan, root: Path) -> bool:
-    """Whether the run's model is in a hub cache that other nodes may not see."""
+    """Return whether the run's model is in a host-local Hub cache that other nodes may not see."""
     return bool(plan.repo_id) and _is_private(plan.model_path, root)
 
 
 def with_shared_model(plan: _Plan, root: Path, say: Callable[[str], None]) -> _Plan:
-    """Copy what other nodes may not see into the folder `root`, and return a plan that uses it. Raises OSError."""
+    """Copy host-local Hub model files into run folder `root`, and return a plan that uses the copy.
+
+    Raises:
+        OSError: If copying fails.
+    """
     if needs_copy(plan, root):
         say(
             f"note: the hub's cache is on this host's own disk, so {plan.repo_id} is copied to {root / HUB_CACHE}"
@@ -59,7 +63,7 @@ def _copy(snapshot: Path, name: str, root: Path, weights: list[str]) -> Path:
     copy = repository / "snapshots" / snapshot.name
     copy.mkdir(parents=True, exist_ok=True)
     small = [path.name for path in snapshot.iterdir() if path.name.endswith(SMALL_FILE_SUFFIXES)]
-    # A snapshot is found by its config.json, so an interrupted copy is not found.
+    # Copy config.json last. Snapshots are found by that file, so an interrupted copy is never used.
     for file in sorted([*weights, *small], key=lambda file: file == "config.json"):
         if not (copy / file).exists():
             _link_or_copy((snapshot / file).resolve(), copy / file)

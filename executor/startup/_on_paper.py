@@ -1,4 +1,4 @@
-"""Stand in for the weights, engines and data of a run, so that its plan can be checked on any machine."""
+"""Placeholders for a run's weights, engines and data, so that its plan can be checked on any machine."""
 
 import importlib.util
 from pathlib import Path
@@ -12,7 +12,7 @@ from executor.startup.tasks import Tasks, find_tasks
 from executor.tasks.environments.base import Environment, TurnRules
 from executor.trainer._models.shape import ModelShape, layered_shape, shape_from, shape_with
 from libra.config._runnable.trainer import check_trainable
-from libra.config._runnable.vllm import vllm_on_paper as vllm_on_paper  # released under this module
+from libra.config._runnable.vllm import vllm_on_paper as vllm_on_paper  # Re-exported for compatibility.
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
@@ -24,7 +24,10 @@ _KEY: Final = "executor.model_path"
 
 
 def local_source(resolved: Resolved) -> ModelSource | None:
-    """Return the folder or cached snapshot that has the model's `config.json`, without any request to the hub."""
+    """Return the local folder or cached Hub snapshot with the model's `config.json`, or None.
+
+    This makes no network requests.
+    """
     name, base = (
         resolved.private["executor"].model_path,
         resolved.document.folder_of(("executor", "model_path")),
@@ -38,15 +41,18 @@ def local_source(resolved: Resolved) -> ModelSource | None:
     repo_id, _, revision = name.partition("@")
     try:
         cached = try_to_load_from_cache(repo_id, "config.json", revision=revision or None)
-    except ValueError:  # not a valid id
+    except ValueError:  # Not a valid Hub id.
         return None
     return ModelSource(Path(cached).parent.resolve(), repo_id) if isinstance(cached, str) else None
 
 
 def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
-    """Take the shape from the model's `config.json`, else from the catalogue, else from `model_arch_config`.
+    """Return the model's location and architecture without needing its weights.
 
-    Raises UserError.
+    The architecture comes from a local `config.json`, else the model catalogue, else `model_arch_config`.
+
+    Raises:
+        UserError: If the model is unknown or unsupported.
     """
     fsdp = resolved.experiment.trainer.fsdp
     if (source := local_source(resolved)) is not None:
@@ -65,7 +71,7 @@ def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
 
 
 def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
-    """The values that no plan depends on are placeholders."""
+    """Build a `ModelShape` from a cost model entry, with placeholders for values that no plan uses."""
     check_trainable(model, fsdp=fsdp)
     if fsdp:
         return layered_shape(model, max_length_tokens)
@@ -79,7 +85,11 @@ def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
 
 
 def tasks_on_paper(resolved: Resolved) -> Tasks:
-    """Check a built-in environment's settings, and load no data and none of the user's code. Raises UserError."""
+    """Return placeholder tasks for a dry run, without loading data or user code.
+
+    Raises:
+        UserError: If a built-in environment's settings are invalid.
+    """
     config: ExecutorConfig = resolved.private["executor"]
     workload = resolved.experiment.workload
     if config.playback or not isinstance(workload, EnvironmentWorkload):

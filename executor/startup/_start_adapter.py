@@ -1,4 +1,4 @@
-"""Check the adapter that a run starts from against its model, and give the run a model folder without it."""
+"""Validates a run's initial LoRA adapter, and prepares a base model folder without adapter files."""
 
 import shutil
 import tempfile
@@ -22,9 +22,10 @@ from libra.cost.model_config import is_hub_id
 
 
 def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShape) -> None:
-    """Raise UserError unless the run would start from exactly the adapter that it names, or from none.
+    """Raise `UserError` if the initial LoRA adapter does not match the config or the base model.
 
-    Shapes are compared as far as the weights are here. The trainer compares them all before any engine starts.
+    If no adapter is configured, the model folder must not contain one. Tensor shapes are checked only against
+    locally available weights. The trainer checks all of them before any engine starts.
     """
     if not (lora and lora.adapter_path):
         refuse_adapter(source.folder)
@@ -59,7 +60,7 @@ def _has_weights(folder: Path) -> bool:
 
 
 def _is_another(base: str, source: ModelSource) -> bool:
-    """Return whether the adapter's base is known to be another model: by its weights, or else by its hub id."""
+    """Return whether the adapter's base model is known to differ from `source`, by weights or Hub id."""
     repo_id, _, revision = base.partition("@")
     on_hub = is_hub_id(base, Path())
     if not base or repo_id.lower() == source.repo_id.lower():
@@ -81,7 +82,7 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], folder: Path, model: Path,
                 weights.get(f"{layer}.weight"),
                 next(int(n) for n in layer.split(".") if n.isdecimal()),
             )
-            # Some families store their matrices transposed, and transformers renames those of others.
+            # Some model families store matrices transposed, and transformers renames the matrices of others.
             if found not in ((outputs, inputs), (inputs, outputs)) and (found or number >= num_layers):
                 raise UserError(
                     f"{folder}: adapts {layer} of shape {(outputs, inputs)}, but in {model} that layer "
@@ -90,9 +91,10 @@ def _check_shapes(shapes: dict[str, tuple[int, ...]], folder: Path, model: Path,
 
 
 def start_folder(model: Path, lora: LoraConfig | None, below: Path) -> Path:
-    """Return the folder that trainer and engines load: the base model, with the adapter's tokenizer if it has one.
+    """Return the base model folder for the trainer and engines, with the LoRA adapter's tokenizer if any.
 
-    If that is not `model`, it is made of links in `below`, because loaders would apply an adapter beside the weights.
+    If needed, the folder is built from symlinks under `below`. It omits adapter files, because loaders would
+    apply an adapter found next to the weights.
     """
     if not (lora and lora.adapter_path):
         return model
@@ -110,7 +112,8 @@ def start_folder(model: Path, lora: LoraConfig | None, below: Path) -> Path:
     )
     files = {each.name: each for each in model.iterdir() if not each.name.startswith(left_out)} | own
     shutil.rmtree(below, ignore_errors=True)
-    folder = below.joinpath(*model.parts[1:][-3:])  # These name a hub model and its commit.
+    # The last path components identify a Hub model and its commit.
+    folder = below.joinpath(*model.parts[1:][-3:])
     folder.mkdir(parents=True)
     for name, path in files.items():
         if path.is_file() or name.startswith(TOKENIZER_PREFIXES):
@@ -119,7 +122,10 @@ def start_folder(model: Path, lora: LoraConfig | None, below: Path) -> Path:
 
 
 def start_tokens(model: Path, lora: LoraConfig | None) -> ChatTokens:
-    """Load the tokenizer of `start_folder` without a run's folder. Raises UserError."""
+    """Load the initial LoRA adapter's tokenizer if it has one, else the model's, or raise `UserError`.
+
+    This does not need a run folder.
+    """
     if not (lora and lora.adapter_path):
         return ChatTokens.load(model)
     with tempfile.TemporaryDirectory(prefix="libra-adapter-") as scratch:

@@ -1,4 +1,4 @@
-"""Chooses how many threads a trainer rank or an engine's worker has on a CPU."""
+"""Chooses the thread count for trainer ranks and engine workers in CPU-only runs."""
 
 import math
 import os
@@ -9,9 +9,10 @@ from executor.startup.plan import RunPlan
 
 
 def cpu_threads(plan: RunPlan) -> int:
-    """Return 1, unless trainer and engines take turns on this machine. Each side then has all its cores.
+    """Return the number of CPU threads per trainer rank or engine worker.
 
-    `OMP_NUM_THREADS` limits them.
+    This is 1, unless the trainer and engines alternate on this machine's CPU. In that case each side uses all
+    cores, with at most `OMP_NUM_THREADS` per process.
     """
     layout = plan.layout
     overlaps = not layout.colocated or layout.dedicated or plan.resolved.experiment.stream_training

@@ -1,4 +1,7 @@
-"""Which launchers a run gets, for programs and for engines; `static` is `local` without engines of its own."""
+"""Creates a run's process launcher and engine launcher.
+
+The `static` launcher works like `local`, but uses existing engines instead of starting them.
+"""
 
 import contextlib
 import hashlib
@@ -25,7 +28,11 @@ _KV = "kv"
 
 
 def allocation_for(plan: RunPlan) -> Allocation | None:
-    """None without Slurm, and outside of a job. Raises UserError where the job is over, or too small."""
+    """Return the current Slurm allocation, or None if the run does not use Slurm or is outside a job.
+
+    Raises:
+        UserError: If the job has ended or is too small.
+    """
     allocation = current_allocation(plan.slurm.addresses) if plan.abilities.needs_allocation else None
     if allocation is not None:
         cluster = plan.resolved.experiment.cluster
@@ -37,14 +44,19 @@ def allocation_for(plan: RunPlan) -> Allocation | None:
 async def open_launcher(
     plan: RunPlan, allocation: Allocation | None, owner: str, report: Callable[[str], None]
 ) -> AsyncIterator[Launcher]:
-    """owner: tells this run's steps from others in the same job. report: hears of lost nodes. Raises UserError."""
+    """Open a Slurm process launcher, or a local one if `allocation` is None, or raise `UserError`.
+
+    Args:
+        owner: An id that distinguishes this run's Slurm steps from others in the same job.
+        report: Called with a message when a node is lost.
+    """
     config = plan.config
     if allocation is None:
         with contextlib.closing(LocalLauncher(config.engines.host, config.engines.ports)) as local:
             yield local
         return
     prefix = f"libra-{hashlib.sha256(owner.encode()).hexdigest()[:6]}-"
-    # Agents start before the run has a folder, and all that matters of their logs is in the messages.
+    # Node agents start before the run folder exists. Error messages include the relevant parts of their logs.
     with tempfile.TemporaryDirectory(prefix=prefix) as logs:
         ports, silence_s = config.engines.ports, config.heartbeat_timeout_s
         settings = StepSettings(
@@ -55,14 +67,14 @@ async def open_launcher(
 
 
 def engine_launcher(plan: RunPlan, launcher: Launcher, folder: RunFolder) -> EngineLauncher:
-    """How the run's engines come to be."""
+    """Return a launcher that either starts vLLM engines or connects to existing endpoints."""
     if plan.installed is None:
         return StaticLauncher(plan.config.engines.endpoints, len(plan.replicas))
     return vllm_launcher(plan, plan.installed, launcher, folder.logs)
 
 
 def vllm_launcher(plan: RunPlan, installed: Installed, launcher: Launcher, logs: Path) -> VllmLauncher:
-    """Return the launcher of the run's own engines, which write into the folder `logs`."""
+    """Return a launcher that starts the run's vLLM engines, which log to the folder `logs`."""
     config, rollout = plan.config, plan.resolved.experiment.heterogeneous_rollout
     engines, is_open = plan.engines, value_at(plan.resolved.document, "executor.engines.omp_threads") is None
     if is_open and max(rollout.tp_list()) == 1:
@@ -88,7 +100,7 @@ def vllm_launcher(plan: RunPlan, installed: Installed, launcher: Launcher, logs:
 
 
 def empty_kv_folder(plan: RunPlan, folder: RunFolder) -> Path | None:
-    """Where engines hand KV over; None where they do not."""
+    """Create and return an empty folder for KV cache transfers between engines, or None if disabled."""
     if not plan.resolved.experiment.kv_transfer:
         return None
     path = folder.logs / _KV

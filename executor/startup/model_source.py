@@ -1,7 +1,7 @@
-"""Finds the model that `executor.model_path` names: a folder, or a snapshot of a Hugging Face Hub repository.
+"""Resolves `executor.model_path` to a local folder or a Hugging Face Hub snapshot.
 
-A complete snapshot in the cache is used without any network request. Otherwise the small files come first and the
-weights only on request, so a model can be refused before they are downloaded.
+A complete cached snapshot is used without network access. Otherwise only the small files are fetched at
+first, so that an unsupported model is rejected before its weights are downloaded.
 """
 
 # pyright: reportMissingImports=false
@@ -29,35 +29,39 @@ from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
 
 TOKENIZER_FILES: Final = ("tokenizer.json", "vocab.json", "tokenizer.model")
-"""A model's folder has at least one of them."""
+"""The tokenizer file names, at least one of which must be in a model folder."""
 _TIMEOUT_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSource:
-    """A model's folder. With a `repo_id` it is a snapshot in the hub's cache, named after its commit."""
+    """A model's local folder. If `repo_id` is set, it is a Hub cache snapshot named after its commit."""
 
     folder: Path
     repo_id: str = ""
 
     @property
     def needs_download(self) -> bool:
-        """Whether weights are still to be fetched."""
+        """Whether any weights still have to be downloaded from the Hub."""
         return bool(self.repo_id) and not all((self.folder / n).exists() for n in shard_names(self.folder))
 
     @property
     def has_tokenizer(self) -> bool:
-        """Without one, transformers silently makes a tokenizer that knows no token."""
+        """Whether the folder has a tokenizer file. If not, transformers silently builds an empty one."""
         return any((self.folder / name).is_file() for name in TOKENIZER_FILES)
 
     def shape(self, *, fsdp: bool = False) -> ModelShape:
-        """The model's shape, checked against the weights if they are here. See `read_shape`. Raises UserError."""
+        """Read the model's architecture, checking it against any downloaded weights (see `read_shape`).
+
+        Raises:
+            UserError: If the model is invalid or unsupported.
+        """
         if self.needs_download:
             return shape_from(ModelConfig.read(self.folder).fields, self.folder, fsdp=fsdp)
         return read_shape(self.folder, fsdp=fsdp)
 
     def download(self, *, fsdp: bool = False) -> None:
-        """Fetch and check the weights, unless they are here. Raises UserError."""
+        """Download and validate any missing weights, or raise `UserError`."""
         if not self.needs_download:
             return
         from huggingface_hub import hf_hub_download
@@ -69,9 +73,13 @@ class ModelSource:
 
 
 def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
-    """The folder `name` below `base`, or else the hub's `owner/model[@revision]`. Raises UserError.
+    """Resolve `name` to a folder relative to `base`, or else to the Hub's `owner/model[@revision]`.
 
-    commit: the snapshot that a resumed run started from; it overrides the revision.
+    Args:
+        commit: The Hub commit that a resumed run started from. It overrides the revision.
+
+    Raises:
+        UserError: If the Hub model cannot be fetched or used.
     """
     folder = (base / name).resolve()
     if not is_hub_id(name, base):
@@ -91,7 +99,7 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
             source = ModelSource(cached.resolve(), repo_id)
             if source.has_tokenizer and not source.needs_download:
                 return source
-        # Unlike a download, this request is not retried, so an unreachable hub is reported at once.
+        # Unlike a download, this request is not retried, so an unreachable Hub is reported immediately.
         info = model_info(repo_id, revision=revision, timeout=_TIMEOUT_S)
         files = [sibling.rfilename for sibling in info.siblings or ()]
         if ADAPTER_CONFIG in files:
@@ -101,7 +109,8 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
                 key="executor.model_path",
             )
         snapshot = Path(hf_hub_download(repo_id, "config.json", revision=revision)).parent.resolve()
-        for file in sorted(files, key=lambda file: file in TOKENIZER_FILES):  # which mark it complete
+        # Fetch tokenizer files last, because they mark the snapshot as complete.
+        for file in sorted(files, key=lambda file: file in TOKENIZER_FILES):
             if "/" not in file and file.endswith(SMALL_FILE_SUFFIXES):
                 hf_hub_download(repo_id, file, revision=snapshot.name)
     if missing := [shard for shard in shard_names(snapshot) if shard not in files]:
@@ -112,7 +121,11 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
 
 
 def commit_of_run(root: Path, name: str) -> str:
-    """The commit of hub model `name` that the run's newest checkpoint started from, or "". Raises UserError."""
+    """Return the commit of Hub model `name` that the run's latest checkpoint is based on, or "".
+
+    Raises:
+        UserError: If the checkpoint's metadata is unreadable.
+    """
     saved = sorted(root.glob("checkpoints/step-*/trainer/trainer.json"))
     path = str(read_facts(saved[-1].parent).get("model_path", "")) if saved else ""
     repo = re.escape(name.partition("@")[0].replace("/", "--"))
@@ -122,7 +135,7 @@ def commit_of_run(root: Path, name: str) -> str:
 
 @contextmanager
 def _hub_errors(place: str) -> Iterator[None]:
-    """Turn a failed request into one line, and keep the client's retry warnings out of it."""
+    """Convert Hub request failures to a one-line `UserError`, and silence the client's retry warnings."""
     log = logging.getLogger("huggingface_hub")
     level = log.level
     log.setLevel(logging.ERROR)
@@ -130,7 +143,8 @@ def _hub_errors(place: str) -> Iterator[None]:
         yield
     except UserError:
         raise
-    except Exception as error:  # the client's HTTP library, and so its errors, differ between its releases
+    # The Hub client's HTTP library, and thus its exception types, vary by release.
+    except Exception as error:
         raise UserError(f"{place} {_explain(error)}", key="executor.model_path") from error
     finally:
         log.setLevel(level)

@@ -1,7 +1,7 @@
-"""Works out what a run needs and where its trainer ranks and engines go.
+"""Builds a training run's launch plan: what it needs, and where its trainer ranks and engines go.
 
-`check` prints this plan and `run` starts it, so they accept the same experiments. Errors name the config key and come
-before any process starts.
+`check` prints this plan and `run` executes it, so both accept the same experiments. Errors give the config
+key and are raised before any process starts.
 """
 
 import dataclasses
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.config import ExecutorConfig
-from executor.config import resolve_for_executor as resolve_for_executor  # released under this module
+from executor.config import resolve_for_executor as resolve_for_executor  # Re-exported for compatibility.
 from executor.engines.command import Device, Installed, check_engines, find_vllm
 from executor.engines.launch import ReplicaPlan
 from executor.runtime.results.held_out import Splits
@@ -65,14 +65,18 @@ from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 
 OTHER_GPU: Final = 0.95
-"""A GPU with less than this share of the catalogue's memory is of another kind."""
+"""A detected GPU with less than this fraction of the configured type's memory counts as a different type."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunLayout:
-    """On each node the trainer has the first GPUs. train_gpus: how many, by node. on_gpus: false where processes on a
-    CPU stand for them, and then nobody is given any. colocated: the replicas have the same GPUs, except the
-    `dedicated` ones."""
+    """The placement of trainer ranks and rollout replicas. The trainer gets each node's first GPUs.
+
+    Attributes:
+        train_gpus: The number of trainer GPUs on each node.
+        on_gpus: False if CPU processes emulate the GPUs, in which case no devices are assigned.
+        colocated: Whether the replicas, except the `dedicated` ones, share the trainer's GPUs.
+    """
 
     gpus_per_node: int
     train_gpus: tuple[int, ...]
@@ -83,16 +87,19 @@ class RunLayout:
 
     @property
     def ranks(self) -> dict[NodeId, int]:
-        """Number of trainer ranks on each node that has some, in the order of ranks."""
+        """The number of trainer ranks on each node that has any, in rank order."""
         return {NodeId(node): count for node, count in enumerate(self.train_gpus) if count}
 
     @property
     def pauses(self) -> bool:
-        """Whether the replicas on the trainer's GPUs keep their memory during a train step."""
+        """Whether colocated replicas keep their GPU memory during a train step instead of sleeping."""
         return any(replica.paused_cache_bytes is not None for replica in self.replicas)
 
     def with_paused_cache(self, cache_bytes: int | None) -> "RunLayout":
-        """The same, where the replicas on the trainer's GPUs pause with this cache. With None they sleep."""
+        """Return a copy in which colocated replicas keep a KV cache of this size during train steps.
+
+        With None, they sleep and release their memory instead.
+        """
         replicas = tuple(
             each if each.replica_id in self.dedicated else replace(each, paused_cache_bytes=cache_bytes)
             for each in self.replicas
@@ -101,12 +108,12 @@ class RunLayout:
 
     @property
     def used_nodes(self) -> list[NodeId]:
-        """Those with a program, ascending."""
+        """The nodes that run a trainer rank or a replica, in ascending order."""
         return sorted({*self.ranks, *(replica.node_id for replica in self.replicas)})
 
     @property
     def replica_gpus(self) -> list[range]:
-        """By node, the GPUs that replicas may use."""
+        """The GPU indices that rollout replicas may use on each node."""
         if not self.on_gpus:
             return []
         if self.dedicated:
@@ -117,7 +124,7 @@ class RunLayout:
 
     @property
     def colocated_ranks(self) -> dict[ReplicaId, range]:
-        """The trainer ranks on each replica's GPUs, in the order of its workers."""
+        """The trainer ranks that share each colocated replica's GPUs, in the order of its TP workers."""
         ranks, first = dict[ReplicaId, range](), 0
         for replica in sorted(self.replicas, key=lambda replica: replica.node_id):
             if replica.replica_id not in self.dedicated:
@@ -129,7 +136,7 @@ class RunLayout:
 def lay_out(
     cluster: ClusterConfig, train: TrainLayout, tp_list: list[int], *, on_gpus: bool, colocate: bool = False
 ) -> RunLayout:
-    """Raises UserError where they do not fit the nodes."""
+    """Place the trainer and the rollout replicas on GPUs, or raise `UserError` if they do not fit."""
     nodes = first_fit(tp_list, cluster.gpus_per_node)
     wanted = [(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(tp_list)]
     train_gpus = train_gpus_at_start(train, cluster, wanted, colocate=colocate)
@@ -144,12 +151,16 @@ def lay_out(
 
 @dataclass(frozen=True)
 class RunPlan:
-    """See the module.
+    """Everything needed to launch a training run: its config, model, environment and GPU placement.
 
-    environment: the one that the run plays; `environment_kind` names it as the experiment does. trainer: with
-    train_dp_size filled in. installed: None for engines started by others. solve: finds plans; None
-    where nobody does. repo_id: of a hub model, whose snapshot `model_path` is. memory_plan: what `trainer` and
-    `layout` follow at the start. gpu_gib: of the GPUs that were found, if they are smaller than `hardware_config`'s.
+    Attributes:
+        environment_kind: The RL environment's name in the experiment config.
+        trainer: The trainer config, with `train_dp_size` filled in.
+        installed: The vLLM installation, or None for externally started engines.
+        solve: The solver for GPU allocation plans, or None if none is needed.
+        repo_id: The Hub id, if `model_path` is a Hub snapshot.
+        memory_plan: The memory settings that `trainer` and `layout` initially follow.
+        gpu_gib: The detected memory per GPU if less than `hardware_config` specifies, otherwise 0.
     """
 
     resolved: Resolved
@@ -171,7 +182,11 @@ class RunPlan:
     gpu_gib: float = 0.0
 
     def engine_key(self) -> str:
-        """What requests to the engines carry. Raises UserError where that of static engines is missing."""
+        """Return the API key for requests to the engines.
+
+        Raises:
+            UserError: If the environment variable with the key for external engines is unset.
+        """
         name = self.config.engines.api_key_variable
         if self.installed is not None:
             return self.secret
@@ -184,26 +199,26 @@ class RunPlan:
 
     @property
     def slurm(self) -> SlurmConfig:
-        """The site's options."""
+        """The run's Slurm settings."""
         return self.resolved.private["slurm"]
 
     @property
     def abilities(self) -> LauncherAbilities:
-        """What the run's launcher can do."""
+        """The capabilities of the run's process launcher."""
         return abilities_of(self.config.launcher)
 
     @property
     def on_slurm(self) -> bool:
-        """Whether its programs are steps of a job."""
+        """Whether the run's processes are launched as Slurm job steps."""
         return self.abilities.needs_allocation
 
     @property
     def replicas(self) -> tuple[ReplicaPlan, ...]:
-        """Those that the run begins with."""
+        """The rollout replicas that the run starts with."""
         return self.layout.replicas
 
     def run_started(self, supply: Supply, version: WeightVersion) -> RunStarted:
-        """The run's first event."""
+        """Build the `RunStarted` event, which is the run's first event."""
         by_node, numbers = self.layout.train_gpus, train_layout(self.trainer).numbers
         return RunStarted(
             supply,
@@ -217,7 +232,10 @@ class RunPlan:
         )
 
     def most_replicas(self, node_id: NodeId) -> list[int]:
-        """TP degrees of as many engines as the run may start on a node at once: a plan may want one on each GPU."""
+        """Return the TP sizes of the largest set of engines that the run may start on a node at once.
+
+        With dynamic reconfiguration, the planner may choose one engine per GPU.
+        """
         planner = self.resolved.experiment.global_resource_planner
         if self.installed is None:
             return []
@@ -231,17 +249,24 @@ class RunPlan:
 
     @property
     def split(self) -> StoredPlan:
-        """The trainer's layout and the replicas' TP sizes."""
+        """The trainer's parallelism layout and the rollout replicas' TP sizes."""
         sizes = sorted((replica.tp for replica in self.replicas), reverse=True)
         return StoredPlan(train_layout(self.trainer).numbers, tuple(sizes))
 
     def trainer_under(self, layout: tuple[int, ...] = (), num_gpus: int = 0) -> TrainerConfig:
-        """The trainer under a plan's layout or on so many GPUs; by default as configured. Raises UserError."""
+        """Return the trainer config for a parallelism layout or GPU count, or raise `UserError`.
+
+        Both default to the configured values.
+        """
         own, experiment = _own_trainer(self.resolved), self.resolved.experiment
         return plan_trainer(own, experiment, self.shape, layout, num_gpus, self.gpu_gib)[0]
 
     def on_gpus_of(self, gpu_gib: float) -> "RunPlan":
-        """The same sizes, with the memory planned anew for GPUs smaller than the job says. Raises UserError."""
+        """Replan memory if the actual GPUs are smaller than configured, keeping the parallel sizes.
+
+        Raises:
+            UserError: If the run does not fit.
+        """
         experiment = self.resolved.experiment
         is_smaller = 0 < gpu_gib < OTHER_GPU * experiment.trainer_pool.gpu.memory_gib
         if not (is_smaller and self.layout.on_gpus and experiment.trainer.plan_memory):
@@ -249,7 +274,7 @@ class RunPlan:
         *sizes, micro_batch_tokens = train_layout(self.trainer).numbers
         if (
             not experiment.global_resource_planner.changes_runs
-        ):  # A planner already counts on this micro-batch.
+        ):  # With an active planner, keep the current micro-batch size, which its plans already assume.
             micro_batch_tokens = experiment.trainer.micro_batch_tokens
         own, numbers = _own_trainer(self.resolved), (*sizes, micro_batch_tokens)
         trainer, memory_plan = plan_trainer(own, experiment, self.shape, numbers, gpu_gib=gpu_gib)
@@ -257,7 +282,11 @@ class RunPlan:
         return smaller.with_split(trainer, [replica.tp for replica in self.replicas])
 
     def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
-        """The same run with this trainer and these replicas; `resolved` stays as it is. Raises UserError."""
+        """Return a copy with this trainer and these replica TP sizes, leaving `resolved` unchanged.
+
+        Raises:
+            UserError: If they do not fit the model or the cluster.
+        """
         check_engine_tp(tp_list, as_served(self.shape.priced, self.resolved.experiment))
         layout = _layout(
             self.resolved.experiment, self.config, trainer, self.installed, list(tp_list), self.memory_plan
@@ -269,9 +298,13 @@ class RunPlan:
         return dataclasses.replace(self, trainer=trainer, layout=layout, memory=memory)
 
     def as_in_force(self, root: Path) -> "RunPlan":
-        """Under the plan that was last in force in the run in `root`. Raises UserError.
+        """Return a copy with the GPU allocation that the run in `root` last used, for resuming.
 
-        If the experiment states another layout than it did then, that counts, on the plan's GPUs.
+        If the configured trainer layout has since been edited, the new layout is applied to the stored GPU
+        count.
+
+        Raises:
+            UserError: If the stored allocation does not fit this experiment.
         """
         stored = PlanFile.read(root)
         if (split := stored.in_force) is None or not self.resolved.experiment.global_resource_planner.enabled:
@@ -290,7 +323,13 @@ class RunPlan:
             ) from None
 
     def as_forced(self) -> "RunPlan | None":
-        """Under the plan that is forced on it; None where there is none, or it is in force. Raises UserError."""
+        """Return a copy with the GPU allocation that the planner's `force_*` settings impose.
+
+        The result is None if no allocation is forced, or it is already active.
+
+        Raises:
+            UserError: If the forced allocation cannot be applied.
+        """
         current = Plan(train_layout(self.trainer), self.split.rollout_tp)
         forced = forced_plan(self.resolved, current)
         if forced is None or StoredPlan(forced.train.numbers, forced.rollout_tp) == self.split:
@@ -311,7 +350,7 @@ class RunPlan:
 
     @property
     def engines(self) -> EnginesConfig:
-        """As they are launched: they report log-probs at the sampling temperature."""
+        """The engine config with the extra vLLM flags the run needs, e.g. for temperature-scaled log-probs."""
         given = self.config.engines
         added: tuple[str, ...] = PROCESSED_LOGPROBS if self.config.sampling.temperature != 1 else ()
         if self.config.trainer.routing_replay:
@@ -322,7 +361,7 @@ class RunPlan:
 
     @property
     def engine_memory_share(self) -> float:
-        """The share of each GPU's whole memory that its engine takes."""
+        """The fraction of each GPU's total memory that its vLLM engine uses."""
         experiment = self.resolved.experiment
         share = experiment.heterogeneous_rollout.gpu_memory_utilization
         if not experiment.colocate:
@@ -334,7 +373,11 @@ class RunPlan:
         return share_beside_trainer(share, gpu_gib, resident_gib)
 
     def check_caches(self, share: float | None = None) -> list[str]:
-        """Return warnings about vLLM's limits on the cache, at this or the planned memory share. Raises UserError."""
+        """Check the engines' KV caches against vLLM's limits, and return warnings or raise `UserError`.
+
+        Args:
+            share: The engines' fraction of GPU memory. Defaults to the planned fraction.
+        """
         if self.installed is None or not self.layout.on_gpus:
             return []
         experiment, shared = self.resolved.experiment, self.engine_memory_share if share is None else share
@@ -346,17 +389,19 @@ class RunPlan:
 
     @property
     def engine_dtype(self) -> str:
-        """Of the engines' weights. `auto` is never float32: vLLM serves a model of float32 in half precision."""
+        """The engines' weight precision. With `auto`, vLLM serves even float32 models in half precision."""
         return "float32" if self.config.engines.dtype == "float32" else "bfloat16"
 
 
 def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool = False) -> RunPlan:
-    """Find out and check everything. Raises UserError.
+    """Validate an experiment and build its launch plan, or raise `UserError`.
 
-    resumes: the run's folder, whose checkpoints pin the snapshot of a hub model. The weights of such a model are
-    downloaded later, by `executor.startup._checks.preflight.check_inputs`. The plan's `resolved` has the split that
-    the run began with, and its trainer and replicas are those of the plan in force. on_paper: look for no weights,
-    vLLM or data; such a plan cannot be run.
+    Hub weights are downloaded later, by `executor.startup._checks.preflight.check_inputs`. On resume, the
+    plan's `resolved` keeps the initial GPU allocation, while its trainer and replicas use the latest one.
+
+    Args:
+        resumes: The folder of the run to resume. Its checkpoints pin the Hub model's commit.
+        on_paper: Do a dry run that needs no weights, vLLM or data. The resulting plan cannot be run.
     """
     try:
         return _plan_of(resolved, resumes, on_paper)
@@ -417,7 +462,7 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
         splits=splits,
         memory_plan=memory_plan,
     )
-    # The planner's last plan applies only while the job has the GPUs and the configured split that it had then.
+    # Reuse the planner's last plan only if the job's GPUs and their configured allocation are unchanged.
     if resumes is not None and not placement_change(stored_config(resumes) or {}, resolved.tree()):
         plan = plan.as_in_force(resumes)
     for each in filter(None, (plan, plan.as_forced())):
@@ -428,13 +473,13 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
 def _find_engines(
     resolved: Resolved, config: ExecutorConfig, on_paper: bool, resumes: Path | None
 ) -> Installed | None:
-    """The vLLM that the run starts; None for engines started by others."""
+    """Find and validate the vLLM installation, or return None for externally started engines."""
     experiment, rollout = resolved.experiment, resolved.experiment.heterogeneous_rollout
     abilities = abilities_of(config.launcher)
     installed = None
     if abilities.starts_engines:
         installed = vllm_on_paper(resolved) if on_paper else installed_vllm(resolved, find_vllm)
-    # A run that has already begun on this kind of GPU only gets a warning.
+    # A run that already started on this GPU type only gets a warning.
     stored = (resumes and stored_config(resumes)) or {}
     if abilities.needs_allocation and stored.get("hardware_config") != experiment.hardware_config:
         check_device(resolved, installed)
@@ -450,14 +495,14 @@ def _find_engines(
 
 
 def train_layout(trainer: TrainerConfig) -> TrainLayout:
-    """The trainer's layout, as plans have it."""
+    """Return the trainer's parallelism layout in the form that the resource planner uses."""
     return running_layout(trainer)
 
 
 def _find_model(
     resolved: Resolved, name: str, resumes: Path | None, on_paper: bool
 ) -> tuple[Resolved, ModelSource, ModelShape]:
-    """The experiment comes back with the backend that trains this model."""
+    """Return the config with a suitable training backend, and the model's location and architecture."""
     if not name:
         raise UserError(
             "is missing; name a folder of a Hugging Face model or its hub id there or in MODEL_PATH (`python "
@@ -488,7 +533,7 @@ def _layout(
     tp_list: list[int],
     memory_plan: MemoryPlan,
 ) -> RunLayout:
-    """Without Slurm one machine has all of the cluster, or is said to."""
+    """Place the trainer and replicas on GPUs. Without Slurm, assume that all GPUs are on one node."""
     spans_nodes = abilities_of(config.launcher).spans_nodes
     cluster = experiment.cluster if spans_nodes else ClusterConfig(1, experiment.cluster.num_gpus)
     on_gpus = installed.device is Device.CUDA if installed else experiment.hardware_config != CPU
@@ -504,12 +549,12 @@ def _layout(
         raise UserError((error, "; add a node, or use smaller TP sizes"), key="cluster") from None
     if memory_plan.cache_bytes is None:
         return layout
-    # The plan counts a cache in bfloat16.
+    # The memory plan assumes a bfloat16 KV cache.
     return layout.with_paused_cache(memory_plan.cache_bytes * (2 if config.engines.dtype == "float32" else 1))
 
 
 def _own_trainer(resolved: Resolved) -> TrainerConfig:
-    """Return the block `executor.trainer`, with the files of a user's estimator and loss as absolute paths."""
+    """Return the `executor.trainer` config with absolute paths for custom advantage and loss files."""
     own: TrainerConfig = resolved.private["executor"].trainer
     names = {
         key: located(getattr(own.grpo, key), resolved.document.folder_of((*SECTION.split("."), key)))

@@ -1,4 +1,4 @@
-"""Reads a list or range of TCP ports."""
+"""A parser for lists and ranges of TCP ports."""
 
 from libra.core.errors import UserError
 
@@ -6,7 +6,7 @@ _MEND = "give `18100-18199`, or ports with commas"
 
 
 def parse_ports(text: str) -> tuple[int, ...]:
-    """The ports of `18100-18199` or `18100,18105`, in order. UserError if it is neither."""
+    """Parse `18100-18199` or `18100,18105` into port numbers, in order, or raise `UserError`."""
     ports: list[int] = []
     for part in text.split(","):
         first, dash, last = part.strip().partition("-")

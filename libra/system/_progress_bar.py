@@ -1,4 +1,4 @@
-"""A progress bar that leaves the start method of `multiprocessing` to the user's program."""
+"""A tqdm progress bar that does not set the `multiprocessing` start method as a side effect."""
 
 from threading import RLock
 from typing import Any, Final
@@ -6,5 +6,6 @@ from typing import Any, Final
 from tqdm import tqdm
 
 Bar: Final[Any] = type("Bar", (tqdm,), {})
-# tqdm's own lock is one of `multiprocessing`, and making that fixes the start method.
+# tqdm's default lock comes from `multiprocessing`. Creating it would set the start method, which is the
+# user's choice.
 Bar.set_lock(RLock())

@@ -1,4 +1,4 @@
-"""Write-then-rename for files and folders, so that a reader never finds a half-written one under its final name."""
+"""Atomic write-then-rename for files and folders, so that readers never see partial content."""
 
 import os
 import shutil
@@ -7,15 +7,16 @@ from pathlib import Path
 
 
 def partial_path(final: Path) -> Path:
-    """Return the hidden sibling in which `final` is written."""
+    """Return the hidden temporary path that is written first and then renamed to `final`."""
     return final.with_name(f".{final.name}.partial")
 
 
 def write_file(path: Path, content: str | bytes, *, partial: Path | None = None, sync: bool = False) -> None:
-    """Replace the content of `path` in one step. Raises OSError and then leaves no temporary file.
+    """Write a file atomically. On `OSError`, delete the temporary file and re-raise.
 
-    `partial` names the temporary file; processes that may write at the same time each need their own. With `sync`
-    the new content also survives a crash of the machine.
+    Args:
+        partial: The temporary file. Concurrent writers each need their own.
+        sync: Whether to fsync, so that the new content survives a machine crash.
     """
     partial = partial or partial_path(path)
     try:
@@ -35,7 +36,7 @@ def write_file(path: Path, content: str | bytes, *, partial: Path | None = None,
 
 
 def begin_folder(final: Path) -> Path:
-    """Create and return the empty temporary folder of `final`, removing what an interrupted writer left there."""
+    """Create and return an empty staging folder for `final`, deleting leftovers of an interrupted write."""
     partial = partial_path(final)
     if partial.exists():
         shutil.rmtree(partial)
@@ -44,7 +45,7 @@ def begin_folder(final: Path) -> Path:
 
 
 def commit_folder(final: Path, *, overwrite: bool) -> None:
-    """Give the folder of `begin_folder` its final name."""
+    """Rename the staging folder created by `begin_folder` to `final`."""
     if overwrite and final.exists():
         shutil.rmtree(final)
     partial_path(final).rename(final)

@@ -1,4 +1,4 @@
-"""The folder of a real run: every attempt at it is a run directory of its own, `attempts/001`, `attempts/002`, ..."""
+"""The layout of a training run's folder: each start or resume is recorded in `attempts/001`, `002`, ..."""
 
 import json
 import shlex
@@ -12,41 +12,50 @@ RUN_FILE = "run.json"
 STATE_FILE = "status.json"
 LOCK_FILE = ".lock"
 HOST_JOB_FILE = "job.json"
-"""In the record of another framework's job: the settings, by key path, under which the simulator plays that job."""
+"""The file, in the record of another framework's job, that holds the config overrides for simulating it."""
 RECOVERED = ".recovered"
-"""Below `attempts/`: the records that readers have rebuilt from journals. The next attempt removes them."""
+"""The subfolder of `attempts/` for records rebuilt from write-ahead journals. The next attempt deletes it."""
 
 
 def journals_in(attempts: Path) -> dict[str, Path]:
-    """Return the journals of attempts that are running or were killed, by the attempt's name."""
+    """Return the write-ahead journals of a run's live or killed attempts, by attempt name."""
     return {path.stem.removeprefix("."): path for path in sorted(attempts.glob(".*.journal"))}
 
 
 def recovered_record(name: str, journal: Path) -> Path:
-    """Return where a reader keeps the record of a journal. The size in the path tells if the journal has grown."""
+    """Return the cache path for the run record rebuilt from a write-ahead journal.
+
+    The path includes the journal's size, so it changes when the journal grows.
+    """
     return journal.parent / RECOVERED / f"{name}-{journal.stat().st_size}" / name
 
 
 def attempts_of(directory: Path) -> list[Path]:
-    """Recorded attempts of a real run, the first one first; none where the folder is no real run's.
+    """Return the folders of a training run's recorded attempts (starts and resumes), oldest first.
 
-    Raises UserError for a real run of which no attempt has been recorded.
+    The list is empty if `directory` is not a training run.
+
+    Raises:
+        UserError: If the run has no recorded attempt.
     """
     has_begun = (directory / ATTEMPTS).is_dir() or (directory / STATE_FILE).is_file()
     if (directory / "manifest.json").is_file() or not has_begun:
         return []
     found = [path.parent for path in (directory / ATTEMPTS).glob("[!.]*/manifest.json")]
     for name, journal in journals_in(directory / ATTEMPTS).items():
-        with suppress(FileNotFoundError):  # its attempt has just ended
+        with suppress(FileNotFoundError):  # The attempt has just ended and deleted its journal.
             if (copy := recovered_record(name, journal)).is_dir() and journal.with_name(name) not in found:
                 found.append(copy)
     if not found and (directory / RUN_FILE).is_file():
         raise UserError(f"{directory}: {_why_unrecorded(directory)}")
-    return sorted(found, key=lambda path: (len(path.name), path.name))  # 1000 comes after 999
+    return sorted(found, key=lambda path: (len(path.name), path.name))  # Sort 1000 after 999.
 
 
 def _why_unrecorded(directory: Path) -> str:
-    """A driver that was killed leaves the phase that it was in, so only `status` knows whether a run is alive."""
+    """Return an error message that explains why a run has no recorded attempt.
+
+    A killed driver leaves its last phase on disk, so only the `status` command can tell if the run is alive.
+    """
     status = f"`python -m executor status {shlex.quote(str(directory))}`"
     try:
         phase = json.loads((directory / STATE_FILE).read_bytes())["phase"]

@@ -1,4 +1,4 @@
-"""Reads users' YAML within limits, so that a small file cannot exhaust the stack or the memory."""
+"""A YAML loader with size limits, so that a small file cannot exhaust the stack or memory."""
 
 from typing import Any, Final, cast
 
@@ -7,15 +7,15 @@ import yaml
 MAX_CHARACTERS: Final = 2_000_000
 MAX_DEPTH: Final = 64
 MAX_ALIASED_VALUES: Final = 100_000
-"""Values that all aliases of a file stand for together."""
+"""The maximum total number of values that a file's YAML aliases may expand to."""
 
 
 class LimitError(yaml.MarkedYAMLError):
-    """The text may be valid YAML, but it exceeds a limit. `problem` names the limit and the fix."""
+    """Raised if YAML text exceeds a size or depth limit. `problem` states the limit and the fix."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Measures each node as it would be with its aliases written out."""
+    """A safe YAML loader that limits the size and depth of the document with its aliases expanded."""
 
     def __init__(self, text: str) -> None:
         if len(text) > MAX_CHARACTERS:
@@ -25,10 +25,10 @@ class _Loader(yaml.SafeLoader):
             )
         super().__init__(text)
         self._depth = self._num_aliased = 0
-        self._measures: dict[yaml.Node, tuple[int, int]] = {}  # number of values, height
+        self._measures: dict[yaml.Node, tuple[int, int]] = {}  # (number of values, height)
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """See `yaml.composer.Composer`."""
+        """Compose the next node, enforcing the limits on depth and alias expansion."""
         event: Any = cast(Any, self).peek_event()
         self._check_depth(1, event)
         self._depth += 1
@@ -66,21 +66,25 @@ def _children(node: yaml.Node) -> list[yaml.Node]:
 
 
 def compose(text: str) -> yaml.Node | None:
-    """Return the node tree, or None for an empty text. Raises yaml.YAMLError, of which LimitError is one."""
+    """Parse YAML into a node tree, or return None for empty text.
+
+    Raises:
+        yaml.YAMLError: If the text is invalid or exceeds a limit (`LimitError`).
+    """
     return _Loader(text).get_single_node()
 
 
 def load(text: str) -> Any:
-    """Return what `yaml.safe_load` does. Raises as `compose`."""
+    """Parse YAML like `yaml.safe_load`, but raise `LimitError` if it is too large or too deep."""
     return _Loader(text).get_single_data()
 
 
 def load_shipped(text: str) -> Any:
-    """Parse a file that Libra ships. It needs no limits, so the faster libyaml reads it where that is present."""
+    """Parse YAML bundled with Libra, without size limits and with the faster libyaml if available."""
     return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
 
 
 def explain(error: LimitError, source: object) -> str:
-    """Return the error as one line that begins with its place in `source`."""
+    """Format a limit error as one line, `source:line: problem`."""
     line = "" if error.problem_mark is None else f":{error.problem_mark.line + 1}"
     return f"{source}{line}: {error.problem}"

@@ -1,11 +1,11 @@
-"""Compiled modules in place of their sources, where there is a build and it was made of exactly these sources.
+"""An import hook that loads compiled versions of hot modules if the build matches the sources.
 
-`make compiled` (`tools.compiling`) compiles the hot modules into `.compiled/`, apart from the sources, where Python's
-own search never finds them. The finder below does, and only while every file that the build was made of has the bytes
-that it had then: the modules themselves and all that they import, since types and constants of those are compiled in.
-With one edited file all of the sources run, as if there were no build. So compiled code is never older than its
-source, compiled and edited modules never mix, and which of the two runs is a matter of speed alone: results are equal
-to the bit. `setup.py` can put such a build into a wheel.
+`make compiled` (`tools.compiling`) builds into `.compiled/`, outside Python's search path, and `setup.py` can
+put the build into a wheel. The hook is installed only if every input file of the build is unchanged. That
+includes the modules' imports, whose types and constants are compiled in.
+
+If any input was edited, everything runs from source, so compiled code is never stale or mixed with edited
+modules. Compilation affects only speed: results are bit-identical.
 """
 
 import sys
@@ -21,25 +21,26 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / ".compiled"
 _IN_WHEEL = ROOT / "libra" / "_build" / "compiled"
 RECORD = "build.json"
-"""In `BUILD`, written last. suffix: of extension modules of the Python that it is for; library: name of the module
-that holds all code; modules: the compiled ones; sources: path to SHA-256 of every file that it was made of."""
+"""The build manifest in `BUILD`, written last. It holds the target Python's extension `suffix`, the `library`
+module that contains all code, the compiled `modules`, and the SHA-256 of all `sources` by path.
+"""
 
 
 class _Loader(ExtensionFileLoader):
-    """Loads an extension module that names its source as its file, so that whoever looks for its text finds it."""
+    """An extension loader that points `__file__` at the module's source, so that tools can find it."""
 
     def __init__(self, name: str, path: Path, source: Path) -> None:
         super().__init__(name, str(path))
         self._source = str(source)
 
     def exec_module(self, module: ModuleType) -> None:
-        """See `importlib.abc.Loader`."""
+        """Execute the module and set its `__file__` to the source file."""
         super().exec_module(module)
         module.__file__ = self._source
 
 
 class _Finder(MetaPathFinder):
-    """Finds the modules of a build."""
+    """An import finder for the compiled modules of a build."""
 
     def __init__(self, build: Path, record: Mapping[str, Any]) -> None:
         self._build = build
@@ -51,7 +52,11 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """See `MetaPathFinder`. Raises ImportError for the reload of a module whose source has been edited."""
+        """Return the spec of a compiled module, or None for any other module.
+
+        Raises:
+            ImportError: If a module is reloaded after its source was edited.
+        """
         if fullname == self._library:
             return spec_from_file_location(fullname, self._build / (fullname + self._suffix))
         if fullname not in self._modules:
@@ -67,7 +72,7 @@ class _Finder(MetaPathFinder):
 
 
 def _sha256(path: Path) -> str:
-    import hashlib  # where nothing is compiled, importing libra loads nothing more
+    import hashlib  # Imported lazily, so that importing libra without a build loads nothing extra.
 
     try:
         return hashlib.sha256(path.read_bytes()).hexdigest()
@@ -76,7 +81,11 @@ def _sha256(path: Path) -> str:
 
 
 def _activate() -> tuple[bool, str]:
-    """Install the finder if there is a build that may be used: whether it is, and why not where it is of no use."""
+    """Install the import hook if a usable build exists.
+
+    Returns:
+        Whether it was installed, and the reason if an existing build is unusable.
+    """
     build = _IN_WHEEL if _IN_WHEEL.exists() else BUILD
     if not (build / RECORD).exists():
         return False, ""
@@ -99,11 +108,11 @@ def _activate() -> tuple[bool, str]:
 
 
 in_use, _why_not = _activate()
-"""in_use: whether this process runs compiled modules."""
+"""Whether this process runs compiled modules, and the reason if an existing build is unusable."""
 
 
 def notice() -> str:
-    """One line for a person who may think that compiled modules are in use while they are not, else ""."""
+    """Return a one-line warning if a compiled build exists but is not in use, otherwise ""."""
     fix = (
         "install a wheel that was built here"
         if _IN_WHEEL.exists()

@@ -1,8 +1,7 @@
-"""File locks: whoever holds one is alone with its file, or among those who share it, until it is let go.
+"""Exclusive and shared file locks, used by both the simulator and the executor.
 
-Locks are `flock`s, which the kernel lets go when their process ends, however it ends: the lock file of a process that
-was killed is nobody's, and the next one takes it. A file system that knows no locks goes without. As of
-`libra.record.host`, nothing inside libra imports this; programs of both worlds do.
+The kernel releases a `flock` however its process exits, so a killed process leaves no stale lock. On file
+systems without lock support, locking always succeeds.
 """
 
 import errno
@@ -17,7 +16,7 @@ _NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.E
 
 
 class HeldLock:
-    """A lock that this process holds alone; `take_lock` makes it."""
+    """An exclusive file lock held by this process, as returned by `take_lock`."""
 
     __slots__ = ("_file",)
 
@@ -25,16 +24,19 @@ class HeldLock:
         self._file: int | None = file
 
     def let_go(self) -> None:
-        """Others may take it. Harmless a second time."""
+        """Release the lock. Calling this again has no effect."""
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
 
 
 def take_lock(path: Path, mode: int = 0o666) -> HeldLock | None:
-    """The lock of a file, which is made with `mode` where there is none; None if another has it. Does not wait.
+    """Lock a file exclusively without blocking, or return None if it is already locked.
 
-    A holder may remove the file before it lets go. Raises OSError where the file cannot be opened.
+    A missing file is created with `mode`. The holder may delete the file before releasing the lock.
+
+    Raises:
+        OSError: If the file cannot be opened.
     """
     while True:
         file = os.open(path, os.O_RDWR | os.O_CREAT, mode)
@@ -48,12 +50,12 @@ def take_lock(path: Path, mode: int = 0o666) -> HeldLock | None:
         with suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(file), path.stat()):
                 return HeldLock(file)
-        # Its holder removed it between the two: what was locked is no longer the file of that name.
+        # The previous holder deleted the file between our open and flock, so we locked a stale inode. Retry.
         os.close(file)
 
 
 def wait_until_free(path: Path) -> None:
-    """Return when nobody holds the lock of the file any more; at once where there is no such file, or no locks."""
+    """Block until the file is unlocked. Return immediately if it is missing or locks are unsupported."""
     with suppress(OSError):
         file = os.open(path, os.O_RDWR)
         try:
@@ -64,7 +66,7 @@ def wait_until_free(path: Path) -> None:
 
 @contextmanager
 def in_use(path: Path) -> Generator[None, None, None]:
-    """Mark a file as used by this process, beside any others."""
+    """Hold a shared lock on a file to mark it as in use by this process."""
     file = os.open(path, os.O_RDONLY)
     try:
         _flock(file, fcntl.LOCK_SH)
@@ -74,25 +76,23 @@ def in_use(path: Path) -> Generator[None, None, None]:
 
 
 def is_in_use(path: Path) -> bool:
-    """Whether any process is `in_use` of the file."""
+    """Return whether any process holds a lock on the file."""
     try:
-        file = os.open(
-            path, os.O_RDWR
-        )  # NFS gives an exclusive lock only on a file that is open for writing.
-    except OSError:  # It is a folder, or read-only.
+        file = os.open(path, os.O_RDWR)  # NFS grants an exclusive lock only on a file opened for writing.
+    except OSError:  # The path is a folder, or read-only.
         file = os.open(path, os.O_RDONLY)
     try:
         return not _flock(file, fcntl.LOCK_EX)
     except OSError as error:
         if error.errno != errno.EBADF:
             raise
-        return not _flock(file, fcntl.LOCK_SH)  # This sees at least those who hold it alone.
+        return not _flock(file, fcntl.LOCK_SH)  # This at least detects exclusive holders.
     finally:
         os.close(file)
 
 
 def _flock(file: int, how: int) -> bool:
-    """Take a lock without waiting; whether it was free."""
+    """Try to lock without blocking, and return False only if a conflicting lock is held."""
     try:
         fcntl.flock(file, how | fcntl.LOCK_NB)
     except BlockingIOError:

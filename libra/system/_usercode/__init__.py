@@ -1,7 +1,7 @@
-"""The one path of users' code: a policy, a reward, an environment, an estimator or a loss.
+"""Loading, hashing and pickling of user code: policies, rewards, environments, estimators and losses.
 
-`loading` and `classes` find it by name. `snapshot` captures it as it is loaded: `digest` walks it with the values
-that it reads, and `pickling` copies those for another process. `edits` notices that a loaded file was edited, and
-`reads` finds the files that the code opens. `sources` and `submitted` serve code that the driver never loads,
-and `shadowing` keeps a file of the user from replacing Libra.
+`loading` and `classes` import code by name. `snapshot` captures it as loaded: `digest` hashes it with the
+values that it reads, and `pickling` serializes both for another process. `edits` detects edits to loaded
+files, and `reads` tracks the files that the code opens. `sources` and `submitted` handle code that the driver
+never loads, and `shadowing` stops a user's file from shadowing Libra's packages.
 """

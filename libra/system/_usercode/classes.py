@@ -1,4 +1,4 @@
-"""Finds the class of a user's policy or environment by its name, and says in one line why it cannot."""
+"""Imports a user's policy or environment class by name, with one-line error messages."""
 
 import sys
 import traceback
@@ -12,11 +12,11 @@ from libra.system._usercode.edits import remember
 from libra.system._usercode.loading import is_file, load_module, module_name
 
 _as_imported: Final[dict[str, str]] = {}
-"""The digest of each class for which Libra itself imported all of the user's modules, at that moment."""
+"""The import-time digest of each class whose user modules were all first imported by Libra, by class name."""
 
 
 def load_class(name: str) -> type[Any]:
-    """Return the class at `file.py:Class` or `package.module:Class`. Raises UserError."""
+    """Import and return the class `file.py:Class` or `package.module:Class`, or raise `UserError`."""
     source, _, class_name = name.rpartition(":")
     parts = () if is_file(source) else source.split(".")
     if not all(part.isidentifier() for part in (*parts, class_name)):
@@ -29,7 +29,7 @@ def load_class(name: str) -> type[Any]:
     before = set(sys.modules)
     try:
         module = load_module(source)
-    except (Exception, SystemExit) as error:  # its code runs now, and may do anything
+    except (Exception, SystemExit) as error:  # Importing runs user code, which may raise anything.
         if isinstance(error, ImportError) and not is_file(source):
             raise UserError(
                 f"{name}: cannot import {source} ({error}); start from the folder that holds it or "
@@ -55,12 +55,12 @@ def load_class(name: str) -> type[Any]:
 
 
 def is_as_imported(name: str, digest: str) -> bool:
-    """Return whether a class is known to be what its name gives in a new process."""
+    """Return whether importing class `name` in a new process is known to give code with this digest."""
     return _as_imported.get(name) == digest
 
 
 def is_importable(cls: type[Any]) -> bool:
-    """Return whether a class is the one that its module has, and neither a copy nor from a notebook or script."""
+    """Return whether a class is importable from its module, unlike a copy or a class in `__main__`."""
     return cls.__module__ not in MAIN and getattr(sys.modules.get(cls.__module__), cls.__name__, None) is cls
 
 
@@ -71,17 +71,21 @@ def _classes_in(module: ModuleType) -> str:
 
 
 def described(error: BaseException, module: str, otherwise: str = "") -> str:
-    """`ExcType: msg (file:line)`, at the last place that ran in that module, else `otherwise`, else the last."""
+    """Format an exception as `ExcType: msg (file:line)`.
+
+    The location is the innermost frame in `module`, falling back to `otherwise`, then to the innermost frame.
+    """
     lines = str(error).splitlines()
     text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
     places = [
         (frame.f_globals.get("__name__") == module, f"{frame.f_code.co_filename}:{line}")
         for frame, line in traceback.walk_tb(error.__traceback__)
-        if not frame.f_code.co_filename.startswith("<frozen")  # the import system's own
+        if not frame.f_code.co_filename.startswith("<frozen")  # Skip importlib's frames.
     ]
     others = [otherwise] if otherwise else [place for _, place in places]
     own = [place for is_own, place in places if is_own] or others
     own = [
         place for place in own if not place.startswith("<string>")
-    ] or own  # A dataclass's methods are there.
-    return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text  # that names its own
+    ] or own  # Skip the generated methods of dataclasses.
+    # A SyntaxError's message already includes its location.
+    return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text

@@ -1,10 +1,10 @@
 # pyright: standard
-"""Identifies users' code as it is loaded, not as its file is now.
+"""Hashes user code as it is loaded in memory, regardless of later edits to its files.
 
-From a class or a function, the walk follows base classes, methods, defaults, closures, and the globals and imports
-that the code names. It stops at Libra, the standard library and other installed packages. File names, line numbers
-and comments do not count. Data counts by its present value. Runs store these digests, so the bytes that the walk
-hashes are a stored format.
+Starting from a class or function, the traversal follows base classes, methods, defaults, closures, and
+referenced globals and imports. It stops at Libra, the standard library and other installed packages. File
+names, line numbers and comments are ignored, and data is hashed by its current value. Runs store these
+digests, so the hashed bytes must stay stable across releases.
 """
 
 import dis
@@ -29,26 +29,29 @@ from libra.system._usercode.values import parts_of, sorted_alike
 
 MAIN: Final = frozenset({"__main__", "__mp_main__"})
 copied_modules: Final[set[str]] = set()
-"""The user's modules whose code came to this process in a pickle, and which need not be loaded here."""
+"""The names of user modules that this process received in a pickle, and so need not import."""
 _released_digests: Final[dict[str, str]] = {}
-"""Releases up to 0.5 counted all functions beside any `eval`. These are their digests, by today's."""
+"""Maps current digests to those of releases up to 0.5, which hashed all of a module's functions if it used `eval`."""
 _ATOMS: Final = (type(None), bool, int, float, complex, str, type(...), range)
 _BOOKKEEPING: Final = re.compile(
     r"_abc_\w+|__(dict|weakref|module|doc|annotat\w+|dataclass_\w+|pydantic_\w+|slots|slotnames|signature"
     r"|firstlineno|static_attributes|abstractmethods)__"
 )
-"""Class attributes that Python or a library derives, some of them only on first use."""
+"""Class attributes that are not hashed because Python or a library generates them, sometimes lazily."""
 _COMPUTED: Final = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgetter"})
-"""With these, a function can read any member of a module."""
+"""Names that let a function access any member of a module dynamically."""
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """What a class or a function consists of.
+    """The hash and the dependencies of a user's class or function.
 
-    modules, classes: the user's own that it uses. imported: those modules that a function imports when it runs.
-    names: what the code looks up, and the classes of others that it reaches. reads: the globals that count, by
-    the id of their module's dictionary.
+    Attributes:
+        modules: The user modules that it uses.
+        imported: The user modules imported inside function bodies.
+        classes: The user classes that it uses.
+        names: The names that it looks up, and those of the library classes that it uses.
+        reads: The hashed globals, by the `id` of their module's `__dict__`.
     """
 
     digest: str
@@ -60,7 +63,7 @@ class Code:
 
 
 def code_of(root: Any) -> Code:
-    """Describe a class with its config class, or any other object, as this process has it."""
+    """Compute the hash and dependencies of a loaded object. For a class, include its config class."""
     code, has_closed_eval = _walked(root, opens_every_eval=False)
     if has_closed_eval and code.digest not in _released_digests:
         _released_digests[code.digest] = _walked(root, opens_every_eval=True)[0].digest
@@ -68,18 +71,18 @@ def code_of(root: Any) -> Code:
 
 
 def all_digests(digest: str) -> list[str]:
-    """Return a digest from `code_of`, followed by the one that releases gave the same code if that differs."""
+    """Return a code digest, followed by the digest from releases up to 0.5 if that differs."""
     return list(dict.fromkeys([digest, _released_digests.get(digest, digest)]))
 
 
 def _walked(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
-    """Return the description, and whether the code calls `eval` with globals of its own."""
+    """Return the hash and dependencies of `root`, and whether it calls `eval` with explicit globals."""
     inner = innermost(root)
     home = inner.__module__ if inspect.isfunction(inner) else "__main__"
     pending: list[Any] = [root]
     if isinstance(root, type):
         home = root.__module__.partition(".")[0]
-        with suppress(Exception):  # Whoever loads a policy or an environment reports that.
+        with suppress(Exception):  # The policy or environment loader reports this error.
             pending = [config_class(root), root]
     walk, digest = _Walk(home, opens_every_eval), hashlib.sha256()
     while pending or (pending := walk.unread_members()):
@@ -97,7 +100,7 @@ def _walked(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a code object and all that it defines."""
+    """Yield a code object and, recursively, all code objects nested in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -105,18 +108,23 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def innermost(function: Any) -> Any:
-    """Return the function behind a partial and its wrappers."""
+    """Return the underlying function, unwrapping a `functools.partial` and any decorators."""
     return inspect.unwrap(function.func if isinstance(function, partial) else function)
 
 
 class _Walk:
-    """Takes objects apart, each one once. home: a module or package that counts even if it is installed."""
+    """A traversal that decomposes objects into parts for hashing, visiting each object once.
+
+    Args:
+        home: A module or package to treat as user code even if it is installed.
+    """
 
     def __init__(self, home: str, opens_every_eval: bool) -> None:
         self._opens_every_eval = opens_every_eval
         self.has_closed_eval = False
         self._home = f"{home}."
-        self._seen: dict[int, tuple[int, object]] = {}  # holds each object, so that its id stays its own
+        # Keeps each object alive, so that its id is not reused.
+        self._seen: dict[int, tuple[int, object]] = {}
         self._texts: set[str] = set()
         self._open: dict[int, dict[str, Any]] = {}
         self._whole: set[int] = set()
@@ -127,9 +135,10 @@ class _Walk:
         self.reads: dict[int, dict[str, Any]] = {}
 
     def parts(self, item: Any) -> list[Any]:
-        """Return a label and what the item is made of."""
+        """Return a type label followed by the components of `item` to hash."""
         kind = type(item)
-        if kind is tuple or kind is frozenset:  # whether equal constants are shared differs between processes
+        # Ignore identity here, because the sharing of equal constants differs between processes.
+        if kind is tuple or kind is frozenset:
             return [kind.__name__, *(item if kind is tuple else sorted_alike(item))]
         if id(item) in self._seen:
             return ["again", self._seen[id(item)][0]]
@@ -149,7 +158,7 @@ class _Walk:
         return parts_of(item, is_own=self._is_own(kind.__module__))
 
     def unread_members(self) -> list[Any]:
-        """Return the globals that code may reach through a variable that holds their module, or by any name."""
+        """Return unhashed globals that the code may access via a module-valued variable or a dynamic name."""
         found: list[Any] = []
         for key, scope in self._open.items():
             for name in sorted(scope.keys() - self.reads.get(key, {}).keys()):
@@ -159,7 +168,7 @@ class _Walk:
         return found
 
     def _is_own(self, name: str) -> bool:
-        """Return whether the module of this name is the user's, and note it if so."""
+        """Return whether the named module is user code, and record it as a dependency if so."""
         module = sys.modules.get(name)
         if name in MAIN:
             return True
@@ -187,9 +196,10 @@ class _Walk:
         for cell in function.__closure__ or ():
             try:
                 cells.append(cell.cell_contents)
-            except ValueError:  # not assigned yet
+            except ValueError:  # The cell is not assigned yet.
                 cells.append(None)
-        if not self._is_own(function.__globals__.get("__name__", "__main__")):  # it may wrap the user's
+        # A library function may wrap user code, so its closure is still hashed.
+        if not self._is_own(function.__globals__.get("__name__", "__main__")):
             return ["function", function.__code__.co_qualname, *cells]
         codes = list(nested_code(function.__code__))
         text = repr([_code_fields(code) for code in codes])
@@ -200,7 +210,7 @@ class _Walk:
         return ["function", text, function.__defaults__, function.__kwdefaults__, vars(function), cells, used]
 
     def _globals(self, code: CodeType, scope: dict[str, Any], names: list[str]) -> Iterator[Any]:
-        """Yield the globals and imports that the code uses. names: those that it may look up in a module."""
+        """Yield the globals and imports that the code uses, including module attributes in `names`."""
         instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
         for i, instruction in enumerate(instructions):
             name = instruction.argval
@@ -234,9 +244,10 @@ class _Walk:
             yield from self._any_of(members)
 
     def _any_of(self, scope: dict[str, Any]) -> list[Any]:
-        """Return the functions that a computed name may call, and leave the data to `unread_members`.
+        """Return all functions in a namespace that is accessed dynamically.
 
-        A notebook's globals hold its results too, so there only the data that the code spells out counts.
+        Its data is hashed later, by `unread_members`. A notebook's globals also contain results, so for
+        `__main__` only the data that the code mentions by name is hashed.
         """
         self._open[id(scope)] = scope
         if scope.get("__name__") not in MAIN:
@@ -244,13 +255,13 @@ class _Walk:
         return [self._read(scope, name) for name in sorted(scope) if isinstance(scope[name], FunctionType)]
 
     def _import(self, name: str, package: str | None) -> ModuleType | None:
-        """Return the user's module that a function imports when it runs, and None for any other."""
+        """Import and return a user module, or return None for a library module or a failed import."""
         try:
             name = resolve_name(name, package)
             if name not in sys.modules and not self._may_be_own(name):
                 return None
             module = import_module(name)
-        except Exception:  # the user's code meets that itself, if it gets there
+        except Exception:  # The user's code will get this error itself if it reaches the import.
             return None
         if name in MAIN or not self._is_own(name):
             return None
@@ -266,7 +277,10 @@ class _Walk:
 
 
 def _is_given_globals(instructions: list[dis.Instruction]) -> bool:
-    """Return whether the name that the first instruction loads is called with a second argument, and no None."""
+    """Return whether the `eval` that the bytecode starts with is called with explicit globals.
+
+    The call must have at least two arguments, and no literal None among them.
+    """
     spans = [_span(each) for each in instructions]
     calls = (i for i, each in enumerate(instructions) if each.opname == "CALL" and spans[i][0] == spans[0][0])
     end = next(calls, 0)
@@ -283,7 +297,7 @@ def _is_given_globals(instructions: list[dis.Instruction]) -> bool:
 
 
 def _span(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
-    """Return the line and column at which an instruction's source begins and ends, with -1 for unknown ones."""
+    """Return an instruction's start and end in the source as (line, column), with -1 if unknown."""
     line, end_line, column, end_column = (
         -1 if each is None else each for each in instruction.positions or ()
     )

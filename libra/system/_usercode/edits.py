@@ -1,4 +1,4 @@
-"""Notices that the user's modules were edited after Python loaded them, as happens beside a notebook."""
+"""Detects user modules that were edited after import, as is common when working in a notebook."""
 
 import linecache
 import sys
@@ -19,7 +19,12 @@ from libra.system._usercode.sources import imports_in, is_users_file
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """spec: replaced by every import and reload. source: None if the file was edited before it was first seen."""
+    """The state of a user module when it was first tracked.
+
+    Attributes:
+        spec: The module's `__spec__`, which every import or reload replaces.
+        source: The file's content, or None if it had already been edited.
+    """
 
     spec: object
     file: Path
@@ -31,7 +36,10 @@ _loaded: dict[str, _Loaded] = {}
 
 
 def reload_edited(*arguments: object) -> None:
-    """Have edited files loaded again, but warn of those behind a class in the arguments, which stays as it is."""
+    """Unload edited user modules, so that their next import reads the new source.
+
+    Modules used by a class in `arguments` stay loaded, and their edits only cause a warning.
+    """
     held: set[str] = set()
     for cls in dict.fromkeys(_classes(arguments, 0)):
         modules = [module.__name__ for module in code_of(cls).modules]
@@ -51,7 +59,7 @@ def reload_edited(*arguments: object) -> None:
 
 
 def remember(name: str) -> None:
-    """Note the source of a loaded module, and of the user's modules that it imports."""
+    """Record the source of a loaded user module and its user imports, to detect later edits."""
     module = sys.modules.get(name)
     file: str | None = getattr(module, "__file__", None)
     if (
@@ -74,13 +82,13 @@ def remember(name: str) -> None:
 
 
 def edited_files(names: Iterable[str]) -> list[Path]:
-    """Return the edited files among those of these modules and of the modules that they import."""
+    """Return the files of these modules and their imports that were edited after loading."""
     known = (_loaded[name] for name in sorted(with_imports(names)))
     return [each.file for each in known if _read(each.file) not in (each.source, None)]
 
 
 def with_imports(names: Iterable[str]) -> set[str]:
-    """Return those of these modules that are remembered, and all remembered ones that they import."""
+    """Return these modules and their transitive imports, limited to modules tracked for edits."""
     found: set[str] = set()
     pending = list(names)
     while pending:
@@ -92,19 +100,21 @@ def with_imports(names: Iterable[str]) -> set[str]:
 
 
 def unload_edited(keep: Iterable[str] = ()) -> list[Path]:
-    """Make Python import anew each edited module and those that import it. Returns the edited files.
+    """Remove edited modules and their importers from `sys.modules`, and return the edited files.
 
-    keep: modules that stay as they are, with their imports.
+    Args:
+        keep: Modules to leave loaded, together with their imports.
     """
     stale = {name: edited_files([name]) for name in _loaded.keys() - with_imports(keep)}
     for name in filter(stale.__getitem__, stale):
         module = sys.modules.pop(name)
         package, _, child = name.rpartition(".")
         if getattr(sys.modules.get(package), child, None) is module:
-            delattr(sys.modules[package], child)  # `from package import child` would find it there
+            # Otherwise `from package import child` would return the old module.
+            delattr(sys.modules[package], child)
         with suppress(
             OSError
-        ):  # Bytecode is taken for current after an edit of equal size in the same second.
+        ):  # Delete the cached bytecode, which looks current after a same-size edit within the same second.
             Path(cache_from_source(str(_loaded[name].file))).unlink()
     return sorted({file for files in stale.values() for file in files})
 
@@ -114,7 +124,7 @@ def _is_known(name: str) -> bool:
 
 
 def _classes(value: object, depth: int) -> Iterator[type[Any]]:
-    """Yield the classes in nested mappings and sequences. The depth is limited, because these may hold themselves."""
+    """Yield the classes in nested mappings and sequences, with a depth limit to guard against cycles."""
     if isinstance(value, type):
         yield value
     elif depth < 8 and isinstance(value, (Mapping, list, tuple)):
@@ -137,8 +147,9 @@ def _imports(source: bytes, package: str | None) -> Iterator[str]:
 
 
 def _is_source(source: bytes | None, module: ModuleType) -> bool:
-    """Return whether the source has the module's functions and methods as they are loaded."""
-    if source is None or type(module.__loader__) is not SourceFileLoader:  # Another loader may rewrite them.
+    """Return whether compiling `source` reproduces the module's loaded functions and methods."""
+    # Other loaders may rewrite the code, so it cannot be compared.
+    if source is None or type(module.__loader__) is not SourceFileLoader:
         return True
     try:
         compiled = set(nested_code(compile(source, str(module.__file__), "exec", dont_inherit=True)))

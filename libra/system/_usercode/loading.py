@@ -1,6 +1,7 @@
-"""Loads users' code, which every role names as `file.py:name` or `package.module:name`.
+"""Loads user code that is specified as `file.py:name` or `package.module:name`.
 
-Standard library only, because the agents' fork server runs it by path, possibly in another environment.
+This module uses only the standard library, because the agents' fork server runs it by path, possibly in
+another Python environment.
 """
 
 import dataclasses
@@ -14,19 +15,20 @@ from typing import Any, get_type_hints
 
 
 def is_file(source: str) -> bool:
-    """Return whether the part of a name before its colon is a file, not a module."""
+    """Return whether `source` is the path of a `.py` file rather than a module name."""
     return source.endswith(".py")
 
 
 def located(name: str, folder: Path) -> str:
-    """Return a name with its file, if it has one, as an absolute path."""
+    """Make the path in `file.py:name` absolute, relative to `folder`. Return other names unchanged."""
     return str((folder / name).absolute()) if is_file(name.rpartition(":")[0]) else name
 
 
 def module_name(source: str) -> str:
-    """Return the name under which a source is loaded.
+    """Return the `sys.modules` name for a file path or module name.
 
-    A file keeps its own name unless another module has it: a `math_verify.py` wants to import `math_verify`.
+    A file uses its stem unless another module has that name, so that a user's `math_verify.py` can still
+    import the `math_verify` package.
     """
     if not is_file(source):
         return source
@@ -36,27 +38,33 @@ def module_name(source: str) -> str:
             spec = importlib.util.find_spec(path.stem)
             if spec is None or (spec.origin and Path(spec.origin).resolve() == path):
                 return path.stem
-        except ValueError:  # A module without a spec has that name.
+        except ValueError:  # A loaded module without a spec already has this name.
             pass
     return f"libra_file_{zlib.crc32(bytes(path))}"
 
 
 def source_of(members: dict[str, Any]) -> str:
-    """Return what `load_module` needs to load the module with these members in another process."""
+    """Return the file path or module name from which to load a module, given its `__dict__`."""
     file = str(members.get("__file__"))
     return file if is_file(file) and not members.get("__package__") else members["__name__"]
 
 
 def config_class(cls: type[Any]) -> type[Any] | None:
-    """Return the dataclass that a constructor declares for `config`. Raises whatever text annotations raise."""
+    """Return the dataclass that annotates the constructor's `config` parameter, or None.
+
+    Errors from evaluating string annotations propagate.
+    """
     config = get_type_hints(cls.__init__).get("config")
     return config if isinstance(config, type) and dataclasses.is_dataclass(config) else None
 
 
 def load_module(source: str, shadows: bool = False) -> ModuleType:
-    """Import a module or run a file, once in a process. Raises whatever its code raises.
+    """Import a module by name or file path, once per process, and propagate any error from its code.
 
-    A file can import its neighbours. shadows: they come before installed packages, if the file keeps its own name.
+    A file's folder is added to `sys.path`, so that it can import its siblings.
+
+    Args:
+        shadows: Put the folder before installed packages, if the file is loaded under its own name.
     """
     name = module_name(source)
     if not is_file(source) or name in sys.modules:

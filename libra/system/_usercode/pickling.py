@@ -1,7 +1,8 @@
 # pyright: standard
-"""Pickles users' code through cloudpickle, so that its copy behaves as the original does.
+"""Pickles user code with cloudpickle, so that the copy behaves like the original.
 
-Code from a notebook or script is always copied. That of a module is copied on request, and otherwise imported.
+Code from a notebook or script is always pickled by value. Code from a module is pickled by value on request,
+and otherwise by reference.
 """
 
 import copy
@@ -33,7 +34,7 @@ _NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__")
 
 @dataclasses.dataclass(eq=False)
 class Call:
-    """Pickles as the result of a call, which is made when the pickle is loaded."""
+    """A deferred call that unpickles as the result of `function(*arguments)`."""
 
     function: Any
     arguments: tuple[Any, ...]
@@ -45,10 +46,14 @@ class Call:
 def dumps(
     content: tuple[list[Any], Any], codes: Sequence[Code], modules: Sequence[ModuleType]
 ) -> tuple[bytes, str]:
-    """Return the pickle, and the class of the first torch model in it, if any. modules: those to copy.
+    """Pickle user code, and return the bytes and the class name of the first torch model in it, or "".
 
-    content: the objects of `codes`, and anything else that travels with them.
-    Raises PicklingError, with the name of the variable if it is found.
+    Args:
+        content: The objects that `codes` describes, and any extra payload.
+        modules: The modules to pickle by value.
+
+    Raises:
+        PicklingError: If an object cannot be pickled. The message names its variable if possible.
     """
     stream = io.BytesIO()
     pickler = _Pickler(stream, codes, modules)
@@ -59,19 +64,19 @@ def dumps(
                 stack.callback(cloudpickle.unregister_pickle_by_value, module)
         try:
             pickler.dump(Call(with_hints, (content, list(pickler.hints()))))
-        except Exception as error:  # objects refuse in their own ways
+        except Exception as error:  # Unpicklable objects can raise any exception.
             variable = _variable_holding(pickler.last_object, content[0], codes)
             raise pickle.PicklingError(" ".join(f"{variable}{error}".split())) from error
     return stream.getvalue(), pickler.first_model
 
 
 def loads(pickled: bytes) -> Any:
-    """Load what `dumps` wrote. Every load makes new classes. Raises whatever the pickle's code raises."""
+    """Unpickle the output of `dumps`, creating new classes each time. This may raise any exception."""
     return _Unpickler(io.BytesIO(pickled)).load()
 
 
 def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any:
-    """Give copied dataclasses and constructors the types that their annotations had, and return `content`."""
+    """Set resolved type annotations on unpickled dataclasses and constructors, and return `content`."""
     for owner, types in hints:
         for name in inspect.get_annotations(owner):
             owner.__annotations__[name] = types[name]
@@ -81,7 +86,10 @@ def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any
 
 
 class _Pickler(cloudpickle.Pickler):
-    """A copied module shares its globals with its functions. Its clients, locks and models are imported."""
+    """A pickler that keeps the globals of a copied module shared with its functions.
+
+    Globals that cannot be copied, such as clients, locks and models, are imported by the receiver instead.
+    """
 
     def __init__(self, file: io.BytesIO, codes: Sequence[Code], modules: Sequence[ModuleType]) -> None:
         super().__init__(file)
@@ -93,28 +101,31 @@ class _Pickler(cloudpickle.Pickler):
         self._imported: dict[int, tuple[str, str, str]] = {}
 
     def hints(self) -> Iterator[tuple[Any, dict[str, Any]]]:
-        """Yield the types of copied dataclasses and constructors. The receiver lacks what their text names."""
+        """Yield each dataclass and constructor that is pickled by value, with its resolved type hints.
+
+        The receiving process lacks the names needed to resolve string annotations.
+        """
         for cls in (cls for code in self._codes for cls in code.classes):
             if cls.__module__ not in self._names and is_importable(cls):
                 continue
-            with suppress(NameError):  # then nothing reads them
+            with suppress(NameError):  # Nothing reads annotations that cannot be resolved.
                 if dataclasses.is_dataclass(cls):
                     yield cls, get_type_hints(cls, include_extras=True)
                 if "config" in getattr(vars(cls).get("__init__"), "__annotations__", ()):
                     yield cls.__init__, get_type_hints(cls.__init__, include_extras=True)
 
     def persistent_id(self, obj: Any) -> Any:
-        """See `pickle.Pickler`."""
+        """Return (source, name, digest) for a global that the receiver must import, otherwise None."""
         return self._imported.get(id(obj))
 
     def reducer_override(self, obj: Any) -> Any:
-        """See `pickle.Pickler`."""
+        """Customize the pickling of objects that cloudpickle would not reproduce faithfully."""
         self.last_object = obj
-        if obj is dataclasses.MISSING:  # compared by identity
+        if obj is dataclasses.MISSING:  # This sentinel is compared by identity.
             return getattr, (dataclasses, "MISSING")
         if name := process_name(obj):
             return getattr, (Call(import_module, name[:1]), name[1])
-        if isinstance(obj, CodeType):  # cloudpickle drops the file's name, which errors should show.
+        if isinstance(obj, CodeType):  # cloudpickle drops the file name, which tracebacks should show.
             return marshal.loads, (marshal.dumps(obj),)
         if isinstance(obj, functools.cached_property):
             return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
@@ -134,7 +145,7 @@ class _Pickler(cloudpickle.Pickler):
         if isinstance(obj, FunctionType) and isinstance(reduced, tuple):
             return self._function(obj, *reduced)
         if isinstance(reduced, tuple) and reduced[0].__name__.startswith("_make_skeleton"):
-            # With its tracking id, loading it in the sender's process would overwrite the live class.
+            # Drop cloudpickle's tracking id, or unpickling in this process would overwrite the live class.
             build, (*arguments, _, extra), *rest = reduced
             return build, (*arguments, None, extra), *rest
         return reduced
@@ -151,7 +162,7 @@ class _Pickler(cloudpickle.Pickler):
         return build, arguments, state, *rest
 
     def _blank(self, scope: dict[str, Any]) -> Call | None:
-        """Return the empty module that takes the copies of these globals, or None if they are not copied."""
+        """Return a deferred empty module to hold copies of these globals, or None if they are not copied."""
         name = scope.get("__name__", "")
         is_copy = name in copied_modules and getattr(sys.modules.get(name), "__dict__", None) is not scope
         if is_copy or id(scope) in self._scopes:
@@ -162,7 +173,7 @@ class _Pickler(cloudpickle.Pickler):
         return {name: value for code in self._codes for name, value in code.reads.get(id(scope), {}).items()}
 
     def _choose_imports(self, scope: dict[str, Any], members: dict[str, Any]) -> None:
-        """Let the receiver take from the module's file each of these globals that cannot be copied."""
+        """Mark the globals that cannot be copied, so that the receiver imports them from their module."""
         for name, value in members.items():
             is_code = isinstance(value, FunctionType | type | ModuleType)
             if not is_code and id(value) not in self._imported and not can_copy(value):
@@ -183,12 +194,15 @@ class _Unpickler(pickle.Unpickler):
 
 
 def cached(function: Any, parameters: dict[str, Any]) -> Any:
-    """Return a function with an empty cache."""
+    """Wrap a function in a new, empty `lru_cache` with the given parameters."""
     return functools.lru_cache(**parameters)(function)
 
 
 def _new_model(kind: Any, config: Any) -> Any:
-    """The constructor registers the class, without which the model returns no hidden states."""
+    """Create an uninitialized transformers model for unpickling.
+
+    The base constructor is run once to register the class. Otherwise the model would return no hidden states.
+    """
     sys.modules["transformers.modeling_utils"].PreTrainedModel.__init__(
         kind.__new__(kind), copy.deepcopy(config)
     )
@@ -196,7 +210,7 @@ def _new_model(kind: Any, config: Any) -> Any:
 
 
 def _variable_holding(target: Any, objects: list[Any], codes: Sequence[Code]) -> str:
-    """Return how the code would name an object, as in `logger.file: `, or nothing if it is not found."""
+    """Return an error prefix naming the variable that holds `target`, like `logger.file: `, or ""."""
     queue = deque(("self", each) for each in objects)
     for code in codes:
         queue += [each for scope in code.reads.values() for each in scope.items()]
@@ -215,9 +229,9 @@ def _variable_holding(target: Any, objects: list[Any], codes: Sequence[Code]) ->
 
 
 def _parts(name: str, value: Any) -> list[tuple[str, Any]]:
-    """Return the objects that a value refers to, with their names."""
+    """Return the objects that `value` references, each with an expression that accesses it."""
     if isinstance(value, FunctionType):
-        with suppress(ValueError):  # One of its variables has no value yet.
+        with suppress(ValueError):  # A closure variable is not assigned yet.
             return list(inspect.getclosurevars(value).nonlocals.items())
     if isinstance(value, MethodType):
         return [("self", value.__self__), (name, value.__func__)]

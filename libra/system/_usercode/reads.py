@@ -1,9 +1,8 @@
-"""Finds the user's files that a piece of code reads, whichever setting or policy names them.
+"""Tracks which of the user's files a block of code reads, using an audit hook on `open`.
 
-Python reports each `open` to an audit hook. A library that opens files in native code goes unseen, so the readers of
-workloads also declare their files (`sim.sweeps.grid.file_digests`), and a policy's settings name its own. Imported
-modules count as code, by what was loaded, but a Python file that the user's code reads or runs by its path is an
-input like any other.
+The hook misses files opened by native code, so workload readers also declare their files
+(`sim.sweeps.grid.file_digests`), and paths in a policy's settings count as read. Imported modules are hashed
+separately, as loaded code, but a Python file that user code reads or runs by path is an ordinary input.
 """
 
 import hashlib
@@ -24,23 +23,23 @@ from libra.system._usercode.sources import is_users_file
 _NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".egg-info", ".dist-info", ".compiled")
 _LOADERS: Final = frozenset({"_find_and_load", "updatecache"})
-"""The functions of Python that read source for an import, and for a traceback or `inspect`."""
+"""The stdlib functions that read source files for an import, a traceback or `inspect`."""
 _LARGE_BYTES: Final = 1 << 20
-"""A smaller file can be written twice within one tick of its time stamps, so its digest is not cached."""
+"""The minimum file size for caching a digest. A smaller file can be written twice within one timestamp tick."""
 
 _Stamp = tuple[int, int, int, int]
 
 
 @dataclass(slots=True)
 class Reads:
-    """The files that were opened, in order, each with its size and times at that moment."""
+    """A log of the files that code opened, in order, with their size and timestamps when opened."""
 
     opened: dict[str, _Stamp | None] = field(default_factory=dict[str, _Stamp | None])
     written: set[str] = field(default_factory=set[str])
     named: dict[str, _Stamp] = field(default_factory=dict[str, _Stamp])
 
     def files(self) -> list[str]:
-        """Return the absolute paths of the user's files that were only read, or that were missing."""
+        """Return the absolute paths of the user files that were read but not written, or were missing."""
         unchanged = {path: stamp for path, stamp in self.named.items() if stamp == _stamp(path)}
         return [
             path
@@ -49,7 +48,7 @@ class Reads:
         ]
 
     def add_named(self, texts: Iterable[object]) -> None:
-        """Count the files that these values name as read, unless they turn out to be written."""
+        """Record each value that is the path of an existing file as read, unless the file is later written."""
         for text in texts:
             if isinstance(text, str) and "\0" not in text and (stamp := _stamp(text)):
                 self.named[os.path.abspath(text)] = stamp
@@ -64,7 +63,7 @@ _current: ContextVar[Reads | None] = ContextVar("reads", default=None)
 
 @contextmanager
 def watching_reads() -> Generator[Reads]:
-    """Note the files that this thread opens inside the block."""
+    """Record the files that this thread opens inside the `with` block."""
     _install_hook()
     token = _current.set(reads := Reads())
     try:
@@ -74,7 +73,7 @@ def watching_reads() -> Generator[Reads]:
 
 
 def is_unchanged(path: str, digest: str, folder: Path) -> bool:
-    """Return whether a file has this digest: where it was, or else below the folder that its project has now."""
+    """Return whether a file still has this digest, searching under `folder` if its project has moved."""
     if os.path.exists(path) or not digest:
         return digest_of(path) == digest
     parts = Path(path).parts
@@ -123,7 +122,7 @@ def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _is_run_by_path() -> bool:
-    """Return whether the file that is being opened was asked for by other code than Libra's or an import."""
+    """Return whether a Python file is being opened as an input, rather than by Libra or an import."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     while frame is not None and frame.f_code.co_name not in _LOADERS:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
@@ -134,7 +133,7 @@ def _is_run_by_path() -> bool:
 
 
 def _stamp(path: str) -> _Stamp | None:
-    """Return None for anything but a regular file."""
+    """Return a file's (size, mtime, ctime, inode), or None if it is not a regular file."""
     if not os.path.isfile(path):
         return None
     status = os.stat(path)
@@ -142,9 +141,9 @@ def _stamp(path: str) -> _Stamp | None:
 
 
 def is_input(path: str) -> bool:
-    """Return whether a file is the user's, and not one of Python, of a package or of the system."""
+    """Return whether a file belongs to the user rather than to Python, a package or the OS."""
     file = Path(path)
     is_code = any(part.endswith(_CODE) for part in file.parts)
     is_system = any(map(file.is_relative_to, _NO_INPUTS)) and not file.is_relative_to("/dev/shm")
-    is_system = is_system or "zoneinfo" in file.parts  # conda keeps the time zones beside its Python.
+    is_system = is_system or "zoneinfo" in file.parts  # conda installs time zone data next to its Python.
     return not is_code and not is_system and is_users_file(path)

@@ -1,7 +1,7 @@
-"""The snapshot of users' code, which is what gets hashed, simulated, shipped to a job and compared at a resume.
+"""Snapshots of user code, which are hashed, simulated, sent to jobs and compared on resume.
 
-Another process first imports the user's modules, so that they run as ordinary modules do. If that gives other code
-or other values than were captured, it takes the snapshot's copy of them.
+To restore a snapshot, another process first imports the user's modules, so that they behave like ordinary
+modules. If their code or values differ from the snapshot, it uses the pickled copies instead.
 """
 
 import pickle
@@ -21,20 +21,25 @@ from libra.system._usercode.pickling import Call, dumps, loads
 
 SUFFIX: Final = ".pickle"
 _FORM: Final = "snapshot:"
-"""Begins what `identity` returns. The digests that earlier releases stored for functions hashed other bytes."""
+"""The prefix that distinguishes the digests of `identity` from earlier releases' incompatible function digests."""
 _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 _captured: Final[dict[int, tuple[object, str]]] = {}
-"""Each object that this process has restored from a file, with the digest of its snapshot, by its id."""
+"""The objects that this process has restored from files, each with its digest at capture time, by `id`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Classes or functions that were captured together, so that an object which they share stays shared.
+    """User classes or functions that were pickled together, so that shared objects stay shared.
 
-    names, digests: of each. modules, sources: the names of the user's modules that they use, and what loads these.
-    by_import: a pickle that imports those modules, and `expected` the digests that it must give. by_value: one that
-    holds copies of them. Either is empty if it could not be made, and `problem` says why. model: the class of a
-    torch model that was copied. python: the minor version that made the pickles, or "" if that was not stored.
+    Attributes:
+        modules: The names of the user modules that they use.
+        sources: The file path or name from which to load each module.
+        by_import: A pickle that imports those modules, or empty if unavailable.
+        expected: The digests that loading `by_import` must produce.
+        by_value: A pickle that contains copies of the modules, or empty if pickling failed.
+        problem: Why `by_value` could not be created.
+        model: The class name of a copied torch model.
+        python: The Python minor version that wrote the pickles, or "" if unknown.
     """
 
     names: tuple[str, ...]
@@ -50,24 +55,28 @@ class Snapshot:
 
     @property
     def can_travel(self) -> bool:
-        """Whether another process has a way to get the objects."""
+        """Whether the objects can be restored in another process."""
         return bool(self.by_import or self.by_value)
 
     def copies(self) -> list[Any]:
-        """Return new copies of the objects, which share no data with the originals. Needs `by_value`."""
+        """Return new copies of the objects that share no data with the originals. Requires `by_value`."""
         self._check_python(self.by_value)
         return loads(self.by_value)[0]
 
     def saved(self, index: int) -> Call:
-        """Return what pickles as one of the objects, restored."""
+        """Return a picklable placeholder that unpickles as the captured object at `index`."""
         return Call(_restored, (asdict(self), index))
 
     def restore(self) -> list[Any]:
-        """Return the objects as they were captured. Raises UserError, and whatever a damaged pickle raises."""
+        """Return the captured objects, by import if their code is unchanged, otherwise from the copies.
+
+        Raises:
+            UserError: If neither way works. A corrupt pickle may raise any exception.
+        """
         load = loads if len(self.names) == 1 else _load_once
         self._check_python(self.by_import)
         loaded = {name for name in self.modules if name in sys.modules and name not in copied_modules}
-        with suppress(Exception, SystemExit):  # The files may have been edited in any way.
+        with suppress(Exception, SystemExit):  # Edited files may fail in any way.
             for source in self.sources if self.by_import else ():
                 load_module(source)
             if self.by_import and self._is_expected(objects := load(self.by_import)[0]):
@@ -93,8 +102,9 @@ class Snapshot:
         return all(old in all_digests(new) for old, new in zip(self.expected, _digests(objects), strict=True))
 
     def _check_python(self, pickled: bytes) -> None:
-        """Another version of Python loads a pickle's bytecode without an error, and crashes when it runs."""
-        if self.python not in ("", _PYTHON) and b"marshal" in pickled:  # `dumps` stores bytecode by marshal.
+        """Reject a pickle with bytecode from another Python version, which would load but then crash."""
+        # `dumps` stores bytecode with marshal.
+        if self.python not in ("", _PYTHON) and b"marshal" in pickled:
             raise UserError(
                 f"{self.names[0]}: was saved by Python {self.python}, and this is Python {_PYTHON}; use Python "
                 f"{self.python}, or save the code in a file and name it as file.py:NAME"
@@ -102,7 +112,7 @@ class Snapshot:
 
 
 def capture(objects: Mapping[str, Any]) -> Snapshot:
-    """Capture classes or functions by name, as they are loaded."""
+    """Take a snapshot of the given classes or functions as they are currently loaded."""
     content = list(objects.values())
     codes = [code_of(each) for each in content]
     imported = {module.__name__: module for code in codes for module in code.imported}
@@ -115,7 +125,7 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
         by_value, model = dumps((content, imported), codes, modules)
     except pickle.PicklingError as error:
         problem = str(error)
-    with suppress(Exception):  # A pickle may also fail when it is loaded.
+    with suppress(Exception):  # A pickle may also fail to load.
         if modules:
             pickled, _ = dumps((content, {}), codes, [])
             by_import, expected = pickled, _digests(loads(pickled)[0])
@@ -129,7 +139,11 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
 
 
 def pickled(function: Any) -> tuple[bytes, str]:
-    """Return a pickle that restores a function, and the class of a torch model in it. Raises PicklingError."""
+    """Pickle a function, and return the bytes and the class name of any torch model that they contain.
+
+    Raises:
+        PicklingError: If the function cannot be sent to another process.
+    """
     snapshot = capture({getattr(function, "__name__", type(function).__name__): function})
     if not snapshot.can_travel:
         raise pickle.PicklingError(snapshot.problem)
@@ -137,7 +151,10 @@ def pickled(function: Any) -> tuple[bytes, str]:
 
 
 def identity(function: Any) -> tuple[str, str]:
-    """Return the digest of a function or class as it was captured, and the place of its definition if known."""
+    """Return the fingerprint of a function or class, and the `file:line` of its definition if known.
+
+    A restored object keeps the fingerprint from when it was captured.
+    """
     digest = _captured[id(function)][1] if id(function) in _captured else code_of(function).digest
     inner = innermost(function)
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
@@ -146,30 +163,36 @@ def identity(function: Any) -> tuple[str, str]:
 
 
 def is_older(stored: object) -> bool:
-    """Return whether an earlier release stored this digest of a function."""
+    """Return whether a stored function digest has the format of an earlier release."""
     return not str(stored).startswith(_FORM)
 
 
 def differs(stored: object, current: object) -> bool:
-    """Return whether a stored value has changed. A function's digest from an earlier release cannot tell."""
+    """Return whether a stored setting or code digest differs from the current one.
+
+    Function digests from earlier releases are not comparable, and count as unchanged.
+    """
     if is_older(stored) or is_older(current):
         return stored != current and is_older(current)
     return str(stored).split()[0] not in str(current).split()
 
 
 def is_saved(name: str) -> bool:
-    """Return whether a class is named as `FILE.pickle:Class`. A module's name has no slash."""
+    """Return whether `name` refers to a pickled class, as `FILE.pickle:Class`.
+
+    The path must contain a slash, which distinguishes it from a module name.
+    """
     file = name.rpartition(":")[0]
     return file.endswith(SUFFIX) and "/" in file
 
 
 def load_saved(file: Path, then: Callable[[Any], Any] = lambda content: content) -> Any:
-    """Return what a pickle holds, after `then` has read it. This runs code from the file. Raises UserError."""
+    """Unpickle a file, which runs code from it, and return `then(content)` or raise `UserError`."""
     try:
         return then(pickle.loads(file.read_bytes()))
     except UserError:
         raise
-    except Exception as error:  # a damaged pickle raises anything
+    except Exception as error:  # A corrupt pickle can raise anything.
         raise UserError(
             f"{file}: cannot be loaded ({type(error).__name__}: {error}); use the environment that wrote it, or "
             "save the class in a file and name it as file.py:Class"
@@ -177,13 +200,13 @@ def load_saved(file: Path, then: Callable[[Any], Any] = lambda content: content)
 
 
 def texts_in(file: Path) -> Iterator[str]:
-    """Yield the texts in a pickle without loading it. The names of the modules that it imports are among them."""
+    """Yield the strings in a pickle, including the names of imported modules, without unpickling it."""
     with suppress(OSError, ValueError), file.open("rb") as stream:
         yield from (value for _, value, _ in pickletools.genops(stream) if isinstance(value, str))
 
 
 def _restored(fields: dict[str, Any], index: int) -> Any:
-    """Stored jobs name this function, and give it the fields of a `Snapshot`."""
+    """Rebuild a `Snapshot` from its fields and restore one object. Stored jobs call this by name."""
     snapshot = Snapshot(**fields)
     found = snapshot.restore()[index]
     _captured[id(found)] = found, snapshot.digests[index]
@@ -195,4 +218,4 @@ def _digests(objects: list[Any]) -> tuple[str, ...]:
 
 
 _load_once: Final = lru_cache(maxsize=8)(loads)
-"""Each object of a snapshot has a file of its own, and all must come from one load."""
+"""A cached `loads`. A snapshot's objects are stored in separate files, but must all come from a single load."""

@@ -1,6 +1,7 @@
-"""Finds the user's source files, and identifies those whose code the driver never loads.
+"""Finds user source files, and hashes those that the driver never imports.
 
-An agent runs in another environment, and a loss needs torch. Their files count without comments and layout.
+The driver cannot import agents, which run in another environment, or losses, which need torch. Their hashes
+ignore comments and formatting.
 """
 
 import ast
@@ -21,7 +22,9 @@ from libra.system._usercode.submitted import as_submitted
 
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _STDLIB = Path(sysconfig.get_path("stdlib")).resolve()
-"""Found at import, because `sysconfig` opens files at its first call, which a watcher of reads would hear of."""
+"""The standard library's folder. It is resolved at import, because the first `sysconfig` call opens files
+that would otherwise be tracked as reads.
+"""
 
 
 @cache
@@ -35,8 +38,8 @@ def is_users_file(file: str | None) -> bool:
 
 
 def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
-    """Yield the number of leading dots and the name of each module that a source may import."""
-    with suppress(SyntaxError, ValueError):  # Whoever loads the file reports that.
+    """Yield (relative import level, name) for each module that the source code may import."""
+    with suppress(SyntaxError, ValueError):  # The error is reported when the file is loaded.
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
                 yield from ((0, alias.name) for alias in node.names)
@@ -47,7 +50,7 @@ def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
 
 
 def with_imports(files: Iterable[Path], modules: Iterable[str], folders: Collection[Path]) -> set[Path]:
-    """Return these files, those of these modules, and the user's files in `folders` that any of them may import."""
+    """Return `files`, the files of `modules`, and their transitive user imports found in `folders`."""
     found: set[Path] = set()
     pending = [*files, *(file for module in set(modules) for file in _files_of(module, folders))]
     while pending:
@@ -59,14 +62,14 @@ def with_imports(files: Iterable[Path], modules: Iterable[str], folders: Collect
 
 
 def files_behind(sources: Collection[str], *more_folders: Path) -> set[Path]:
-    """Return the files of these files and modules, and the user's files that they may import."""
+    """Return the source files for these paths or module names, plus all user files they may import."""
     files = [Path(each).resolve() for each in sources if is_file(each)]
     folders = {*more_folders, *(file.parent for file in files), *(Path(each).resolve() for each in sys.path)}
     return with_imports(files, [each for each in sources if not is_file(each)], folders)
 
 
 def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str | None]:
-    """Identify the files behind each `file.py:name` or `module:name`, by file name."""
+    """Hash the source files that each `file.py:name` or `module:name` depends on, by file name."""
     by_name: dict[str, list[bytes]] = {}
     for file in files_behind([name.rpartition(":")[0] for name in names if ":" in name], *more_folders):
         if code := _code(file):
@@ -84,7 +87,7 @@ def _folders_of_others() -> list[Path]:
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:
-    """Yield the user's files that importing a module could run, with those of its packages."""
+    """Yield the user files that importing a module could run, including its parent packages."""
     for folder in folders if _MODULE.fullmatch(module) else ():
         for part in module.split(".") if is_users_file(str(folder)) else ():
             files = (folder / f"{part}.py", folder / part / "__init__.py")
@@ -100,13 +103,13 @@ def _source(file: Path) -> bytes:
 
 
 def _code(file: Path) -> bytes:
-    """Return a file's code without comments, docstrings and layout."""
+    """Return a file's code without comments, docstrings and formatting."""
     source = _source(file)
-    if file.parent.suffix == ".job":  # `executor.train` writes these files, which only load snapshots.
+    if file.parent.suffix == ".job":  # `executor.train` generates these files, which only load snapshots.
         return b"".join(re.findall(rb"# snapshot:\w+", source))
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # An agent may run in a newer Python.
+    except (SyntaxError, ValueError):  # An agent may use the syntax of a newer Python.
         return source
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):

@@ -1,8 +1,8 @@
-"""Lets a queued job read its settings and the user's code as they were when it was submitted.
+"""Lets a queued job read its config files and user code as they were at submission.
 
-`submit` copies these files into one folder, each below its absolute path. They keep their names in the job, so
-relative paths, `__file__` and the stored configuration mean what they mean in a local run. Standard library only,
-because the processes of rewards and agents run it by path.
+`submit` copies the files into one folder, mirroring their absolute paths. The job still uses the original
+paths, so relative paths, `__file__` and the stored config work as in a local run. This module uses only the
+standard library, because reward and agent processes run it by path.
 """
 
 import os
@@ -13,18 +13,18 @@ from types import CodeType
 from typing import Final
 
 VARIABLE: Final = "LIBRA_SUBMITTED_FILES"
-"""Names the folder of copies to every process of the job."""
+"""The environment variable that points a job's processes to the files copied at submission."""
 settings_read: Final[set[Path]] = set()
-"""The files of settings that this process has asked for."""
+"""The config files that this process has requested, which `submit` copies."""
 
 
 def copy_of(path: Path, folder: Path) -> Path:
-    """Return the place of a file's copy."""
+    """Return the path of a file's copy under `folder`, which mirrors its absolute path."""
     return folder.joinpath(*path.parent.resolve().parts[1:], path.name)
 
 
 def as_submitted(path: Path) -> Path:
-    """Return the file to read for `path`: its copy, if this is a submitted job that has one."""
+    """Return the copy of `path` made at job submission, or `path` itself if there is none."""
     folder = os.environ.get(VARIABLE)  # noqa: TID251 - it says where files are, and is no setting
     if folder and path.name in _names_in(folder) and (copy := copy_of(path, Path(folder))).is_file():
         return copy
@@ -32,13 +32,13 @@ def as_submitted(path: Path) -> Path:
 
 
 def settings_file(path: Path) -> Path:
-    """Return `as_submitted(path)`, and note the file for `submit`."""
+    """Register a config file to be copied at job submission, and return the path to read it from."""
     settings_read.add(path.absolute())
     return as_submitted(path)
 
 
 def redirect_imports() -> None:
-    """In a submitted job, make Python compile the copy of any module that has one."""
+    """In a submitted job, make imports use the source copies made at submission, if any."""
     if VARIABLE not in os.environ:  # noqa: TID251
         return
     get_code = SourceFileLoader.get_code
@@ -49,11 +49,14 @@ def redirect_imports() -> None:
             return get_code(self, fullname)
         return compile(copy.read_bytes(), copy, "exec", dont_inherit=True)
 
-    # A finder would miss the files that are loaded by path.
+    # Patch the loader, because an import finder would miss files that are loaded by path.
     SourceFileLoader.get_code = get_submitted_code
 
 
 @cache
 def _names_in(folder: str) -> frozenset[str]:
-    """Spares the shared file system a look-up for each of the thousands of modules that torch imports."""
+    """Return the names of all files under `folder`, cached.
+
+    This saves a shared file system lookup for each of the thousands of modules that torch imports.
+    """
     return frozenset(name for _, _, names in os.walk(folder) for name in names)

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Says what a value that users' code reads is made of, and whether it can be copied to another process."""
+"""Decomposes the values that user code reads for hashing, and tests whether they can be pickled."""
 
 import os
 import pickle
@@ -15,13 +15,17 @@ import cloudpickle
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
 _OF_THE_PROCESS: Final = (("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("os", "environ"))
-"""Each process has its own of these objects, so they count by name, and are never copied."""
+"""Per-process global objects, which are hashed by name and never copied."""
 _SAMPLED_WEIGHTS: Final = 2**16
-"""A model counts by this many evenly spaced values of each weight, since it may have billions."""
+"""The maximum number of evenly spaced values hashed per weight tensor, since a model may have billions."""
 
 
 def parts_of(item: Any, *, is_own: bool) -> list[Any]:
-    """Return a label and what a pickle of the object would hold. is_own: its class is the user's."""
+    """Return a type label followed by the object's picklable state, for hashing.
+
+    Args:
+        is_own: Whether the object's class is user code.
+    """
     if isinstance(item, property):
         return ["property", item.fget, item.fset]
     if isinstance(item, cached_property):
@@ -34,32 +38,30 @@ def parts_of(item: Any, *, is_own: bool) -> list[Any]:
         return _model_parts(item)
     try:
         if not is_own and callable(wrapped := getattr(item, "__wrapped__", None)):
-            return ["wrapper", type(item), wrapped]  # a static or class method, or a cache
+            return ["wrapper", type(item), wrapped]  # A static method, class method or cached function.
         if not is_own and _is_client(item):
             return ["opaque", type(item), *_public_settings(item)]
         return _reduced(item.__reduce_ex__(4))
-    except Exception:  # any class may refuse in its own way
+    except Exception:  # Unpicklable classes can raise any exception.
         if isinstance(item, Mapping):
             return ["mapping", type(item), *item.items()]
-    with suppress(
-        Exception
-    ):  # Some classes, such as that of a regular expression, are pickled through a table.
+    with suppress(Exception):  # Some classes, such as regex patterns, are pickled through a dispatch table.
         return _reduced(cloudpickle.Pickler.dispatch_table[type(item)](item))
     return ["opaque", type(item)]
 
 
 def can_copy(value: Any) -> bool:
-    """Return whether a value can be pickled, and holds no torch model."""
+    """Return whether a value can be pickled and contains no torch model."""
     try:
         with open(os.devnull, "wb") as nowhere:
             _Trial(nowhere).dump(value)
-    except Exception:  # any class may refuse in its own way
+    except Exception:  # Unpicklable classes can raise any exception.
         return False
     return True
 
 
 def process_name(item: Any) -> tuple[str, str] | None:
-    """Return the module and name of an object that each process has for itself, and None for any other."""
+    """Return (module, name) if `item` is a per-process global such as `os.environ`, otherwise None."""
     for module, name in _OF_THE_PROCESS:
         if module in sys.modules and item is getattr(sys.modules[module], name, _OF_THE_PROCESS):
             return module, name
@@ -72,12 +74,12 @@ def is_model(item: Any) -> bool:
 
 
 def loaded_class(module: str, name: str) -> Any:
-    """Return a library's class for `isinstance`. Nothing is an instance if the library is not loaded."""
+    """Return a class for `isinstance` without importing it, or `()` if its module is not loaded."""
     return getattr(sys.modules.get(module), name, ())
 
 
 def sorted_alike(items: Iterable[Any]) -> list[Any]:
-    """Sort any objects in the same order in every process."""
+    """Sort arbitrary objects by `repr`, ignoring addresses, so that all processes get the same order."""
     return sorted(items, key=lambda item: _ADDRESS.sub("", repr(item)))
 
 
@@ -85,7 +87,7 @@ class _Trial(cloudpickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if is_model(obj):
             raise pickle.PicklingError("a model")
-        if isinstance(obj, ModuleType):  # A snapshot decides for each of a module's globals separately.
+        if isinstance(obj, ModuleType):  # A snapshot checks each of a module's globals separately.
             return str, ()
         return super().reducer_override(obj)
 
@@ -97,7 +99,7 @@ def _reduced(reduced: Any) -> list[Any]:
 
 
 def _is_client(item: Any) -> bool:
-    """Return whether a library's object cannot be copied, and is more than a holder of the user's values."""
+    """Return whether a library object is uncopyable, like an API client, and not just a container."""
     is_holder = (callable(item) and not _models_of(item)) or isinstance(item, Collection | SimpleNamespace)
     return hasattr(item, "__dict__") and not is_holder and not can_copy(item)
 
@@ -107,7 +109,10 @@ def _models_of(item: Any) -> list[tuple[str, Any]]:
 
 
 def _public_settings(client: Any) -> list[tuple[str, Any]]:
-    """A client's private pools change with use, and so do a pipeline's tokenizer and counters."""
+    """Return the attributes of a client or transformers pipeline that are stable enough to hash.
+
+    A client's private pools change with use, as do a pipeline's tokenizer and counters.
+    """
     public = [(name, value) for name, value in sorted(vars(client).items()) if not name.startswith("_")]
     if models := _models_of(client):
         return [*models, *((name, value) for name, value in public if isinstance(value, str))]
@@ -123,7 +128,10 @@ def _model_parts(model: Any) -> list[Any]:
 
 
 def _bytes_of(tensor: Any, step: int) -> bytes:
-    """A tensor's own pickle holds its address. Weights that are offloaded have no values."""
+    """Return every `step`-th value of a tensor as bytes, or b"" for offloaded (meta) weights.
+
+    A tensor's pickle cannot be hashed instead, because it includes a memory address.
+    """
     if tensor.is_meta:
         return b""
     torch = sys.modules["torch"]

@@ -1,1 +1,1 @@
-"""What both programs ask of Slurm: its commands, and the site's options. Steps of a run are the executor's."""
+"""Slurm commands and site options shared by the simulator and the executor, which manages job steps."""

@@ -1,4 +1,4 @@
-"""Which cluster has a job. `--clusters` sends it elsewhere, and Slurm's clients find it only when they are told."""
+"""Tracks which Slurm cluster a job was sent to, since clients cannot find it without `--clusters`."""
 
 import os
 from collections.abc import Sequence
@@ -9,17 +9,17 @@ from libra.system import atomic
 from libra.system.slurm._options import option_values
 
 CLUSTER_FILE: Final = "job.cluster"
-"""Beside the script of a job that was sent to a named cluster. It holds sbatch's answer, `ID;CLUSTER`."""
+"""The file next to a batch script that stores sbatch's output, `ID;CLUSTER`, if the job went to a named cluster."""
 
 
 def clusters_asked(options: Sequence[str]) -> str:
-    """Return the clusters that sbatch will choose from, separated by commas, or "" for this one."""
+    """Return the comma-separated clusters that sbatch will choose from, or "" for the local cluster."""
     from_shell = os.environ.get("SBATCH_CLUSTERS", "")  # noqa: TID251
     return [from_shell, *option_values(options, "--clusters", "--cluster")][-1]
 
 
 def store_cluster(folder: Path, job_id: str, cluster: str) -> None:
-    """Store where the script in `folder` was last sent."""
+    """Record the cluster to which the batch script in `folder` was last submitted."""
     if cluster:
         atomic.write_file(folder / CLUSTER_FILE, f"{job_id};{cluster}\n")
     else:
@@ -27,7 +27,10 @@ def store_cluster(folder: Path, job_id: str, cluster: str) -> None:
 
 
 def stored_cluster(folder: Path, job_id: str | None = None) -> str:
-    """Return where the script in `folder` was last sent, or "" if that is this cluster or was not this job."""
+    """Return the cluster to which the batch script in `folder` was last submitted.
+
+    The result is "" for the local cluster, or if `job_id` does not match that submission.
+    """
     try:
         stored_id, _, cluster = (folder / CLUSTER_FILE).read_text(encoding="utf-8").strip().partition(";")
     except OSError:

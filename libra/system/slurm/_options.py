@@ -1,4 +1,4 @@
-"""Reads `slurm.options`, whose entries are written as on an `#SBATCH` line."""
+"""A parser for `slurm.options`, whose entries use the syntax of `#SBATCH` lines."""
 
 import re
 import shlex
@@ -9,13 +9,13 @@ GPU_OPTIONS: Final = (
     "--gpus", "--gpus-per-node", "--gpus-per-socket", "--gpus-per-task", "--gpu-bind", "--gpu-freq",
     "--cpus-per-gpu", "--mem-per-gpu", "--ntasks-per-gpu", "--gres-flags", "--tres-bind",
 )  # fmt: skip
-"""These ask for GPUs, or have a meaning only beside such a request."""
+"""The sbatch options that request GPUs or apply only together with a GPU request."""
 MEMORY_OPTIONS: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 SHAPE_OPTIONS: Final = (
     "--exclusive", "--nodes", "--nodelist", "--nodefile", "--ntasks", "--ntasks-per-node", "--tasks-per-node",
     "--ntasks-per-socket", "--ntasks-per-core",
 )  # fmt: skip
-"""These ask for whole nodes, or for several nodes or tasks."""
+"""The sbatch options that request whole nodes, or multiple nodes or tasks."""
 CORE_OPTIONS: Final = ("--cpus-per-task", "--mincpus")
 
 _LISTS: Final = ("--gres", "--tres-per-task")
@@ -27,7 +27,7 @@ _SHORT: Final = {
     "p": "--partition", "q": "--qos", "S": "--core-spec", "t": "--time", "W": "--wait", "w": "--nodelist",
 }  # fmt: skip
 _SHORT_FLAGS: Final = "HOQsvW"
-"""These take no value, so another option may follow in the same word."""
+"""The short options that take no value, so another option may follow in the same argument."""
 _LONG: Final = frozenset((
     *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_LISTS, *_SHORT.values(), "--acctg-freq",
     "--batch", "--cluster", "--cluster-constraint", "--container", "--cpu-freq", "--delay-boot", "--export",
@@ -35,12 +35,12 @@ _LONG: Final = frozenset((
     "--requeue", "--reservation", "--signal", "--spread-job", "--switches", "--thread-spec", "--threads-per-core",
     "--use-min-nodes", "--wait-all-nodes", "--wckey",
 ))  # fmt: skip
-"""The options that Libra reads or that have a variable. sbatch takes any unambiguous start of a name."""
+"""The long options that Libra reads or that have an environment variable. sbatch accepts any unambiguous prefix."""
 _OF_CONTAINER: Final = re.compile(r"--(no-)?container\b")
 
 
 class SbatchOption(NamedTuple):
-    """One option of sbatch. name: its full long name, if it is one of `_LONG`."""
+    """A parsed sbatch option. Known abbreviations in `name` are expanded to the full long name."""
 
     name: str
     value: str = ""
@@ -51,12 +51,12 @@ class SbatchOption(NamedTuple):
 
 
 def quoted(text: str) -> str:
-    """Quote for sbatch, which unlike a shell also reads a backslash between single quotes as an escape."""
+    """Quote text for sbatch, which, unlike a shell, treats backslashes in single quotes as escapes."""
     return shlex.quote(text.replace("\\", "\\\\"))
 
 
 def parse_options(options: Sequence[str]) -> list[SbatchOption]:
-    """Return the options in order, however they are spelled: `--gpus=8`, `--gpus 8`, `-G8`, `-HG 8` or `--exclus`."""
+    """Parse sbatch options in any spelling: `--gpus=8`, `--gpus 8`, `-G8`, `-HG 8` or `--exclus`."""
     found: list[SbatchOption] = []
     for word in (word for option in options for word in shlex.split(option, comments=True)):
         if word.startswith("--"):
@@ -74,20 +74,20 @@ def parse_options(options: Sequence[str]) -> list[SbatchOption]:
 
 
 def option_values(options: Sequence[str], *names: str) -> list[str]:
-    """Return the values that the options with these long names are given, in order."""
+    """Return the values of the options with these long names, in order."""
     return [each.value for each in parse_options(options) if each.name in names]
 
 
 def names_gpu(name: str, value: str) -> bool:
-    """Whether the option is a list of resources with a GPU, or a share of one, among them."""
+    """Return whether the option is a resource list, such as `--gres`, with a full or partial GPU."""
     return name in _LISTS and any(map(_GPU_ENTRY.match, value.split(",")))
 
 
 def for_sbatch(options: Sequence[str]) -> list[str]:
-    """Return the options without those of pyxis, which would put the driver where it has no `srun`."""
+    """Return the options without pyxis container options, which would leave the driver without `srun`."""
     return [option for option in options if not _OF_CONTAINER.match(option)]
 
 
 def for_containers(options: Sequence[str]) -> list[str]:
-    """Return the options of pyxis, as words for `srun`."""
+    """Return only the pyxis container options, split into arguments for `srun`."""
     return [word for option in options if _OF_CONTAINER.match(option) for word in shlex.split(option)]

@@ -1,4 +1,4 @@
-"""Says why a job is pending, and stops the wait for one that can never start."""
+"""Reports why a Slurm job is pending, and detects jobs that can never start."""
 
 import re
 from collections.abc import Callable
@@ -31,26 +31,36 @@ _NEVER: Final[dict[str, tuple[str, Text]]] = {
     "BadConstraints": ("no nodes meet its constraints", ("change ", Key("slurm.options"))),
     "DependencyNeverSatisfied": ("its dependency can no longer be met", ("change ", Key("slurm.options"))),
 }
-"""The cause and the fix for each reason that waiting does not remove (squeue's manual page, JOB REASON CODES).
+"""The explanation and fix for each permanent pending reason (see JOB REASON CODES in `man squeue`).
 
-PartitionNodeLimit is not among them, since it may also mean that nodes are down.
+PartitionNodeLimit is omitted, since it may also mean that nodes are down.
 """
 
 
 class PendingReasons:
-    """Reports each reason once. say: gets the lines. cancels: take a job that can never start out of the queue."""
+    """A reporter that logs each distinct reason why a Slurm job is pending, once.
+
+    Args:
+        say: Called with each message.
+        cancels: Whether to cancel a job that can never start.
+    """
 
     def __init__(self, say: Callable[[str], None] = note, *, cancels: bool = False) -> None:
         self._say, self._cancels = say, cancels
         self._seen: set[tuple[str, str]] = set()
 
     def of_job(self, job: Job | None) -> None:
-        """Report the job's reason if it is pending. Raises NeverStarts."""
+        """Report why the job is pending, if it is. Raise `NeverStarts` if it can never start."""
         if job is not None and job.state == "PENDING":
             self.report(job.job_id, job.reason, job.cluster)
 
     def report(self, job_id: str, reason: str, cluster: str, what: str = "is pending") -> None:
-        """Report the reason of a pending job. Raises NeverStarts, and UserError if Slurm does not answer."""
+        """Report why a job is pending, unless that reason was already reported.
+
+        Raises:
+            NeverStarts: If the reason is permanent.
+            UserError: If Slurm does not respond.
+        """
         if reason in ("None", "") or (job_id, reason) in self._seen:
             return
         never = next((each for pattern, each in _NEVER.items() if re.fullmatch(pattern, reason)), None)
@@ -66,6 +76,9 @@ class PendingReasons:
 
 
 def _has_several_partitions(job_id: str, cluster: str) -> bool:
-    """Slurm gives the reason of only one of them, and the job may start in another."""
+    """Return whether the job was submitted to multiple partitions.
+
+    Slurm reports the pending reason for only one partition, and the job may start in another.
+    """
     job = job_on(cluster, job_id)
     return job is not None and "," in job.partition

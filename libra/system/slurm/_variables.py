@@ -1,4 +1,4 @@
-"""Keeps the shell's `SBATCH_*` variables from overriding a batch script, as sbatch would let them."""
+"""Finds the `SBATCH_*` environment variables that would override a batch script's options."""
 
 import os
 import re
@@ -18,18 +18,18 @@ _IRREGULAR: Final = {
     "SLURM_CLUSTERS": "--clusters",
     "SLURM_HINT": "--hint",
 }
-"""Every other `SBATCH_A_B` stands for `--a-b` (sbatch's manual page, INPUT ENVIRONMENT VARIABLES)."""
+"""Exceptions to the rule that `SBATCH_A_B` sets `--a-b` (see INPUT ENVIRONMENT VARIABLES in `man sbatch`)."""
 _RIVALS: Final = (MEMORY_OPTIONS, ("--requeue", "--no-requeue"), ("--clusters", "--cluster"))
-"""The options of a group set the same thing."""
+"""Groups of sbatch options that control the same setting."""
 _ONLY_BY_SCRIPT: Final = (*GPU_OPTIONS, "--array", "--error", "--exclusive", "--wait")
-"""A script that lacks these means to do without them."""
+"""Options that a script omits deliberately, so the environment must not add them."""
 
 
 def overriding_variables(script: str) -> list[str]:
-    """Return the names of the variables that would change what the script asks for."""
+    """Return the names of the environment variables that would override the script's sbatch options."""
     given: set[str] = set()
     for line in re.findall(r"^#SBATCH (.*)", script, re.MULTILINE):
-        with suppress(ValueError):  # sbatch itself reports an open quote.
+        with suppress(ValueError):  # sbatch itself reports an unclosed quote.
             given |= {each.name for each in parse_options([line])}
     decided = given.union(_ONLY_BY_SCRIPT, *(group for group in _RIVALS if given.intersection(group)))
     return sorted(

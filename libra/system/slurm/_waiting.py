@@ -1,4 +1,4 @@
-"""Polls Slurm while a submitted job lives, and outlasts a short outage of its controller."""
+"""Polls Slurm until a job ends, tolerating short outages of the Slurm controller."""
 
 import math
 import time
@@ -14,15 +14,15 @@ _Answer = TypeVar("_Answer")
 ENDED_STATES: Final = frozenset(
     "BOOT_FAIL CANCELLED COMPLETED DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT".split()  # noqa: SIM905
 )
-"""Final states (squeue's manual page, JOB STATE CODES)."""
+"""The terminal job states (see JOB STATE CODES in `man squeue`)."""
 _POLL_S: Final = (0.5, 15.0)
-"""At first and at most: a short job ends promptly, and a long one spares a controller that many users share."""
+"""The initial and maximum poll intervals. Short jobs return promptly, and long ones spare the shared controller."""
 _OUTAGE_S: Final = 600.0
-"""How long Slurm's controller may be away, as for a restart."""
+"""The longest tolerated outage of the Slurm controller, such as a restart."""
 
 
 class NeverStarts(UserError):
-    """Slurm keeps a job pending for a reason that waiting does not remove."""
+    """Raised if a Slurm job is pending for a permanent reason, so that it can never start."""
 
 
 def require_slurm() -> None:
@@ -34,9 +34,15 @@ def require_slurm() -> None:
 
 
 def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = None) -> Iterator[_Answer]:
-    """Yield the answers of `ask` without end, with growing pauses. A UserError from it counts as an outage.
+    """Call `ask` repeatedly at growing intervals and yield its results.
 
-    Raises TimeoutError, NeverStarts, and UserError if Slurm stays silent. goes_on: what both say of the job.
+    Args:
+        ask: A Slurm query. A `UserError` from it counts as an outage, but `NeverStarts` propagates.
+        goes_on: A note about the job, appended to timeout and outage errors.
+
+    Raises:
+        TimeoutError: After `timeout_s`.
+        UserError: If an outage lasts too long.
     """
     answered_s = time.monotonic()
     deadline_s = math.inf if timeout_s is None else answered_s + timeout_s
@@ -57,9 +63,14 @@ def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = Non
 
 
 def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str, reopen: str) -> None:
-    """Poll until the job has ended. No exception ends the job. reopen: the call that returns its handle.
+    """Poll until a Slurm job has ended. An exception stops the wait, but never the job.
 
-    Raises TimeoutError, NeverStarts, and UserError if Slurm stays silent.
+    Args:
+        reopen: The Python call that returns the job's handle, shown in error messages.
+
+    Raises:
+        TimeoutError: After `timeout_s`.
+        UserError: If Slurm stays unreachable, or the job can never start (`NeverStarts`).
     """
     if timeout_s is not None and not (isinstance(timeout_s, Real) and timeout_s >= 0):
         shown = " ".join(repr(timeout_s).split())

@@ -1,7 +1,7 @@
-"""Slurm's own programs (sbatch, squeue, scancel, scontrol, sinfo), each run to its end.
+"""Runs Slurm's client commands (sbatch, squeue, scancel, scontrol, sinfo) to completion.
 
-Guarantees: a program that is missing, refuses or hangs is one UserError with its first words. Steps, which live as
-long as an engine, are not run here (the executor's launchers do).
+A missing, failing or hanging command raises a `UserError`, which quotes the first line of any error message.
+Job steps, which last as long as an engine, are run by the executor's launchers instead.
 """
 
 import os
@@ -15,21 +15,21 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 
 TIMEOUT_S = 60.0
-"""Slurm's clients wait for a busy controller by themselves for about this long."""
+"""The timeout for a Slurm command. Slurm's clients wait about this long for a busy controller."""
 
 
 def is_here() -> bool:
-    """Whether Slurm's clients are installed."""
+    """Return whether Slurm's client commands are installed."""
     return shutil.which("sbatch") is not None
 
 
 def on_cluster(cluster: str) -> list[str]:
-    """Return the option that directs a client to a cluster, or none for ""."""
+    """Return the `--clusters` argument for a Slurm command, or no arguments if `cluster` is ""."""
     return [f"--clusters={cluster}"] if cluster else []
 
 
 def note(line: str) -> None:
-    """Tell the user something about a job."""
+    """Print a one-line message for the user to stderr."""
     sys.stderr.write(f"{line}\n")
 
 
@@ -40,9 +40,13 @@ def ask(
     timeout_s: float = TIMEOUT_S,
     without: Collection[str] = (),
 ) -> str:
-    """What the program prints, without the last line end and the headings of clusters. without: variables.
+    """Run a Slurm command and return its stdout, without trailing newlines or `CLUSTER:` headings.
 
-    Raises UserError where it is not installed, ends with another status than 0, or takes longer than `timeout_s`.
+    Args:
+        without: Environment variables to unset.
+
+    Raises:
+        UserError: If the command is missing, fails or exceeds `timeout_s`.
     """
     try:
         done = subprocess.run(
@@ -70,9 +74,13 @@ def ask(
 
 
 def _environment(program: str, without: Collection[str]) -> dict[str, str]:
-    """Without a user's filters, which would hide jobs and steps, and with times in seconds since the epoch."""
+    """Return the environment for a Slurm command.
+
+    Except for sbatch, drop the user's filter variables, which would hide jobs and steps, and request Unix
+    times.
+    """
     own = {name: value for name, value in os.environ.items() if name not in without}  # noqa: TID251
-    if program == "sbatch":  # hands its environment on to the job
+    if program == "sbatch":  # sbatch passes its environment on to the job.
         return own
     kept = {
         name: value for name, value in own.items() if not name.startswith(("SQUEUE_", "SCANCEL_", "SINFO_"))

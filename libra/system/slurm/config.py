@@ -1,4 +1,4 @@
-"""The `slurm:` block of an experiment: what a site wants to be told, for jobs of either program."""
+"""The `slurm:` config block, with site-specific options for training jobs and simulation sweeps."""
 
 import re
 import shlex
@@ -8,7 +8,7 @@ from typing import Final
 from libra.system.slurm._options import for_containers
 
 SECRET_NAME: Final = re.compile(r"(\w*_)?(TOKEN|SECRET|PASSWORD|PASSWD|KEY|CREDENTIALS)(_ID)?")
-"""Names of variables whose values are never written down."""
+"""Matches the names of environment variables that hold secrets, whose values are never stored."""
 
 _TIME = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)")
 _LITERAL_ASSIGNMENT = re.compile(r"""(\w+)=["']?[^\s"'$`]""")
@@ -19,39 +19,44 @@ class SlurmConfig:
     """Job options for `executor submit` and `sim sweep --slurm`. Empty values are not passed to Slurm."""
 
     account: str = ""
-    """Account to charge."""
+    """The Slurm account to charge."""
     partition: str = ""
-    """Partition to submit to."""
+    """The partition to submit to."""
     qos: str = ""
-    """Quality of service."""
+    """The Slurm quality of service (QOS) to request."""
     time: str = ""
-    """Time limit as `HH:MM:SS` or `D-HH:MM:SS`."""
+    """The job's time limit, as `HH:MM:SS` or `D-HH:MM:SS`."""
     exclude: str = ""
-    """Nodes to avoid, as `gpu[03-04]`."""
+    """The nodes to avoid, such as `gpu[03-04]`."""
     nodes: str | int = ""
-    """Required node names, or a node count; nodes beyond `cluster.num_nodes` are spares."""
+    """The names of the required nodes, or a node count. Nodes beyond `cluster.num_nodes` are spares."""
     options: tuple[str, ...] = ()
-    """Extra sbatch options, such as `--reservation=rl`; they override Libra's. A run gives those of pyxis, such as
-    `--container-image=...`, to its engines and trainer ranks instead."""
+    """Extra sbatch options, such as `--reservation=rl`, which override Libra's. A training run passes pyxis
+    options, such as `--container-image=...`, to its engines and trainer ranks instead.
+    """
     prologue: tuple[str, ...] = ()
-    """Shell lines to run first, such as `module load cuda`."""
+    """Shell commands to run at the start of the job, such as `module load cuda`."""
     container: tuple[str, ...] = ()
-    """Command prefix for engines and trainer ranks, such as `[apptainer, exec, --nv, image.sif]`."""
+    """A command prefix that runs engines and trainer ranks in a container, such as `[apptainer, exec, --nv,
+    image.sif]`.
+    """
     keep_env: tuple[str, ...] = ()
-    """Variables to pass to engines and trainer besides the usual ones; a trailing `*` is a wildcard."""
+    """Extra environment variables to pass to the engines and the trainer. A trailing `*` is a wildcard."""
     addresses: dict[str, str] = field(default_factory=dict[str, str])
-    """Listening address by node name, overriding Slurm's NodeAddr."""
+    """The address to listen on for each node name, overriding Slurm's NodeAddr."""
     checkpoint_margin_s: int = 900
-    """Time before the limit at which a run finishes its step, saves and requeues; at most a quarter of `time`."""
+    """How long before the time limit a run starts to finish its step, save a checkpoint and requeue. It is
+    capped at a quarter of `time`.
+    """
     max_requeues: int = 3
-    """Maximum automatic requeues in a row without a new checkpoint; 0 disables requeueing."""
+    """The maximum number of consecutive automatic requeues without a new checkpoint. 0 disables requeueing."""
 
     def __post_init__(self) -> None:
         if self.max_requeues < 0:
             raise ValueError(
                 f"max_requeues must not be negative (0 disables requeueing), got {self.max_requeues}"
             )
-        if not 1 <= self.checkpoint_margin_s <= 65535:  # sbatch's range for --signal
+        if not 1 <= self.checkpoint_margin_s <= 65535:  # The range that sbatch accepts for --signal.
             raise ValueError(
                 f"checkpoint_margin_s must lie between 1 and 65535, got {self.checkpoint_margin_s}"
             )
@@ -83,7 +88,7 @@ class SlurmConfig:
 
     @property
     def time_s(self) -> int:
-        """The limit; 0 where the partition's default holds."""
+        """The job's time limit in seconds, or 0 if the partition's default applies."""
         found = _TIME.fullmatch(self.time)
         days, hours, minutes, seconds = map(int, found.groups("0")) if found else (0, 0, 0, 0)
         return ((days * 24 + hours) * 60 + minutes) * 60 + seconds

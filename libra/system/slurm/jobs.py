@@ -1,4 +1,7 @@
-"""What Slurm knows of a job, from `scontrol show job`: its JSON changes between versions, and sacct may be absent."""
+"""Reads the status of a Slurm job from the text output of `scontrol show job`.
+
+Slurm's JSON output changes between versions, and sacct may be unavailable.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -13,7 +16,7 @@ _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")
 
 @dataclass(frozen=True, slots=True)
 class NodeShare:
-    """What a job has of each of some nodes. nodes: as Slurm abbreviates them, `gpu[01-04]`."""
+    """A job's per-node GPU allocation on a set of nodes, written in Slurm's notation (`gpu[01-04]`)."""
 
     nodes: str
     num_gpus: int
@@ -21,8 +24,15 @@ class NodeShare:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """state, reason: Slurm's words. started_at, ends_at: seconds since the epoch, 0 where unknown. is_batch: made
-    by sbatch, not by salloc. log: file of its output. cluster: empty for this one."""
+    """The status of a Slurm job, with `state` and `reason` as Slurm reports them.
+
+    Attributes:
+        is_batch: Whether the job came from sbatch rather than salloc.
+        started_at: A Unix time, or 0 if unknown.
+        ends_at: A Unix time, or 0 if unknown.
+        log: The job's output file.
+        cluster: Empty for the local cluster.
+    """
 
     job_id: str
     state: str
@@ -39,17 +49,21 @@ class Job:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it is neither queued nor running."""
+        """Whether the job is in a terminal state."""
         return self.state in ENDED_STATES
 
 
 def find_job(job_id: str) -> Job | None:
-    """None where Slurm has never known it, or has forgotten it. Raises UserError where Slurm does not answer."""
+    """Look up a job on the local cluster, or return None if Slurm does not know it (any more).
+
+    Raises:
+        UserError: If Slurm does not respond.
+    """
     return job_on("", job_id)
 
 
 def job_on(cluster: str, job_id: str) -> Job | None:
-    """Find a job as `find_job` does, on the named cluster."""
+    """Look up a job on the given cluster, or return None if Slurm does not know it."""
     try:
         text = ask(["scontrol", *on_cluster(cluster), "--details", "show", "job", job_id])
         return replace(parse_job(text), cluster=cluster)
@@ -60,7 +74,7 @@ def job_on(cluster: str, job_id: str) -> Job | None:
 
 
 def parse_job(text: str) -> Job:
-    """Of what `scontrol --details show job` prints; the first, where that is several elements of an array."""
+    """Parse the output of `scontrol --details show job`. For a job array, use the first element."""
     try:
         return _parse_job(text.partition("\n\n")[0])
     except ValueError as error:
@@ -93,6 +107,6 @@ def _parse_job(text: str) -> Job:
 
 
 def _count(indices: str) -> int:
-    """`0-3,8` are five."""
+    """Count the indices in a range list. For example, `0-3,8` has five."""
     ranges = [part.split("-") for part in indices.split(",")]
     return sum(int(ends[-1]) - int(ends[0]) + 1 for ends in ranges)

@@ -1,7 +1,7 @@
-"""Batch scripts: rendered from the site's options and a command, and handed to sbatch.
+"""Renders Slurm batch scripts from the site's options and a command, and submits them.
 
-Guarantees that a script holds no value of the environment: the job gets that from sbatch (`--export=ALL`). No name
-or path can leave its `#SBATCH` line and become shell text.
+Scripts never contain environment values, which the job inherits through `--export=ALL`. No name or path can
+escape its `#SBATCH` line and run as shell code.
 """
 
 import re
@@ -23,9 +23,11 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
 def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv: Sequence[str]) -> str:
-    """The script of a job that runs `argv` as its batch process, so that signals to the job reach it.
+    """Return a batch script that `exec`s `argv`, so that the command receives the job's signals.
 
-    log: may hold sbatch's patterns, such as `%j`. options: the job's own; the site's come later and so win.
+    Args:
+        log: The output file, which may contain sbatch patterns such as `%j`.
+        options: Job-specific sbatch options. The site's options override them.
     """
     named = {key: getattr(site, key) for key in ("account", "partition", "qos", "time", "exclude")}
     named["nodes" if isinstance(site.nodes, int) else "nodelist"] = site.nodes
@@ -41,13 +43,13 @@ def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv
     for line in directives:
         if _CONTROL.search(line):
             raise UserError(f"{line!r} has a line break or control character; remove it", key="slurm")
-    # No `set -u`: the scripts behind `module load` and `conda activate` read variables that are not set.
+    # Omit `set -u`, because `module load` and `conda activate` read unset variables.
     body = ["set -eo pipefail", *site.prologue, f"exec {shlex.join(argv)}"]
     return "\n".join(["#!/bin/bash", *(f"#SBATCH {line}" for line in directives), *body, ""])
 
 
 def check(site: SlurmConfig, script: str) -> None:
-    """Raise UserError where Slurm would not take the script. Submits nothing."""
+    """Raise `UserError` if Slurm would reject the script, without submitting it."""
     if site.partition:
         where = on_cluster(clusters_asked(site.options))
         known = sorted(set(ask(["sinfo", *where, "--all", "--noheader", "--format=%R"]).split()))
@@ -65,7 +67,11 @@ def check(site: SlurmConfig, script: str) -> None:
 
 
 def submit(script: Path) -> str:
-    """Queue the script; the job's id. Raises UserError, also after it has cancelled a job that can never start."""
+    """Submit a batch script and return the job id.
+
+    Raises:
+        UserError: If sbatch fails, or if the job can never start, in which case it is cancelled.
+    """
     if ignored := overriding_variables(script.read_text(encoding="utf-8")):
         note(f"note: the job's own options apply, not {', '.join(ignored)}; slurm.options can change them")
     answer = ask(["sbatch", "--parsable", str(script)], without=ignored)
@@ -75,6 +81,6 @@ def submit(script: Path) -> str:
         PendingReasons(lambda _: None, cancels=True).of_job(job_on(cluster, job_id))
     except NeverStarts:
         raise
-    except UserError:  # The job is queued, so its id must not be lost to an outage.
+    except UserError:  # The job is already queued, so return its id even if Slurm is unreachable.
         pass
     return job_id

@@ -1,4 +1,4 @@
-"""Reads users' tables: CSV with any common separator, JSON, JSON Lines and Parquet, plain or gzipped.
+"""Readers for tabular files: CSV with any common separator, JSON, JSON Lines and Parquet, plain or gzipped.
 
-Traces, calibration grids and data sets are all read here. Start at `libra.system.tables.reader`.
+Traces, calibration grids and datasets are all read here. The entry point is `libra.system.tables.reader`.
 """

@@ -1,6 +1,6 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportMissingTypeStubs=false
-"""Converts between Arrow and NumPy or lists. Arrow's own conversions import pandas."""
+"""Conversions between Arrow and NumPy or lists that, unlike Arrow's own, do not import pandas."""
 
 from collections.abc import Mapping, Sequence
 from importlib import import_module
@@ -13,33 +13,36 @@ import pyarrow as pa
 
 
 def to_numbers(array: Any, dtype: type[np.generic]) -> npt.NDArray[Any]:
-    """Return a read-only view of an array of this type that has no nulls."""
+    """Return a read-only NumPy view of an Arrow array, which must have this dtype and no nulls."""
     if not len(array):
         return np.zeros(0, dtype)
     return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array))[array.offset :]
 
 
 def from_floats(values: npt.NDArray[np.float64]) -> Any:
-    """Return an Arrow array of these numbers, in which nan stays nan."""
+    """Convert NumPy floats to an Arrow array, keeping NaN as NaN rather than null."""
     return from_numbers(values)
 
 
 def from_numbers(values: npt.NDArray[Any], is_null: npt.NDArray[np.bool_] | None = None) -> Any:
-    """Return an Arrow array of these numbers or flags, in which nan stays nan."""
+    """Convert NumPy numbers or booleans to an Arrow array, keeping NaN as NaN rather than null."""
     kind = pa.from_numpy_dtype(values.dtype)
     data = _bitmap(values) if values.dtype == np.bool_ else pa.py_buffer(np.ascontiguousarray(values))
     return pa.Array.from_buffers(kind, len(values), [_validity(is_null), data])
 
 
 def from_texts(texts: Sequence[str]) -> Any:
-    """Return an Arrow array of these texts."""
+    """Convert strings to an Arrow array."""
     encoded = [text.encode() for text in texts]
     offsets = _offsets([len(each) for each in encoded])
     return pa.Array.from_buffers(pa.string(), len(encoded), [None, offsets, pa.py_buffer(b"".join(encoded))])
 
 
 def from_lists(by_row: Mapping[int, Sequence[Any]], num_rows: int, kind: Any) -> Any:
-    """Return an Arrow array of lists of numbers, whose type is `kind`. The other rows, usually most, are null."""
+    """Build an Arrow array of numeric lists of type `kind`, from a usually sparse mapping of rows.
+
+    Rows that are absent from `by_row` are null.
+    """
     rows = sorted(by_row)
     is_null = np.ones(num_rows, np.bool_)
     is_null[rows] = False
@@ -51,7 +54,7 @@ def from_lists(by_row: Mapping[int, Sequence[Any]], num_rows: int, kind: Any) ->
 
 
 def compute() -> Any:
-    """Return `pyarrow.compute`, whose import takes a tenth of a second that a run without a table is spared."""
+    """Lazily import and return `pyarrow.compute`, which saves 0.1 s in runs that read no table."""
     return import_module("pyarrow.compute")
 
 

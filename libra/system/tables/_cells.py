@@ -1,4 +1,4 @@
-"""The value of a cell of a CSV file."""
+"""Decodes the cells of a CSV file."""
 
 import json
 import re
@@ -9,7 +9,10 @@ _NESTED_JSON: Final = re.compile(r'(\[\s*)?\{\s*"|\[\s*"')
 
 
 def csv_value(text: str) -> Any:
-    """Return the text, None if it is empty, or the JSON object or list of objects or texts that it holds."""
+    """Decode a CSV cell that contains a JSON object, or a JSON list of objects or strings.
+
+    Any other text is returned unchanged, and an empty cell becomes None.
+    """
     if _NESTED_JSON.match(text):
         with suppress(ValueError, RecursionError):
             return json.loads(text)

@@ -1,5 +1,5 @@
 # pyright: standard
-"""Stores a DataFrame as a file, because experiments, sweeps and job files name their data by path."""
+"""Saves a DataFrame to a file, because experiments, sweeps and job files refer to data by path."""
 
 import hashlib
 import os
@@ -14,13 +14,17 @@ FOLDER: Final = Path("runs", "tables")
 
 
 def is_frame(value: Any) -> bool:
-    """Whether this is a pandas DataFrame, or a table that converts itself into one."""
+    """Return whether `value` is a pandas DataFrame or has a `to_pandas` method."""
     is_pandas = hasattr(value, "reset_index") and hasattr(value, "columns")
     return not isinstance(value, type) and (is_pandas or hasattr(value, "to_pandas"))
 
 
 def stored_frame(frame: Any) -> Path:
-    """Write the frame to a file that is named after its content, and return its path. Raises UserError."""
+    """Save a DataFrame to a file named after its content hash, and return the path.
+
+    Raises:
+        UserError: If the frame is empty, has duplicate columns or cannot be written.
+    """
     frame = frame if hasattr(frame, "reset_index") else frame.to_pandas()
     index = [name for name in frame.index.names if name is not None and name not in frame.columns]
     frame = (frame.reset_index(level=index) if index else frame).rename(columns=str)
@@ -45,7 +49,11 @@ def stored_frame(frame: Any) -> Path:
 
 
 def _encoded(frame: Any) -> tuple[bytes, str]:
-    """Flat columns become Parquet, which is read fast. Messages differ in their keys, which JSON keeps."""
+    """Serialize a DataFrame, and return the bytes and the file suffix.
+
+    Flat columns use Parquet, which is fast to read. Nested ones use JSON Lines, which preserves the varying
+    keys of chat messages.
+    """
     import pyarrow as pa
     import pyarrow.parquet as pq
 

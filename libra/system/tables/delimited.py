@@ -1,10 +1,10 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""Reads CSV and its relatives: finds the separator and the header, and skips titles and blank rows.
+"""A reader for CSV-like files that detects the separator and header, and skips titles and blank rows.
 
-`Delimited.rows` defines the result and knows line numbers. `Delimited.batches` gives the same rows many times faster
-through Arrow, and raises `Irregular` for any file where it might not.
+`Delimited.rows` is the reference implementation and tracks line numbers. `Delimited.batches` returns the same
+rows many times faster through Arrow, and raises `Irregular` if the results might differ.
 """
 
 import csv
@@ -27,17 +27,23 @@ SEPARATORS: Final = ",\t;|"
 _SAMPLE_ROWS: Final = 40
 _arrow_csv: Final[Any] = pyarrow.csv
 
-# The default limit of 131,072 characters refuses logs that hold whole prompts. The module has no limit per reader.
+# The default limit of 131,072 characters rejects logs that contain whole prompts. It can only be set
+# globally.
 csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
 
 
 class Irregular(Exception):
-    """The file needs `Delimited.rows`."""
+    """Raised if a CSV file cannot be read with Arrow and needs the slower `Delimited.rows`."""
 
 
 @dataclass(frozen=True)
 class Delimited:
-    """The layout of a file. header: a name for each field, possibly empty. padded: spaces follow the separators."""
+    """A CSV-like file with its detected separator and header.
+
+    Attributes:
+        header: The column names, some of which may be empty.
+        padded: Whether spaces follow the separators.
+    """
 
     stream: Stream
     separator: str
@@ -46,7 +52,11 @@ class Delimited:
     padded: bool
 
     def rows(self) -> Generator[tuple[int, list[str] | Unreadable]]:
-        """Yield each row that is not blank, with the line on which it ends. Raises UserError."""
+        """Yield (last line number, fields) for each non-blank row, with `Unreadable` for a malformed row.
+
+        Raises:
+            UserError: If a quote is never closed.
+        """
         width = len(self.header)
         named = max(i for i, name in enumerate(self.header) if name) + 1
         with self.stream.text() as file:
@@ -69,7 +79,11 @@ class Delimited:
                     yield line, row
 
     def batches(self) -> Generator[Any]:
-        """Yield the same rows as Arrow batches of text, with the fields by position. Raises Irregular."""
+        """Yield the non-blank rows as Arrow batches of strings, with columns named by position.
+
+        Raises:
+            Irregular: If Arrow might parse the file differently from `rows`.
+        """
         if self.padded or self.stream.encoding != "utf-8-sig":
             raise Irregular
         names = [str(i) for i in range(len(self.header))]
@@ -89,12 +103,12 @@ class Delimited:
                         yield _without_blank_rows(batch)
         except (pa.ArrowException, OSError, UnicodeError) as error:
             raise Irregular from error
-        if "\n" in last or "\r" in last:  # Arrow accepts a quote that is never closed
+        if "\n" in last or "\r" in last:  # Arrow silently accepts an unclosed quote.
             raise Irregular
 
 
 class _Lines:
-    """Remembers whether the end was reached. A row that is returned after that ended inside quotes."""
+    """A line iterator that records reaching EOF, so that the CSV reader can detect an unclosed quote."""
 
     def __init__(self, lines: Iterable[str]) -> None:
         self._lines = lines
@@ -116,7 +130,11 @@ def _without_blank_rows(batch: Any) -> Any:
 
 
 def find_layout(stream: Stream, known: Collection[str]) -> Delimited:
-    """Find the separator and the header. Column names in `known` make that certain. Raises UserError."""
+    """Detect the separator and header row of a CSV-like file, or raise `UserError`.
+
+    Args:
+        known: Expected column names, which make the detection reliable.
+    """
     path = stream.path
     wanted = {folded(name) for name in known}
     found = [each for separator in SEPARATORS if (each := _candidate(stream, separator, wanted))]
@@ -137,7 +155,7 @@ def find_layout(stream: Stream, known: Collection[str]) -> Delimited:
 
 
 def _candidate(stream: Stream, separator: str, known: set[str]) -> tuple[tuple[int, ...], Delimited] | None:
-    """Return the layout with this separator, after a score for how well it fits."""
+    """Return (fit score, layout) for parsing the file with this separator, or None if it has no rows."""
     reader = csv.reader(io.StringIO(stream.sample, newline=""), delimiter=separator)
     rows = list(islice(((reader.line_num, row) for row in reader if "".join(row).strip()), _SAMPLE_ROWS))
     if not rows:
@@ -145,7 +163,7 @@ def _candidate(stream: Stream, separator: str, known: set[str]) -> tuple[tuple[i
     matches = [len(known & {folded(cell.strip(' "')[:100]) for cell in row}) for _, row in rows]
     if max(matches) > 1:
         at = matches.index(max(matches))
-    else:  # Titles and export details fill at most half as many cells as the rows of the table.
+    else:  # Title and export metadata rows fill at most half as many cells as data rows.
         filled = [sum(1 for cell in row if cell.strip()) for _, row in rows]
         usual = sorted(filled)[len(filled) // 2]
         at = next(i for i, count in enumerate(filled) if 2 * count > usual)

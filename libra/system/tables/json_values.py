@@ -1,4 +1,4 @@
-"""Streams the values of JSON and JSON Lines files, so that a reader which stops early reads no more."""
+"""Streaming parsers for JSON and JSON Lines files, which read only as far as the caller iterates."""
 
 import json
 from collections.abc import Generator
@@ -15,7 +15,7 @@ _DECODER: Final = json.JSONDecoder()
 
 
 def line_values(stream: Stream) -> Generator[tuple[int, Any]]:
-    """Yield each line's number and value, which is `Unreadable` for a bad line."""
+    """Yield (line number, value) from a JSON Lines file, with `Unreadable` for an invalid line."""
     with stream.text() as file:
         for number, line in enumerate(file, 1):
             if not line.isspace():
@@ -34,7 +34,11 @@ def _parsed(line: str) -> Any:
 
 
 def document_values(stream: Stream) -> Generator[tuple[int, Any]]:
-    """Yield the items of an array, or values that follow one another, counted from 1. Raises UserError."""
+    """Yield the items of a JSON array, or concatenated JSON values, numbered from 1.
+
+    Raises:
+        UserError: If the JSON is invalid.
+    """
     with stream.text() as file:
         text = _Buffer(stream, file)
         number = 0
@@ -51,7 +55,10 @@ def document_values(stream: Stream) -> Generator[tuple[int, Any]]:
 
 
 def with_tables_unpacked(values: Generator[tuple[int, Any]]) -> Generator[tuple[int, Any]]:
-    """Yield the values, but the rows of a first one with `columns` and `data`, as W&B and pandas save a table."""
+    """Pass JSON values through, but expand a leading `{columns, data}` table into one dict per row.
+
+    W&B and pandas save tables in this format.
+    """
     with closing(values):
         for number, value in islice(values, 1):
             columns, rows = (items_of(value_at(value, key)) for key in ("columns", "data"))
@@ -69,7 +76,7 @@ def _row(columns: list[Any], row: Any) -> Any:
 
 
 class _Buffer:
-    """The unread text of a JSON file, which grows until it holds a whole value."""
+    """A read buffer for a JSON file that grows until it contains a complete value."""
 
     def __init__(self, stream: Stream, file: TextIO) -> None:
         self._path = stream.path
@@ -79,7 +86,7 @@ class _Buffer:
         self._lines_before = 0
 
     def peek(self) -> str:
-        """Skip white space and return the next character, or "" at the end."""
+        """Skip whitespace and return the next character, or "" at EOF."""
         while self._at < len(self._text) or self._extend():
             if not self._text[self._at].isspace():
                 return self._text[self._at]
@@ -87,13 +94,13 @@ class _Buffer:
         return ""
 
     def take(self, character: str) -> bool:
-        """Consume this character if it is next."""
+        """Consume `character` if it comes next, and return whether it did."""
         found = self.peek() == character
         self._at += found
         return found
 
     def value(self) -> Any:
-        """Consume the next value."""
+        """Parse and consume the next JSON value."""
         self.peek()
         while True:
             try:
@@ -112,7 +119,7 @@ class _Buffer:
                     return Unreadable("is not UTF-8", "save the file as UTF-8") if bad else value
 
     def error(self, what: str) -> UserError:
-        """Return an error at the current line."""
+        """Return an invalid-JSON error that points to the current line."""
         line = self._lines_before + self._text.count("\n", 0, self._at) + 1
         return UserError(f"{self._path}, line {line}: is not JSON ({what}); correct it")
 

@@ -1,4 +1,4 @@
-"""Finds a column by name. Letter case, spaces, hyphens and underscores make no difference."""
+"""Column lookup by name, ignoring case, spaces, hyphens and underscores."""
 
 import re
 from collections.abc import Collection
@@ -10,12 +10,12 @@ _MAX_NAMES_SHOWN = 12
 
 @lru_cache(maxsize=4096)
 def folded(name: str) -> str:
-    """Return the form in which names are compared."""
+    """Normalize a column name for comparison, ignoring case, spaces, hyphens and underscores."""
     return re.sub(r"[\s_-]+", "", name.casefold())
 
 
 def find_name(name: str, names: Collection[str]) -> str | None:
-    """Return `name` as `names` spells it. An exact match wins, and otherwise the first."""
+    """Return `name` if it is in `names`, else the first match ignoring case and separators, or None."""
     if name in names:
         return name
     return _spellings(tuple(names)).get(folded(name))
@@ -23,17 +23,17 @@ def find_name(name: str, names: Collection[str]) -> str | None:
 
 @lru_cache(maxsize=256)
 def _spellings(names: tuple[str, ...]) -> dict[str, str]:
-    """Return the first name of each folded form. The rows of a file mostly have the same names."""
+    """Map each normalized name to its first spelling. This is cached because rows mostly share keys."""
     return {folded(name): name for name in reversed(names)}
 
 
 def top_name(path: str, names: Collection[str]) -> str | None:
-    """Return the column that is `path`, or that holds it, as `usage` holds `usage.prompt_tokens`."""
+    """Return the top-level column for a dotted path, such as `usage` for `usage.prompt_tokens`."""
     return find_name(path, names) or find_name(path.partition(".")[0], names)
 
 
 def value_at(record: Any, path: str) -> Any:
-    """Return a record's value at a name or a dotted path, or None."""
+    """Return a record's value for a key or dotted path, or None if it is missing."""
     if not isinstance(record, dict):
         return None
     values = cast(dict[str, Any], record)
@@ -44,12 +44,12 @@ def value_at(record: Any, path: str) -> Any:
 
 
 def items_of(value: Any) -> list[Any]:
-    """Return a list as it is, and anything else as an empty list."""
+    """Return `value` if it is a list, otherwise an empty list."""
     return cast(list[Any], value) if isinstance(value, list) else []
 
 
 def listed(names: Collection[str]) -> str:
-    """List the first few names on one line."""
+    """Format the first few names as a comma-separated line for an error message."""
     shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in names]
     more = len(shown) - _MAX_NAMES_SHOWN
     return ", ".join(shown[:_MAX_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "") or "none"

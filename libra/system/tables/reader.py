@@ -1,9 +1,9 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""Reads a data file of any supported container, record by record or as a `Table` of chosen columns.
+"""Reads a data file in any supported format, record by record or as a `Table` of selected columns.
 
-Both ways stream the file, so memory holds only what the caller keeps.
+Both ways stream the file, so only the data that the caller keeps stays in memory.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
@@ -26,22 +26,26 @@ from libra.system.tables.streams import BadRecord, Unreadable, binary, open_stre
 from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
 
 RowFilter = Callable[[Cells], npt.NDArray[np.bool_]]
-"""Takes consecutive batches of rows and says which rows to keep."""
+"""A function that is called on each batch of rows in order, and returns a mask of the rows to keep."""
 
 _Batch = tuple[dict[str, Any], Ints]
-"""Arrow arrays by column, and the number of each row."""
+"""A batch of rows, as Arrow arrays by column name plus the row numbers."""
 
 _T = TypeVar("_T")
 _BATCH_ROWS: Final = 4096
 
 
 def read_table(path: Path, known: Collection[str] = ()) -> Table:
-    """Read all columns of a file. `known` names help to find the header below titles. Raises UserError."""
+    """Read all columns of a data file, or raise `UserError`.
+
+    Args:
+        known: Expected column names, which help to find the header below title rows.
+    """
     return TableFile(path, known).read()
 
 
 class TableFile:
-    """A data file whose container is known. Raises UserError if it is none."""
+    """A reader for a CSV, JSON, JSON Lines or Parquet file. Other formats raise `UserError`."""
 
     def __init__(self, path: Path, known: Collection[str] = ()) -> None:
         self.path = path
@@ -55,12 +59,12 @@ class TableFile:
 
     @property
     def container(self) -> str:
-        """`delimited`, `jsonl`, `json` or `parquet`."""
+        """The file format: `delimited`, `jsonl`, `json` or `parquet`."""
         return self._stream.container
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """The column names. For JSON these are the keys of the first record."""
+        """The column names. For a JSON file, these are the keys of the first record."""
         if self._layout is not None:
             return tuple(filter(None, self._layout.header))
         if self._stream.container == "parquet":
@@ -70,17 +74,22 @@ class TableFile:
 
     @cached_property
     def first(self) -> Any:
-        """The first record."""
+        """The file's first record."""
         with closing(self.values()) as values:
             for _, value in values:
                 return value
         raise self._empty()
 
     def records(self, *, decode: bool = True) -> Generator[tuple[int, Any]]:
-        """Yield each record after its line or number: any JSON value, or `Unreadable`. Raises UserError.
+        """Yield (line or row number, record), with `Unreadable` in place of a malformed record.
 
-        An empty cell of a CSV file is None, and a cell with a JSON object or a list of objects or texts is decoded,
-        unless `decode` is false.
+        A record may be any JSON value. Empty CSV cells become None.
+
+        Args:
+            decode: Whether to parse CSV cells that contain a JSON object, or a list of objects or strings.
+
+        Raises:
+            UserError: If the file itself is unreadable.
         """
         if self._layout is not None:
             header, read = self._layout.header, _cell if decode else _raw_cell
@@ -96,7 +105,7 @@ class TableFile:
             yield from with_tables_unpacked(read(self._stream))
 
     def values(self) -> Generator[tuple[int, Any]]:
-        """Like `records`, but raise UserError at an unreadable one."""
+        """Yield (line or row number, record), and raise `UserError` at the first malformed record."""
         return self._readable(self.records())
 
     def read(
@@ -106,10 +115,13 @@ class TableFile:
         limit: int | None = None,
         row_filter: Callable[[], RowFilter] | None = None,
     ) -> Table:
-        """Read a table. Raises UserError.
+        """Read the file into a `Table`, or raise `UserError`.
 
-        columns: for each column to read, its name or dotted path in the file; those that the file lacks are left out.
-        None reads all. limit: stop after this many rows. row_filter: makes a filter for one pass over the file.
+        Args:
+            columns: Maps output names to column names or dotted paths in the file. Missing columns are
+                skipped. None reads all columns.
+            limit: The maximum number of rows to read.
+            row_filter: Creates a new filter for each pass over the file.
         """
         seen = dict.fromkeys(self.names)
         layout = self._layout
@@ -140,7 +152,10 @@ class TableFile:
         row_filter: Callable[[], RowFilter] | None,
         find_lines: Callable[[], Sequence[int]] | None = None,
     ) -> Table:
-        """Join batches. With `find_lines`, their numbers are indices into its result."""
+        """Filter and concatenate batches into a `Table`.
+
+        If `find_lines` is given, the batches' row numbers index the line numbers that it returns.
+        """
         keep = row_filter() if row_filter else None
         kept: list[_Batch] = []
         for arrays, numbers in batches:
@@ -172,7 +187,7 @@ class TableFile:
     def _record_batches(
         self, columns: Mapping[str, str] | None, limit: int | None, seen: dict[str, None]
     ) -> Iterator[_Batch]:
-        """Yield batches of JSON objects, and add their keys to `seen`."""
+        """Yield the file's JSON objects as columnar batches, and add their keys to `seen`."""
         for numbers, records in _batched(islice(self.values(), limit)):
             for number, record in zip(numbers, records, strict=True):
                 if not isinstance(record, dict):
@@ -229,7 +244,7 @@ class TableFile:
 
 
 def _found(columns: Mapping[str, str] | None, names: Collection[str]) -> dict[str, str]:
-    """Return the file's spelling of each wanted column that it has."""
+    """Map each requested column that exists in the file to the file's spelling of its name."""
     if columns is None:
         return {name: name for name in names}
     return {ours: name for ours, path in columns.items() if (name := find_name(path, names)) is not None}
@@ -238,7 +253,7 @@ def _found(columns: Mapping[str, str] | None, names: Collection[str]) -> dict[st
 def _selected(
     batches: Iterable[Any], columns: Mapping[str, str | int], limit: int | None, *, first: int
 ) -> Iterator[_Batch]:
-    """Take columns out of Arrow batches, and number the rows from `first`."""
+    """Select columns from Arrow batches, and number the rows starting at `first`."""
     done = 0
     for batch in batches:
         part = batch if limit is None else batch.slice(0, limit - done)
@@ -254,7 +269,7 @@ def _batched(items: Iterator[tuple[int, Any]]) -> Iterator[tuple[Ints, list[Any]
 
 
 def _joined(arrays: list[Any]) -> Any:
-    """Join a column's batches, whose types may differ in JSON."""
+    """Concatenate a column's batches, unifying their types, which may differ in a JSON file."""
     types = {array.type for array in arrays} - {pa.null(), pa.list_(pa.null())}
     if len(types) == 1 or types == {pa.int64(), pa.float64()}:
         common = pa.float64() if len(types) == 2 else types.pop()
@@ -268,7 +283,7 @@ def _raw_cell(text: str) -> Any:
 
 
 def _records_of(batch: Any) -> list[Any]:
-    """Convert an Arrow batch; row by row only if a text in it is not UTF-8."""
+    """Convert an Arrow batch to dicts, with `Unreadable` for rows that contain invalid UTF-8."""
     try:
         return batch.to_pylist()
     except UnicodeDecodeError as error:

@@ -1,4 +1,4 @@
-"""Opens a data file and detects its container, compression and encoding from its first bytes."""
+"""Opens a data file and detects its format, compression and encoding from its first bytes."""
 
 import codecs
 import gzip
@@ -19,7 +19,7 @@ Container = Literal["delimited", "json", "jsonl", "parquet"]
 
 CONTAINERS: Final = "CSV, TSV, JSON, JSON Lines or Parquet"
 SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
-"""Which files of a folder are data files. Each may be followed by `.gz`."""
+"""The suffixes that identify data files in a folder. Each may be followed by `.gz`."""
 
 _SAMPLE_BYTES: Final = 1 << 18
 _TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
@@ -41,12 +41,12 @@ _UNSUPPORTED: Final = {
 
 
 class BadRecord(UserError):
-    """One record cannot be read, or has a number that is not finite. The others may be sound."""
+    """Raised if a single record is unreadable or has a non-finite number. Other records may be valid."""
 
 
 @dataclass(frozen=True)
 class Unreadable:
-    """Stands for a record that could not be read. `reason` continues a sentence, as in "is not JSON"."""
+    """A placeholder for a record that could not be parsed, with a `reason` such as "is not JSON"."""
 
     reason: str
     fix: str = "correct or remove it"
@@ -54,7 +54,12 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Stream:
-    """A data file. `sample` is the start of its text. member: the file in it, if it is a tar archive."""
+    """A data file with its detected format, compression and encoding.
+
+    Attributes:
+        sample: The start of the file's text.
+        member: The entry to read if the file is a tar archive.
+    """
 
     path: Path
     container: Container
@@ -65,7 +70,7 @@ class Stream:
 
     @contextmanager
     def text(self) -> Generator[TextIO]:
-        """Open it as text with its own line ends. Bytes that are not UTF-8 are kept for `not_utf8`."""
+        """Open the file as text, preserving line endings and escaping invalid bytes for `not_utf8`."""
         with (
             _content(self.path, self.gzipped, self.member) as file,
             io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,
@@ -74,13 +79,13 @@ class Stream:
 
 
 def data_suffix(path: Path) -> str:
-    """Return the suffix in lower case, without `.gz`."""
+    """Return the file's lowercase suffix, ignoring a trailing `.gz`."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
 @contextmanager
 def binary(path: Path, gzipped: bool) -> Generator[IO[bytes]]:
-    """Open a file for reading. Failures while it is open become `UserError`."""
+    """Open a possibly gzipped file for binary reading, converting read errors to `UserError`."""
     try:
         with gzip.open(path) if gzipped else path.open("rb") as file:
             yield cast(IO[bytes], file)
@@ -103,7 +108,7 @@ def _archive(path: Path, gzipped: bool) -> Generator[tarfile.TarFile]:
 
 @contextmanager
 def _content(path: Path, gzipped: bool, member: tarfile.TarInfo | None) -> Generator[IO[bytes]]:
-    """Open a file, or the member of an archive in place, so that nothing is unpacked."""
+    """Open a file or a tar member for binary reading, without extracting anything to disk."""
     if member is None:
         with binary(path, gzipped) as file:
             yield file
@@ -113,7 +118,7 @@ def _content(path: Path, gzipped: bool, member: tarfile.TarInfo | None) -> Gener
 
 
 def _only_member(path: Path, gzipped: bool) -> tarfile.TarInfo:
-    """Return an archive's one file, besides the `._` files that macOS adds. Raises UserError."""
+    """Return the only file in a tar archive, ignoring macOS `._` files, or raise `UserError`."""
     with _archive(path, gzipped) as archive:
         files = [each for each in archive if each.isfile() and not Path(each.name).name.startswith("._")]
     if not files:
@@ -129,7 +134,11 @@ def _only_member(path: Path, gzipped: bool) -> tarfile.TarInfo:
 
 
 def open_stream(path: Path) -> Stream:
-    """Look at the start of a file. The suffix decides only where the content does not. Raises UserError."""
+    """Detect a data file's format from its first bytes, falling back to its suffix.
+
+    Raises:
+        UserError: If the file is missing, unreadable or unsupported.
+    """
     if path.is_dir():
         raise UserError(f"{path}: is a directory; name the file inside it")
     if not path.exists():
@@ -186,7 +195,7 @@ def _is_json(text: str) -> bool:
 
 
 def not_utf8(text: str) -> str:
-    """Describe the first byte of a line from `Stream.text` that is not UTF-8, or return ""."""
+    """Describe the first invalid UTF-8 byte in a line from `Stream.text`, or return "" if it is valid."""
     if not text.isascii():
         try:
             text.encode()

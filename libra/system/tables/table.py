@@ -1,9 +1,9 @@
-# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyarrow has no type stubs, so the type checker cannot infer its return types.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 # pyright: reportMissingTypeStubs=false
-"""A user's table as typed columns, with errors that name the file, the line and the column.
+"""A table with typed column accessors, whose errors give the file, line and column.
 
-Whole columns convert at once. Only a column that fails is searched for the cell at fault.
+Columns are converted in bulk, and are searched for the invalid cell only if conversion fails.
 """
 
 import difflib
@@ -33,7 +33,7 @@ _EMPTY: Final = "is empty; fill it in or remove the line"
 
 
 def to_array(values: Any) -> Any:
-    """Return an Arrow array of these values. Values of mixed types become text."""
+    """Convert values to an Arrow array, falling back to strings if their types are mixed."""
     if isinstance(values, pa.Array):
         return values
     if type(values) is np.ndarray and values.dtype == np.float64 and values.ndim == 1:
@@ -45,7 +45,7 @@ def to_array(values: Any) -> Any:
 
 
 def to_text(array: Any) -> Any:
-    """Return an array as text, with nested values as JSON."""
+    """Convert an Arrow array to strings, encoding nested values as JSON."""
     try:
         return array.cast(pa.string())
     except pa.ArrowException:
@@ -59,18 +59,18 @@ def _as_text(value: Any) -> str | None:
 
 
 class Cells(Mapping[str, Sequence[str]]):
-    """Columns by name, in any letter case. As a mapping it gives each column's cells as stripped text."""
+    """A case-insensitive mapping from column names to their cells, as stripped strings."""
 
     def __init__(self, columns: Mapping[str, Any]) -> None:
         self.arrays = {name: to_array(values) for name, values in columns.items()}
         self._lists: dict[str, list[str]] = {}
 
     def array(self, name: str) -> Any:
-        """Return a column as it was stored."""
+        """Return a column's underlying Arrow array."""
         return self.arrays[find_name(name, self.arrays) or name]
 
     def strings(self, name: str) -> Any:
-        """Return a column as an Arrow array of stripped text, without nulls."""
+        """Return a column as an Arrow array of stripped strings, with "" for nulls."""
         text = compute().utf8_trim_whitespace(to_text(self.array(name)))
         return text.fill_null("") if text.null_count else text
 
@@ -90,13 +90,17 @@ class Cells(Mapping[str, Sequence[str]]):
 
 
 def _listed(strings: Any) -> list[str]:
-    if len(strings) < 100_000:  # NumPy's way is faster, but makes Arrow load pandas
+    if len(strings) < 100_000:  # Converting through NumPy is faster, but makes Arrow import pandas.
         return strings.to_pylist()
     return strings.to_numpy(zero_copy_only=False).tolist()
 
 
 class Lines(Sequence[int]):
-    """Some of a file's line numbers. `find` gives them all, and is called only when a message needs one."""
+    """The line numbers of selected rows, computed lazily when an error message needs one.
+
+    Args:
+        find: Returns the line numbers of all rows.
+    """
 
     def __init__(self, rows: Ints, find: Callable[[], Sequence[int]]) -> None:
         self._rows = rows
@@ -113,10 +117,13 @@ class Lines(Sequence[int]):
 
 @dataclass(frozen=True)
 class Table:
-    """Rows of a file. `lines[i]` is the line on which row i ends, or its number where `unit` is not "line".
+    """Rows read from a data file, with typed column accessors that report the location of bad cells.
 
-    labels: the file's own name of each renamed column. unused: the file's columns that were not read.
-    decimal_comma: numbers may be written as 0,5.
+    Attributes:
+        lines: The line on which each row ends, or the row's number if `unit` is not "line".
+        labels: The original name of each renamed column.
+        unused: The file's columns that were not read.
+        decimal_comma: Whether numbers may be written like 0,5.
     """
 
     path: Path
@@ -138,16 +145,16 @@ class Table:
 
     @property
     def num_rows(self) -> int:
-        """Number of rows, the header not counted."""
+        """The number of rows, excluding the header."""
         return len(self.lines)
 
     @property
     def header_place(self) -> str:
-        """The start of a message about the column names."""
+        """The file and line of the header, as a prefix for error messages."""
         return f"{self.path}, {self.unit} {self.header_line}"
 
     def take(self, rows: Ints) -> "Table":
-        """Return these rows, in this order."""
+        """Return a new table with the rows at these indices, in the given order."""
         columns = {name: array.take(pa.array(rows)) for name, array in self._cells.arrays.items()}
         lines = self.lines
         return replace(self, columns=columns, lines=Lines(rows, lambda: lines))
@@ -157,20 +164,20 @@ class Table:
         return replace(self, columns={**self._cells.arrays, **columns})
 
     def error(self, row: int, column: str, what: str, fix: Text = "") -> UserError:
-        """Return a `UserError` at a cell."""
+        """Return a `UserError` whose message gives the file, line and column of a cell."""
         name = self.labels.get(column, column)
         return UserError(f"{self.path}, {self.unit} {self.lines[row]}, column {name}: {what}", fix=fix)
 
     def has(self, *names: str) -> bool:
-        """Whether all these columns are there."""
+        """Return whether all of these columns exist."""
         return all(name in self.columns for name in names)
 
     def is_null(self, name: str) -> bool:
-        """Return whether the table has rows, and none of them has a value in this column."""
+        """Return whether the table is non-empty and the column is entirely null."""
         return 0 < self.num_rows == self._cells.array(name).null_count
 
     def require(self, *names: str, otherwise: Text = "") -> None:
-        """Raise `UserError` unless all columns are there. The message suggests the nearest name not required."""
+        """Raise `UserError` if a column is missing, suggesting a similarly named column to rename."""
         for name in names:
             if name not in self.columns:
                 present = [*self.columns, *self.unused]
@@ -181,18 +188,18 @@ class Table:
                 raise UserError(f"{self.header_place}: no column {name!r}", fix=(fix, other))
 
     def first_of(self, *names: str) -> str | None:
-        """The first of these names that is a column."""
+        """Return the first of these names that is a column, or None."""
         return next((name for name in names if name in self.columns), None)
 
     def text(self, name: str) -> Sequence[str]:
-        """Cells of a column that must not be empty."""
+        """Return a column as strings, or raise `UserError` if a cell is empty."""
         cells = self._cells[name]
         if "" in cells:
             raise self.error(cells.index(""), name, _EMPTY)
         return cells
 
     def codes(self, name: str, *, required: bool = False) -> tuple[list[str], Ints]:
-        """Return a column's distinct texts in order of first appearance, and each row's index into them."""
+        """Return a column's distinct strings in order of appearance, and each row's index into them."""
         encoded = self._cells.strings(name).dictionary_encode()
         texts, codes = _listed(encoded.dictionary), to_numbers(encoded.indices, np.int32).astype(np.int64)
         if required and "" in texts:
@@ -200,7 +207,7 @@ class Table:
         return texts, codes
 
     def floats(self, name: str, *, required: bool, minimum: float = 0.0) -> Floats:
-        """A numeric column; empty cells are nan, or an error where `required`."""
+        """Return a column as floats. Empty cells become NaN, or raise `UserError` if `required`."""
         values, empty = self._numbers(name)
         wrong = ~np.isfinite(values) & ~empty
         try:
@@ -213,7 +220,7 @@ class Table:
         return values
 
     def ints(self, name: str, *, minimum: int = 0) -> Ints:
-        """A required column of whole numbers (`12` or `12.0`)."""
+        """Return a column as integers. Every cell must be a whole number, such as `12` or `12.0`."""
         if self.decimal_comma:
             grouped = compute().match_substring_regex(self._cells.strings(name), _THOUSANDS)
             what = "{!r} may have a thousands separator; write it with digits only"
@@ -224,14 +231,14 @@ class Table:
         return values.astype(np.int64)
 
     def flags(self, name: str) -> Floats:
-        """A column of 0/1, true/false (any case) or empty, as 1.0, 0.0 or nan."""
+        """Return a boolean column (1/0 or true/false, in any case) as 1.0 or 0.0, with NaN if empty."""
         texts, codes = self.codes(name)
         values = np.array([_FLAGS.get(text.lower(), -1.0) for text in texts], dtype=np.float64)[codes]
         self._refuse(values == -1.0, name, "{!r} is not a boolean; write 1, 0 or leave it empty")
         return values
 
     def scores(self, name: str) -> Floats:
-        """An optional column of numbers of any sign, or of true and false."""
+        """Return a column of signed numbers or booleans as floats, with NaN for empty cells."""
         try:
             return self.floats(name, required=False, minimum=-np.inf)
         except UserError:
@@ -240,12 +247,12 @@ class Table:
             raise
 
     def has_dates(self, name: str) -> bool:
-        """Whether one of the column's first cells is a date such as 2024-01-02."""
+        """Return whether any of the column's first ten cells starts with a date such as 2024-01-02."""
         cells = to_text(self._cells.array(name)[:10]).to_pylist()
         return any(re.match(r"\s*\d{4}-\d\d-\d\d", cell or "") for cell in cells)
 
     def elapsed_s(self, name: str) -> Floats:
-        """A required column of ISO 8601 times, as seconds since the earliest."""
+        """Convert a column of ISO 8601 times, with no empty cells, to seconds since the earliest."""
         array = self._cells.array(name)
         if not pa.types.is_timestamp(array.type) or array.null_count:
             array = self._cells.strings(name)
@@ -268,9 +275,9 @@ class Table:
         return seconds - seconds.min()
 
     def lists(self, name: str) -> tuple[Ints, Ints]:
-        """A column of lists of ids. Row i has `ids[offsets[i]:offsets[i + 1]]`; returns (offsets, ids).
+        """Return a column of id lists as (offsets, ids). Row i is `ids[offsets[i]:offsets[i + 1]]`.
 
-        Ids that are not integers are replaced by numbers that are equal where the ids are.
+        Ids that are not stored as integers are mapped to integer codes, with equal codes for equal ids.
         """
         array = self._cells.array(name)
         is_list = pa.types.is_list(array.type) or pa.types.is_large_list(array.type)
@@ -293,7 +300,7 @@ class Table:
             raise self.error(row, name, message.format(self._cells.strings(name)[row].as_py()))
 
     def _numbers(self, name: str) -> tuple[Floats, npt.NDArray[np.bool_]]:
-        """Return the values and which cells are empty."""
+        """Return a column as floats, and a mask of its empty cells."""
         array = self._cells.array(name)
         if pa.types.is_integer(array.type) or pa.types.is_floating(array.type):
             array = array.cast(pa.float64(), safe=False)
@@ -315,7 +322,8 @@ class Table:
 
     def _parsed(self, name: str) -> Floats:
         cells = self._cells[name]
-        # A comma is decimal only if the column has no point, and one number that cannot be read as thousands.
+        # Treat commas as decimal separators only if no cell has a point, and at least one comma cannot be a
+        # thousands separator.
         comma = (
             self.decimal_comma
             and not any("." in cell for cell in cells)
