@@ -1,1 +1,1 @@
-"""The Python calls `executor.run` and `executor.train`, which turn a caller's objects into the files of a job."""
+"""The implementation of `executor.run` and `executor.train`, which turn Python objects into job files."""

@@ -1,4 +1,4 @@
-"""Uploads a trained model to the Hugging Face Hub, as TRL's `push_to_hub` asks."""
+"""Upload of a trained model to the Hugging Face Hub, for TRL's `push_to_hub` setting."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -6,9 +6,9 @@ from typing import Any
 
 
 def push(model: Path, name: str, values: Mapping[str, Any]) -> str:
-    """Upload `model`, or only its adapter if it has one, and return a line for the user.
+    """Upload the model, or only its adapter if it has one, to the Hub and return a status message.
 
-    name: the repository, unless `hub_model_id` gives one. values: the settings under TRL's names.
+    `name` is the repository, unless `values` (the TRL settings) has a `hub_model_id`.
     """
     from huggingface_hub import HfApi  # pyright: ignore[reportMissingImports]
 
@@ -18,7 +18,7 @@ def push(model: Path, name: str, values: Mapping[str, Any]) -> str:
         api = HfApi(token=values.get("hub_token"))
         name = api.create_repo(name, private=values.get("hub_private_repo"), exist_ok=True).repo_id
         api.upload_folder(repo_id=name, folder_path=folder, revision=revision)
-    except Exception as error:  # The model is trained, and the caller must get it.
+    except Exception as error:  # Training succeeded, so the caller must still get the model.
         why = str(error).strip().partition("\n")[0]
         return f"warning: push_to_hub: {folder} was not uploaded to {name} ({why}); the same call tries again"
     return f"{folder} is uploaded to {name}"

@@ -1,4 +1,4 @@
-"""The released way to make the files of a job in memory. `executor.train` uses `_job_writer`."""
+"""An in-memory job builder, kept for compatibility. `executor.train` uses `job_writer`."""
 
 import tempfile
 from collections.abc import Mapping
@@ -13,7 +13,10 @@ from libra.config._trl.table import GRPO
 
 
 class Job:
-    """files, notes: filled by `as_yaml`. values: the settings under TRL's names. Raises UserError."""
+    """Builds a training job's files in memory from TRL-style arguments. Invalid input raises UserError.
+
+    `as_yaml` fills `files` and `notes`. `values` contains the TRL settings.
+    """
 
     def __init__(self, model: str, trl: Mapping[str, Any]) -> None:
         self.files: dict[str, bytes] = {}
@@ -24,13 +27,18 @@ class Job:
             check_tokenizer(self._trl.tokenizer, model)
 
     def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
-        """Add data and rewards, which may have come under TRL's names instead."""
+        """Set the data and rewards. Each may be None if it was passed under its TRL name."""
         self._tasks = data, reward, eval_data
 
     def as_yaml(
         self, name: str, own: Mapping[str, Any], algorithm: Mapping[str, Any], peft_config: Any
     ) -> str:
-        """Return the experiment file. own: Libra's keys, which override TRL's. algorithm: by role."""
+        """Build the job's files and return its experiment config as YAML.
+
+        Args:
+            own: Libra config keys, which override TRL's settings.
+            algorithm: The `advantage` and `loss` choices.
+        """
         model = JobModel(self._model, None, peft_config, self.values.get("model_init_kwargs"))
         chosen = {f"{GRPO}{role}": each for role, each in algorithm.items() if each is not None}
         with (
@@ -45,5 +53,5 @@ class Job:
         return text
 
     def origin_of(self, message: str) -> str:
-        """Return a remark that names TRL's settings behind the keys in an error, if there are any."""
+        """Return a hint listing the TRL settings behind the config keys in an error message, or ""."""
         return self._writer.origin_of(message)

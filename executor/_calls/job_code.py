@@ -1,4 +1,4 @@
-"""Writes a caller's functions into the files of a job, as snapshots, so that no script runs twice."""
+"""Pickling of the caller's functions into job files, so that the caller's script never runs twice."""
 
 import keyword
 import math
@@ -27,10 +27,12 @@ def reward_key(
     *,
     as_in_trl: bool = False,
 ) -> str | dict[str, float]:
-    """Return the job's key `reward`, and add its functions to `files`.
+    """Pickle the reward functions into `files`, and return the value of the job's `reward` key.
 
-    weights: TRL's `reward_weights`. by_class: name a callable object after its class, as TRL does.
-    as_in_trl: a function whose parameters do not tell its form is called as TRL calls it.
+    Args:
+        weights: TRL's `reward_weights`.
+        by_class: Name a callable object after its class, as TRL does.
+        as_in_trl: Use TRL's calling convention if a function's signature is ambiguous.
     """
     is_one = isinstance(reward, str) or callable(reward) or not isinstance(reward, Iterable)
     functions: list[Any] = [reward] if is_one else [*cast(Iterable[Any], reward)]
@@ -76,13 +78,17 @@ def _weights(reward: Any, weights: Any, count: int) -> list[float]:
 
 
 def algorithm_key(role: str, function: Callable[..., Any], files: dict[str, bytes], notes: list[str]) -> str:
-    """Return the job's name for an estimator or a loss, and add it to `files`. role: `advantage` or `loss`."""
+    """Pickle a custom advantage estimator or loss into `files`, and return its `file:name` reference.
+
+    Args:
+        role: Either `advantage` or `loss`.
+    """
     key = _store(function, role, "job_algorithm.py", "", f"own_{role}", files, notes)
-    files["job_algorithm.py"] += f"# {identity(function)[0]}\n".encode()  # A resume compares these.
+    files["job_algorithm.py"] += f"# {identity(function)[0]}\n".encode()  # Compared when the run resumes.
     for trait in (each.name for each in fields(Traits) if getattr(function, each.name, False)):
         files["job_algorithm.py"] += (
             f"{key.rpartition(':')[2]}.{trait} = True\n".encode()
-        )  # for the simulator
+        )  # The simulator reads these traits.
     return key
 
 

@@ -1,4 +1,4 @@
-"""Writes the rows that a caller gives to a file of the job, one at a time. A stream is read only as far as needed."""
+"""Row-by-row writing of the caller's dataset to a job file. Streams are read only as far as needed."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,16 +12,21 @@ from executor._calls.trl_objects import plain
 from libra.core.errors import UserError
 
 _FEWEST_STREAMED: Final = 10_000
-"""So many rows of a stream are taken even for a short run: they are shuffled, and allow for more steps later."""
+"""The minimum number of rows to read from a stream, to allow for shuffling and for extending a short run."""
 _MOST_UNBOUNDED: Final = 100_000
-"""A stream that must be read to its end counts as endless beyond this."""
+"""The row count beyond which a stream that must be read completely is considered endless."""
 _NUM_COMPARED: Final = 100
 _FRAME_ROWS: Final = 1000
 
 
 @dataclass
 class WrittenRows:
-    """is_cut: the stream had more. converted: the columns whose values are others after JSON has stored them."""
+    """The result of writing a dataset as JSON Lines.
+
+    Attributes:
+        is_cut: Whether the stream was truncated.
+        converted: The columns whose values change in a JSON round trip.
+    """
 
     count: int = 0
     is_cut: bool = False
@@ -29,20 +34,22 @@ class WrittenRows:
 
 
 def stream_limit(num_prompts: int | None, num_stored: int) -> int:
-    """Return how many rows to take of a stream.
+    """Return the maximum number of rows to read from a streaming dataset.
 
-    num_prompts: those that the run trains on, or None if it needs all rows. num_stored: the rows that a run which
-    is resumed began with. Its checkpoints know prompts by their position among these, so it keeps them.
+    Args:
+        num_prompts: The number of prompts to train on, or None if all rows are needed.
+        num_stored: The row count that a resumed run started with. The run keeps these rows, because
+            checkpoints identify prompts by position.
     """
     if num_prompts is None:
         return max(_MOST_UNBOUNDED, num_stored)
     if num_stored >= _FEWEST_STREAMED:
         return num_stored
-    return max(_FEWEST_STREAMED, 2 * num_prompts)  # Some prompts are skipped or dropped.
+    return max(_FEWEST_STREAMED, 2 * num_prompts)  # Allow for skipped or dropped prompts.
 
 
 def count_rows(path: Path) -> int:
-    """Return the rows in a file of `write_rows`, or 0 without one."""
+    """Return the number of rows in a JSON Lines file, or 0 if it does not exist."""
     if not path.is_file():
         return 0
     with path.open("rb") as file:
@@ -50,7 +57,7 @@ def count_rows(path: Path) -> int:
 
 
 def write_rows(argument: str, data: Any, path: Path, limit: int) -> WrittenRows:
-    """Write the data as JSON Lines. limit: the most rows of data that has no length. Raises UserError."""
+    """Write `data` as JSON Lines, up to `limit` rows if it has no length. Bad data raises UserError."""
     if callable(data) and not isinstance(data, Iterable):
         raise UserError(
             f"{argument}: is a function; give rows here, and a reward as reward= or reward_funcs="
@@ -79,7 +86,7 @@ def write_rows(argument: str, data: Any, path: Path, limit: int) -> WrittenRows:
 
 
 def _has_length(data: Any) -> bool:
-    """A loader or a progress bar around a stream has `__len__`, but that raises."""
+    """Return whether `len(data)` works. Loaders and progress bars around a stream have a `__len__` that raises."""
     try:
         len(data)
     except (TypeError, NotImplementedError):
@@ -95,7 +102,7 @@ def _rows_of(argument: str, data: Any) -> Iterator[Any]:
                 yield from part.astype(object).where(part.notna(), None).to_dict("records")
         elif isinstance(data, Iterable):
             yield from data
-        else:  # A data set of torch has only a length and items.
+        else:  # A map-style torch dataset has only `__len__` and `__getitem__`.
             yield from (data[number] for number in range(len(data)))
     except Exception as error:
         raise UserError(
@@ -121,7 +128,7 @@ def _is_storable(value: Any) -> bool:
 
 
 def storable(value: Any) -> Any:
-    """Convert what JSON lacks: arrays, paths, dates, sets, enumerations and other mappings. Raises TypeError."""
+    """Make an array, path, date, set, enum or mapping JSON-serializable, or raise TypeError."""
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, set | frozenset):

@@ -1,4 +1,4 @@
-"""Words the errors of a job in terms of the arguments of `executor.train`, whose caller never sees its files."""
+"""Rewording of job errors in terms of `executor.train`'s arguments, as callers never see the job files."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ ARGUMENT_OF: Final = {
     **dict.fromkeys(("data", f"{_TASKS}data_path"), "data"),
     **dict.fromkeys(("reward", f"{_TASKS}reward_function", f"{_TASKS}rewards"), "reward"),
 }
-"""The keys that only an argument can give."""
+"""The config keys that only an `executor.train` argument can set, mapped to that argument."""
 _SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
 _HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
 _OF_MODEL: Final = frozenset(
@@ -29,10 +29,14 @@ _OTHER_MODEL: Final = (
 
 @dataclass(frozen=True)
 class JobWording:
-    """folder: has the job's files. given: the keys that arguments set, whose origins are those arguments.
+    """An error formatter that replaces job files and config keys with `executor.train` arguments.
 
-    trl_names: returns a remark on TRL's names for some keys. is_other_copy: the job has a copy of a loaded model,
-    and the run that it resumes began with another.
+    Attributes:
+        folder: The folder of the job files.
+        given: The config keys set by arguments, with those arguments as origins.
+        trl_names: Returns a hint with the TRL names of the given keys.
+        is_other_copy: Whether the job's saved copy of the model differs from the one that the resumed run
+            started with.
     """
 
     folder: Path
@@ -41,7 +45,7 @@ class JobWording:
     is_other_copy: bool
 
     def __call__(self, error: UserError) -> str:
-        """Return the error's line with arguments as its places, and with remarks."""
+        """Return the error message, reworded to refer to the call's arguments, with hints appended."""
         keys = [part for part in error.parts if isinstance(part, Key)]
         subjects = [key.path for key in keys if isinstance(key, Subject)]
         shown = [key.path for key in keys if not (isinstance(key, Subject) and key.path in ARGUMENT_OF)]

@@ -1,4 +1,4 @@
-"""Writes the folder of a job that Python starts, so that a refused call leaves everything as it was."""
+"""Transactional writing of a job's folder, so that a rejected Python call changes nothing."""
 
 import contextlib
 import shutil
@@ -16,10 +16,10 @@ _EARLIER: Final = ".earlier"
 
 
 class JobFolder:
-    """A context in which the files of a job are written to `draft`, and then moved to `path`.
+    """A context manager that stages a job's files in `draft` before they are moved to `path`.
 
-    An exception that ends it before the run in `root` has begun puts back what was there, and removes the folders
-    that are new. An OSError becomes a UserError.
+    If an exception occurs before the run in `root` has started, the previous files are restored and new
+    folders are removed. An OSError is re-raised as UserError.
     """
 
     def __init__(self, path: Path, root: Path) -> None:
@@ -48,17 +48,20 @@ class JobFolder:
             raise UserError(f"out: {self.path} cannot be written ({why}); name another folder") from error
 
     def _has_begun(self) -> bool:
-        """A run that cannot write its state goes on without, so the attempts of a new run count too."""
+        """Return whether the run has started, judging by its state file or a new run's attempt folders.
+
+        A run continues even if it cannot write its state.
+        """
         has_attempts = self.root in self._created and any(self.root.glob(f"{ATTEMPTS}/*"))
         return has_attempts or RunState.read(self.root) != self._state
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """Add files to the draft."""
+        """Write files to the staging folder."""
         for name, content in files.items():
             (self.draft / name).write_bytes(content)
 
     def install(self) -> None:
-        """Move the draft's files into place, and keep those that they replace for `undo`."""
+        """Move the staged files into place, backing up any replaced files for `undo`."""
         names = [each.name for each in self.draft.iterdir()]
         self.path.mkdir(exist_ok=True)
         (self.draft / _EARLIER).mkdir()
@@ -69,14 +72,15 @@ class JobFolder:
             self._installed.append(name)
 
     def keep_if_new(self) -> None:
-        """Move the draft's files into place for good, unless a job or a run was there before."""
+        """Install the staged files permanently, unless the job folder or run folder already existed."""
         if self.path in self._created and self.root in self._created:
             self.install()
             self._installed = []
 
     def undo(self) -> None:
-        """Put back what was there before `install`, unless another call is using the run's folder."""
-        if self.root in self._created and self.root.is_dir():  # Slurm refuses a job after the folder is made.
+        """Roll back `install`, unless another call is using the run folder."""
+        # Slurm can reject a job after the run folder has been created.
+        if self.root in self._created and self.root.is_dir():
             if (lock := take_lock(self.root / LOCK_FILE)) is None:
                 return
             shutil.rmtree(self.root, ignore_errors=True)
@@ -86,5 +90,5 @@ class JobFolder:
             (self.path / name).rename(self.draft / name)
         for earlier in list((self.draft / _EARLIER).glob("*")):
             earlier.rename(self.path / earlier.name)
-        if self.path in self._created:  # Python has cached the job's functions there.
+        if self.path in self._created:  # Remove the bytecode cache of the job's functions.
             shutil.rmtree(self.path / "__pycache__", ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Turns the model, tokenizer and adapter that a caller gives into the model that a job names."""
+"""Conversion of the caller's model, tokenizer and LoRA adapter into a job's model settings."""
 
 # pyright: reportMissingImports=false
 
@@ -27,21 +27,29 @@ _USUAL_TARGETS: Final = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "u
 
 
 class _Start(NamedTuple):
-    """path: the copy that a run began with. trained: the name that a copy with its final weights would have."""
+    """The saved copy of an in-memory model from which a run started.
+
+    Attributes:
+        path: The copy's folder.
+        trained: The folder name that a copy with the run's final weights would have.
+    """
 
     path: Path
     trained: str
 
 
 _STARTS: Final = weakref.WeakKeyDictionary[Any, _Start]()
-"""For each model that got a run's final weights, so that the same call again still means that run."""
+"""The starting copy of each model that received a run's final weights, so that repeating the call finds that run."""
 
 
 class JobModel:
-    """name: a hub id or folder, or empty for a loaded model. lora: the fields of a `LoraConfig`, or None.
+    """The model, tokenizer and LoRA config passed to `executor.train`. Invalid input raises UserError.
 
-    loading: TRL's `model_init_kwargs`, as far as they are still to be read. notes: lines for the user.
-    Raises UserError.
+    Attributes:
+        name: A hub id or folder, or empty for an in-memory model.
+        lora: The `LoraConfig` fields, or None.
+        loading: The unprocessed part of TRL's `model_init_kwargs`.
+        notes: Messages for the user.
     """
 
     def __init__(self, model: Any, tokenizer: Any, peft_config: Any, loading: Any) -> None:
@@ -87,7 +95,7 @@ class JobModel:
             self._tokenizer = pretrained("AutoTokenizer", name, "pass its tokenizer as processing_class=")
 
     def _lora_of(self, peft_config: Any) -> dict[str, Any]:
-        """Ask peft which layers it would adapt, unless the names are the usual ones."""
+        """Return the LoRA config's fields, using peft to resolve nonstandard `target_modules`."""
         values = lora_values(peft_config)
         targets = values.get("target_modules")
         is_usual = isinstance(targets, set | list) and all(each in _USUAL_TARGETS for each in targets)
@@ -106,7 +114,7 @@ class JobModel:
         return values
 
     def check_keys(self, keys: Mapping[str, Any]) -> None:
-        """Raise UserError if a job with these keys of the caller would train other weights of a loaded model."""
+        """Raise UserError if the config `keys` conflict with an in-memory model's adapter or frozen weights."""
         if self._loaded is None:
             return
         of_lora = [key for key in keys if "lora" in key.split(".")]
@@ -116,7 +124,7 @@ class JobModel:
         self._loaded.check_trainable(with_lora=self.lora is not None or by_keys)
 
     def store(self, folder: JobFolder, *, fresh: bool) -> dict[str, str]:
-        """Write what only the caller has, and return the job's keys that name the model."""
+        """Save any in-memory model or custom tokenizer, and return the config keys that locate the model."""
         if self._loaded is None and self._has_own_tokenizer():
             return {"model": self.name}
         name = self._name_of_copy()
@@ -143,7 +151,8 @@ class JobModel:
             return True
         try:
             check_tokenizer(self._tokenizer, self.name)
-        except UserError:  # The model may also have none, and a wrong name is reported with its weights.
+        # Also raised if the model has no tokenizer. A wrong name is reported with the weights.
+        except UserError:
             return False
         return True
 
@@ -152,40 +161,46 @@ class JobModel:
         return f"model-{hashlib.sha256(content.encode()).hexdigest()[:_NAME_DIGITS]}"
 
     def remove_earlier_copies(self) -> None:
-        """Delete the copies of other models that earlier calls left beside that of a loaded one."""
+        """Delete the model copies that earlier calls saved in the job folder, if the model is in memory."""
         if self._loaded and self._copy:
             for each in self._copy.parent.glob("model-" + "[0-9a-f]" * _NAME_DIGITS):
                 if each != self._copy:
                     shutil.rmtree(each, ignore_errors=True)
 
     def is_other_copy(self, first: str | None) -> bool:
-        """Whether the job has a copy of the model, and the run that it resumes began with another, `first`."""
+        """Return whether the job's saved model copy differs from `first`, the resumed run's initial model."""
         return self._copy is not None and first not in (None, str(self._copy))
 
     def explain(self, error: str) -> str:
-        """Return no remark, since text has no parts to explain. Libra uses `JobWriter.wording`."""
+        """Return an empty hint for any error, since plain text has no structured parts to explain.
+
+        Libra itself uses `JobWriter.wording` instead.
+        """
         return ""
 
     def out_of_the_way(self) -> AbstractContextManager[None]:
-        """Return a context in which a loaded model takes no memory of a GPU."""
+        """Return a context manager that temporarily moves an in-memory model off the GPUs."""
         return self._loaded.off_the_gpus() if self._loaded else nullcontext()
 
     def take_result(self, final: Path | None) -> str:
-        """Give a loaded model the weights in `final`, if the run has got there. Return a line for the user, or ""."""
+        """Load the trained weights from `final` into the in-memory model, and return a status message or "".
+
+        `final` is None if the run is unfinished.
+        """
         if self._loaded is None or self._copy is None:
             return ""
         if final is None:
             return "warning: the run is not finished, so the model in this process is still untrained"
         try:
             self._loaded.take_weights(final)
-        except Exception as error:  # The model is trained, and the caller must get the run.
+        except Exception as error:  # Training succeeded, so the caller must still get the run.
             return f"warning: the model in this process is not the trained one ({error!r:.200}); load {final}"
         _STARTS[self._loaded.base] = _Start(self._copy, self._name_of_copy())
         return f"the model in this process now has the weights of {final}"
 
 
 def _tokenizer_of(given: Any) -> Any:
-    """Return a tokenizer, or that of a processor with the processor's chat template."""
+    """Return the given tokenizer, or a processor's tokenizer with the processor's chat template."""
     tokenizer = getattr(given, "tokenizer", given)
     if not hasattr(tokenizer, "get_vocab"):
         raise UserError(f"processing_class: is a {type(given).__name__}; give a tokenizer, or leave it out")
@@ -224,7 +239,7 @@ def _link_all_but_tokenizer(model: str, folder: Path) -> None:
 
 
 def _model_files(folder: str, given: str) -> list[str]:
-    """Return the names in a model's folder, which may still be empty. Raises UserError."""
+    """List a model folder, which may be empty. Raise UserError if it is unreadable or has no config."""
     if not os.path.isdir(folder):
         raise UserError(
             f"model: there is no folder {given:.200}; give a model's folder, or a hub id as owner/model"

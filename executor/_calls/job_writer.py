@@ -1,4 +1,4 @@
-"""Turns the arguments of `executor.train` into the files of a job."""
+"""Conversion of `executor.train`'s arguments into job files."""
 
 import json
 import os
@@ -29,7 +29,7 @@ _UNLIKE_LIBRAS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
     "lr_scheduler_type", "adam_beta2", "loss_type",
 )  # fmt: skip
-"""The defaults of TRL that a user of Libra would not expect."""
+"""The TRL settings whose defaults would surprise a Libra user."""
 _OWN_NAMES: Final = {"train_dataset": "data", "reward_funcs": "reward", "eval_dataset": "eval_data"}
 _TASKS: Final = "workload.environment."
 _EVAL_PATH: Final = "executor.evaluation.data_path"
@@ -37,9 +37,14 @@ _MANY_ROWS: Final = 2**40
 
 
 class JobWriter:
-    """The job of one call. notes: lines for the user. Raises UserError.
+    """Writes the job files for one `executor.train` call. Invalid input raises UserError.
 
-    own: Libra's keys, which override TRL's settings. resumed: the stored configuration of the run that it continues.
+    Args:
+        own: Libra config keys, which override TRL's settings.
+        resumed: The stored config of the run being resumed.
+
+    Attributes:
+        notes: Messages for the user.
     """
 
     def __init__(
@@ -56,7 +61,8 @@ class JobWriter:
         self._files: dict[str, bytes] = {}
         self._files_keys: dict[str, Any] = {}
         self._own = Document(source="")
-        for key, each in own.items():  # Sections add to each other, and later to the translated keys.
+        # Sections merge with each other, and later with the keys translated from TRL.
+        for key, each in own.items():
             (one := Document(source="")).replace(key, self._stored(key, each), SET)
             self._own.merge(one)
         rows: list[tuple[str, Any, str]] = []
@@ -75,7 +81,7 @@ class JobWriter:
         self._translated: dict[str, Any] = {}
 
     def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
-        """Add data and rewards, which may have come under TRL's names instead."""
+        """Add the data and rewards to the job. Each may be None if it was passed under its TRL name."""
         given = {"data": data, "reward": reward, "eval_data": eval_data}
         for theirs, own in _OWN_NAMES.items():
             if self._trl.tasks[theirs] is not None:
@@ -94,7 +100,7 @@ class JobWriter:
             self._files_keys[_EVAL_PATH] = self._eval_file(given["eval_data"])
         elif given["eval_data"] is not None:
             self.notes.append("note: eval_dataset is not used, as in TRL, because eval_strategy is 'no'")
-        num_prompts = self._num_prompts()  # which refuses wrong settings before the data is read
+        num_prompts = self._num_prompts()  # This rejects invalid settings before the data is read.
         weights, is_named = (
             self._trl.values.get("reward_weights"),
             self._trl.tasks["reward_funcs"] is not None,
@@ -105,7 +111,7 @@ class JobWriter:
         self._files_keys["data"] = self._train_file(given["data"], num_prompts)
 
     def _num_prompts(self) -> int | None:
-        """Return how many prompts the run trains on, or None if the number of rows decides that."""
+        """Return how many prompts the run trains on, or None if that depends on the dataset's size."""
         keys = self._translation().keys | self._leaves
         has_steps = "total_steps" in self._leaves or (self._trl.values.get("max_steps") or 0) > 0
         if self._is_trls and not has_steps:
@@ -154,7 +160,7 @@ class JobWriter:
         return name
 
     def as_yaml(self, name: str) -> str:
-        """Write the job's other files, and return the experiment file."""
+        """Write the job's model and function files, and return its experiment config as YAML."""
         translation = self._translation()
         self._translated = translation.keys
         document = Document({"name": name, "model": ""})
@@ -170,7 +176,7 @@ class JobWriter:
         return absolute_yaml(document, self._files_keys)
 
     def _drop_overridden(self, document: Document) -> None:
-        """Remove TRL's scaling of rewards where another estimator takes the place of its own."""
+        """Remove TRL's reward scaling setting if the advantage estimator is not GRPO."""
         scaling = f"{GRPO}normalize_advantage_std"
         is_other = self._leaves.get(f"{GRPO}advantage", "grpo") != "grpo"
         if is_other and self._is_trls and value_at(document, scaling):
@@ -179,7 +185,8 @@ class JobWriter:
     def _translation(self) -> Translation:
         values = self._trl.values | {"model_init_kwargs": self._model.loading}
         values["project"] = os.environ.get("WANDB_PROJECT") or values.get("project")
-        if opened := getattr(sys.modules.get("wandb"), "run", None):  # transformers would log to it.
+        # transformers would log to this W&B run.
+        if opened := getattr(sys.modules.get("wandb"), "run", None):
             values |= {"project": opened.project, "run_name": opened.name}
         translation = Translation(values, self._leaves)
         if self._is_trls:
@@ -197,7 +204,7 @@ class JobWriter:
         return translation
 
     def _describe(self, translation: Translation) -> None:
-        """Add the notes on TRL's settings, as they stand after Libra's own keys."""
+        """Add notes on which TRL settings are overridden, unused or behave differently in Libra."""
         changed = [
             name for name, value in self._trl.values.items() if value not in (None, DEFAULTS.get(name))
         ]
@@ -234,7 +241,7 @@ class JobWriter:
         self.notes.append(f"note: unlike TRL, {'; '.join(unlike)}")
 
     def _stored(self, key: str, value: Any) -> Any:
-        """Return a value as a file can hold it. An estimator or a loss goes to a file of its own."""
+        """Return a config value in serializable form. An advantage or loss function is pickled to a file."""
         if isinstance(value, Mapping):
             return {str(name): self._stored(f"{key}.{name}", each) for name, each in value.items()}
         if callable(value) and key in (f"{GRPO}advantage", f"{GRPO}loss"):
@@ -251,12 +258,15 @@ class JobWriter:
             raise UserError(f"set=: {key}: {error}; {fix}") from None
 
     def wording(self, given: Document) -> JobWording:
-        """Return what words the job's errors. given: the keys of arguments other than `set`, with their origins."""
+        """Return the formatter that rewords this job's errors in terms of the call's arguments.
+
+        `given` contains the keys set by arguments other than `set`, with their origins.
+        """
         is_other_copy = self._model.is_other_copy(self._first_model)
         return JobWording(self._folder.path, (given, self._own), self._trl_names, is_other_copy)
 
     def _trl_names(self, keys: Iterable[str]) -> str:
-        """Return a remark that names TRL's settings behind these keys, if there are any."""
+        """Return a hint listing the TRL settings behind these config keys, or ""."""
         translated = (self._translated.keys() - self._leaves.keys()).intersection(keys)
         names = [
             name
@@ -266,17 +276,23 @@ class JobWriter:
         return f" (TRL's names: {', '.join(names)})" if names else ""
 
     def in_callers_terms(self, message: str, given: Document) -> str:
-        """Return the message as it is, since text has no parts to word. Libra uses `wording`."""
+        """Return the error message unchanged, since plain text has no structured parts to reword.
+
+        Libra itself uses `wording` instead.
+        """
         return self.wording(given)(UserError(message))
 
     def origin_of(self, message: str) -> str:
-        """Return a remark on TRL's names for those words of a message that are keys. Libra uses `wording`."""
+        """Return a hint listing the TRL names of the config keys that appear in an error message.
+
+        Libra itself uses `wording` instead.
+        """
         return self._trl_names(word.strip(":;,()") for word in message.split())
 
 
 def _data_path(argument: str, data: str | os.PathLike[str]) -> str:
-    """Return the absolute path of a data set. Raises UserError unless it has files."""
-    if not os.fspath(data):  # It would mean every data file in the current folder.
+    """Return a dataset's absolute path, or raise UserError if it has no data files."""
+    if not os.fspath(data):  # An empty path would select every data file in the current folder.
         raise UserError(f"{argument}: is empty text; give a path or rows")
     path = os.path.abspath(os.path.expanduser(data))
     try:
@@ -287,14 +303,14 @@ def _data_path(argument: str, data: str | os.PathLike[str]) -> str:
 
 
 def _began_as_trls(config: dict[str, Any] | None) -> bool:
-    """Return whether a run has TRL's conventions, which any of TRL's names chose in earlier releases."""
+    """Return whether a stored run uses TRL's conventions, which any TRL argument enabled in earlier releases."""
     document = Document(config or {})
     tasks = value_at(document, _TASKS.rstrip(".")) or {}
     return value_at(document, f"{GRPO}convention") == "trl" and tasks.get("chat", True) is None
 
 
 def _size(keys: Mapping[str, Any], name: str) -> int:
-    """Return a top-level number or its default. Validation reports one that is malformed."""
+    """Return a top-level integer setting, or its default. Validation reports malformed values later."""
     given = keys.get(name)
     default: Any = ExperimentConfig.__dataclass_fields__[name].default
     return given if type(given) is int and given > 0 else default

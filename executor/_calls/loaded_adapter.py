@@ -1,4 +1,4 @@
-"""Reads the LoRA adapter of a model in memory, and the layers that peft gives one for a `LoraConfig`."""
+"""Inspection of an in-memory model's LoRA adapter, and of the layers that a `LoraConfig` targets."""
 
 # pyright: reportMissingImports=false
 
@@ -22,9 +22,9 @@ _INSTEAD: Final = (
 
 
 class LoadedAdapter:
-    """The one active adapter of a model. values: as the fields of a plain `LoraConfig`. Raises UserError.
+    """The single active LoRA adapter of `base`, a transformers model with injected peft layers.
 
-    base: transformers' model, into which peft has put its layers.
+    `values` contains its plain `LoraConfig` fields. An unsupported adapter raises UserError.
     """
 
     def __init__(self, base: Any) -> None:
@@ -64,12 +64,12 @@ class LoadedAdapter:
 
     @property
     def is_new(self) -> bool:
-        """Whether it is as peft usually creates one: it adds nothing yet, and only chance tells it from another."""
+        """Whether the adapter is untrained, with peft's default initialization (random A, zero B)."""
         second = (each for name, each in self.matrices().items() if ".lora_B." in name)
         return self._has_usual_start and not any(each.any() for each in second)
 
     def matrices(self) -> dict[str, Any]:
-        """Return its parameters, by their names in peft's file."""
+        """Return the LoRA A and B matrices, keyed by their names in peft's weights file."""
         return {
             f"base_model.model.{path}.{side}.weight": getattr(layer, side)[self._name].weight
             for path, layer in self._layers.items()
@@ -77,7 +77,7 @@ class LoadedAdapter:
         }
 
     def save(self, folder: Path) -> None:
-        """Write a folder that peft loads."""
+        """Save the adapter to `folder` in peft's format."""
         from safetensors.torch import save_file
 
         folder.mkdir()
@@ -88,7 +88,7 @@ class LoadedAdapter:
         (folder / ADAPTER_CONFIG).write_text(json.dumps(settings))
 
     def load(self, folder: Path) -> None:
-        """Give it the values of the adapter in a folder."""
+        """Load the weights saved in `folder` into this adapter."""
         from safetensors.torch import load_file
 
         stored = {matrix_key(name): each for name, each in load_file(folder / ADAPTER_WEIGHTS).items()}
@@ -97,14 +97,15 @@ class LoadedAdapter:
 
 
 def adapted_layers(model: Any) -> dict[str, Any]:
-    """Return the layers that peft has wrapped, by their paths."""
+    """Return the layers that peft has wrapped, by module path."""
     return {path: each for path, each in model.named_modules() if hasattr(each, "base_layer")}
 
 
 def with_layers(values: dict[str, Any], model: Any, layers: dict[str, Any], argument: str) -> dict[str, Any]:
-    """Return the fields of a `LoraConfig` with the adapted layers' names, in place of peft's ways to choose them.
+    """Return the `LoraConfig` fields with peft's layer selectors replaced by explicit `target_modules`.
 
-    Raises UserError unless each name stands for that layer in every block of the decoder, as it does in Libra.
+    Raises:
+        UserError: Unless each target is adapted in every decoder block, as Libra requires.
     """
     names = sorted({path.rpartition(".")[2] for path in layers})
     inside = {id(each) for each in model.get_decoder().modules()}
@@ -124,7 +125,11 @@ def with_layers(values: dict[str, Any], model: Any, layers: dict[str, Any], argu
 
 
 def resolved_by_peft(peft_config: Any, model_config: Any) -> dict[str, Any]:
-    """Return the fields of peft's `LoraConfig`, with the layers that peft would adapt. Raises UserError."""
+    """Return the `LoraConfig` fields, with `target_modules` set to the layers that peft would adapt.
+
+    Raises:
+        UserError: If peft cannot apply the config, or Libra does not support those layers.
+    """
     import peft
     import torch
     from transformers import AutoModelForCausalLM

@@ -1,4 +1,4 @@
-"""Saves a transformers or peft model from the caller's memory for a job, and gives it the trained weights back."""
+"""Saving of an in-memory transformers or peft model for a job, and loading of its trained weights."""
 
 # pyright: reportMissingImports=false
 
@@ -19,14 +19,17 @@ _IDLE_FIELDS: Final = ("transformers_version", "use_cache", "architectures", "dt
 _NUM_PROBED_TOKENS: Final = 16
 _TOLERANCE_IN_FLOAT32: Final = 0.01
 _TOLERANCE: Final = 0.25
-"""For the mean difference of log-probs, as after a weight sync. It allows for another device's rounding."""
+"""The maximum mean log-prob difference, as after a weight sync. It allows for rounding on another device."""
 
 
 class LoadedModel:
-    """base: transformers' model. adapter: its LoRA adapter, or None. Raises UserError."""
+    """A wrapper around the caller's in-memory model. An unsupported model raises UserError.
+
+    `base` is the transformers model, and `adapter` is its LoRA adapter or None.
+    """
 
     def __init__(self, model: Any) -> None:
-        model = getattr(model, "_orig_mod", model)  # It was compiled.
+        model = getattr(model, "_orig_mod", model)  # Unwrap `torch.compile`.
         self.base = model.get_base_model() if hasattr(model, "get_base_model") else model
         if not (hasattr(self.base, "can_generate") and self.base.can_generate()):
             raise UserError(
@@ -46,7 +49,7 @@ class LoadedModel:
             )
 
     def check_trainable(self, *, with_lora: bool) -> None:
-        """Raise UserError if the caller has chosen other weights to train than Libra would."""
+        """Raise UserError if the model's `requires_grad` flags differ from the weights Libra would train."""
         adapter = {id(each) for each in self.adapter.matrices().values()} if self.adapter else set[int]()
         for name, weight in self.base.named_parameters():
             if adapter and weight.requires_grad and id(weight) not in adapter and ".lora_" not in name:
@@ -59,11 +62,11 @@ class LoadedModel:
 
     @property
     def has_stored_adapter(self) -> bool:
-        """Whether `save` writes an adapter. A new one is left to the trainer, which draws it from the run's seed."""
+        """Whether `save` writes a LoRA adapter. The trainer initializes an untrained one from the run's seed."""
         return self.adapter is not None and not self.adapter.is_new
 
     def digest(self) -> str:
-        """Identify what it computes: its configuration, its end tokens and every bit of its weights."""
+        """Return a hash of the model's config, EOS tokens and weights."""
         import torch
 
         fields = {name: each for name, each in self._config().to_dict().items() if name not in _IDLE_FIELDS}
@@ -90,13 +93,14 @@ class LoadedModel:
         return {name.replace(".base_layer.", "."): state[name] for name in state if ".lora_" not in name}
 
     def save(self, folder: Path) -> None:
-        """Write it as a Hugging Face folder. Raises UserError unless that computes what the model does."""
+        """Save the model in Hugging Face format, and raise UserError if the copy's log-probs differ."""
         from transformers import GenerationConfig
 
         bare = copy.copy(self.base)
         bare.__class__, bare.config = self._class(), self._config()
-        bare.generation_config = GenerationConfig()  # transformers refuses to save some that it loads.
-        bare._hf_peft_config_loaded = False  # It would save only the adapter.
+        # transformers cannot save every generation config that it can load.
+        bare.generation_config = GenerationConfig()
+        bare._hf_peft_config_loaded = False  # Otherwise only the adapter would be saved.
         try:
             bare.save_pretrained(folder, state_dict=self._weights())
             self.base.generation_config.to_json_file(folder / "generation_config.json")
@@ -123,18 +127,18 @@ class LoadedModel:
 
             saved = PeftModel.from_pretrained(saved, folder / ADAPTER_FOLDER, torch_device="cpu")
         if self.base.device.type == "cpu" and "flash" in self.base.config._attn_implementation:
-            return 0.0  # It can compute nothing before a trainer has moved it to a GPU.
+            return 0.0  # Flash attention cannot run until a trainer has moved the model to a GPU.
         return (_logprobs(self.base) - _logprobs(saved)).abs().mean().item()
 
     def _loaded(self, folder: Path) -> Any:
         return self._class().from_pretrained(folder, dtype=self.base.dtype)
 
     def _class(self) -> Any:
-        """Return the class that engines know it as, which a subclass of the caller's is not."""
+        """Return the transformers class that engines load the model as, skipping any user subclass."""
         return next(each for each in type(self.base).__mro__ if each.__module__.startswith("transformers"))
 
     def take_weights(self, final: Path) -> None:
-        """Give it the weights of a finished run, as a trainer in this process would have left it."""
+        """Load a finished run's weights into the model, as if it had been trained in this process."""
         if self.adapter:
             self.adapter.load(final / ADAPTER_FOLDER)
         else:
@@ -142,7 +146,7 @@ class LoadedModel:
 
     @contextmanager
     def off_the_gpus(self) -> Generator[None, None, None]:
-        """Keep its weights on the host for a while, because the run's engines and trainer need the memory."""
+        """Temporarily move the model's weights to the CPU, to free GPU memory for the engines and trainer."""
         import torch
 
         moved = [(each, each.device) for each in self.base.parameters() if each.is_cuda]

@@ -1,4 +1,4 @@
-"""`executor.run` and `executor.train`: write a job from Python objects, and give it to `python -m executor`."""
+"""`executor.run` and `executor.train`, which build a job and launch it with `python -m executor`."""
 
 import os
 import signal
@@ -54,7 +54,7 @@ _HEADER: Final = "# Written by executor."
 _BACKENDS: Final = ("local", "slurm")
 _GRACE_S: Final = 30.0
 _LONGEST_NAME: Final = 240
-"""File systems allow 255 bytes, and the job's folder adds some."""
+"""The maximum folder name length. File systems allow 255 bytes, and the job folder adds a suffix."""
 
 
 @worded_for_python()
@@ -118,7 +118,8 @@ def run(
     )
     apply_overrides(document, chosen.overrides, argument("backend="))
     if document.tree.get("name") is None:
-        document.tree["name"] = name_of(document)  # The job's file has another name than the experiment's.
+        # Store the name, because the job file is not named after the experiment.
+        document.tree["name"] = name_of(document)
     root = Path(out or default_root(name_of(document) or "job")).expanduser().absolute()
     file = _free_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)
@@ -133,7 +134,7 @@ def run(
     return trained
 
 
-# For programs that use `executor.run` as the module that it was.
+# For compatibility with earlier releases, in which `executor.run` was a module.
 vars(run).update({name: value for name, value in vars(attempt).items() if not name.startswith("_")})
 
 
@@ -159,16 +160,27 @@ def train(
     wait: bool = True,
     **trl: Any,
 ) -> TrainedRun:
-    """Train a model, or resume the run in `out`, or return it if it is finished. Raises UserError.
+    """Train a model on data with a reward, or resume the run in `out`. A finished run is simply returned.
 
-    model: a hub id, a folder, or a loaded transformers or peft model, which then gets the trained weights.
-    data, eval_data: a file or folder, rows, prompts, a DataFrame, a `datasets` object or a stream.
-    reward: a function, a list of them, or a mapping of them to weights. set: further keys, by dotted path.
-    fresh: first delete the run in `out`. The job's files are written to `<out>.job`.
-    advantage, loss: a function or a built-in name. peft_config: a `LoraConfig`.
-    policy, config, admission, planner, training, backend, wait: as in `run`, which also says what an interrupt does.
-    trl: arguments of `GRPOTrainer` and `GRPOConfig`. TRL's defaults apply with `args`, `train_dataset`,
-    `reward_funcs` or a setting of its algorithm. `seed`, and any other name that Libra has too, sets only its key.
+    `policy`, `config`, `admission`, `planner`, `training`, `backend`, `wait` and interrupts work as in `run`.
+
+    Args:
+        model: A hub id, a folder, or a loaded transformers or peft model, which receives the trained weights.
+        data: A file, folder, rows, prompts, DataFrame, `datasets` object or stream.
+        reward: A function, a list of functions, or a mapping of functions to weights.
+        eval_data: Evaluation data, in the same forms as `data`.
+        out: The run's folder. The job's files are written to `<out>.job`.
+        set: Config overrides by dotted key.
+        fresh: Whether to delete the run in `out` first.
+        advantage: An advantage estimator, as a function or built-in name.
+        loss: A loss, as a function or built-in name.
+        peft_config: A `LoraConfig`.
+        **trl: `GRPOTrainer` and `GRPOConfig` arguments. Passing `args`, `train_dataset`, `reward_funcs` or a
+            TRL algorithm setting enables TRL's defaults. Names that Libra shares, such as `seed`, set only
+            their own key.
+
+    Raises:
+        UserError: If the input is invalid, or the run fails.
     """
     _check_types(out, set, fresh, wait)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
@@ -214,7 +226,7 @@ def _warn_if_stopped(root: Path) -> None:
 
 
 def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[str, Any]) -> Document:
-    """Return the sections of the policies that a call gives, as arguments or among its keys."""
+    """Return the policy config sections specified by the call's arguments and `set` keys."""
     own = Document(source="")
     sections = (section_key("routing"), "policies")
     apply_overrides(own, plain({key: keys[key] for key in keys if key.startswith(sections)}, "set="), SET)
@@ -223,7 +235,7 @@ def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[
 
 
 def _hand_over(trained: TrainedRun, start: JobModel, given: TrlArguments, name: str) -> None:
-    """Give a loaded model its trained weights, and upload them if that was asked for."""
+    """Load the trained weights into an in-memory model, and push them to the Hub if requested."""
     if line := start.take_result(trained.model):
         _say(line)
     if given.values.get("push_to_hub") and trained.model:
@@ -231,7 +243,7 @@ def _hand_over(trained: TrainedRun, start: JobModel, given: TrlArguments, name: 
 
 
 def _check_types(out: Any, keys: Any, fresh: Any, wait: Any) -> None:
-    """Raise UserError for the arguments that no later step checks."""
+    """Validate the arguments that no later step checks, raising UserError."""
     if out is not None:
         _check_folder_name("out", out)
     if keys is not None and not (isinstance(keys, Mapping) and all(isinstance(key, str) for key in keys)):
@@ -252,7 +264,7 @@ def _check_folder_name(argument: str, name: Any) -> None:
 
 
 def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
-    """Return the folder that the caller names, and that of the run."""
+    """Return the requested output folder and the run folder, which may be its `run` subfolder."""
     if output_dir is not None:
         _check_folder_name("output_dir", output_dir)
     if output_dir and out is not _OUT and out is not None:
@@ -266,14 +278,14 @@ def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
 
 
 def _given(document: Document) -> dict[str, Any]:
-    """Return the key paths and values that come from the call's arguments."""
+    """Return the config values set by the call's arguments, by dotted key."""
     paths = [path for path in document.origins if document.origin(path).rank >= Rank.ASSIGNMENT]
     keys = [".".join(map(str, path)) for path in paths]
     return {key: value_at(document, key) for key in keys}
 
 
 def _free_job_file(root: Path, backend: str) -> Path:
-    """Return the path of the job's file. Raises UserError unless a job can be written and started there."""
+    """Return the job file's path, or raise UserError if a job cannot be written and started there."""
     if backend == "slurm":
         require_slurm()
     file = job_file_of(root)
@@ -286,7 +298,7 @@ def _free_job_file(root: Path, backend: str) -> Path:
 
 
 def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool) -> TrainedRun:
-    """Put the job's files in place, and run or submit it. given: the keys that arguments set."""
+    """Install the job's files, then run or submit the job. `given` lists the keys set by arguments."""
     root = folder.root
     trained = TrainedRun(root, job_file_of(root))
     folder.install()
@@ -296,13 +308,13 @@ def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool
     except RunFinished as error:
         if error.difference:
             raise
-        folder.undo()  # The run keeps the files that describe it.
+        folder.undo()  # Keep the finished run's original job files.
         _say(f"{root}: this run is finished already; fresh=True would train it again")
     return trained
 
 
 def _command(words: list[str], given: Iterable[str], root: Path) -> None:
-    """Run `python -m executor` with these words, and raise the error that it hands over."""
+    """Run `python -m executor` with the arguments `words`, and re-raise any error it reports."""
     with tempfile.TemporaryDirectory(prefix="libra-") as scratch:
         file = Path(scratch, "error")
         program = [
@@ -318,7 +330,7 @@ def _command(words: list[str], given: Iterable[str], root: Path) -> None:
 
 
 def _without_variables_of(keys: Iterable[str]) -> list[str]:
-    """Return a command prefix that unsets the variables which would override these keys of a file."""
+    """Return an `env -u` prefix that unsets the environment variables that would override these keys."""
     sections = tuple(f"{key}." for key in keys)
     prefix = ["env"]
     for row in VARIABLES.values():
@@ -328,9 +340,11 @@ def _without_variables_of(keys: Iterable[str]) -> list[str]:
 
 
 def _run(argv: list[str], root: Path) -> None:
-    """Run the command in a session of its own, and print its lines here, where a notebook shows them.
+    """Run the command in a new session, and reprint its output so that notebooks show it.
 
-    Raises KeyboardInterrupt after an interrupt, and UserError if the command fails or is killed.
+    Raises:
+        KeyboardInterrupt: After an interrupt.
+        UserError: If the command fails or is killed.
     """
     # A pickled function may import the caller's own modules.
     paths = os.pathsep.join([import_path(), *map(os.path.abspath, sys.path)])
@@ -365,14 +379,17 @@ def _run(argv: list[str], root: Path) -> None:
 
 
 def _failure(status: int, last_line: str, root: Path) -> UserError:
-    """Explain an exit status. The guard gives 128 + N for signal N, and Python -N if that hit the guard itself."""
+    """Return a UserError that explains an exit status.
+
+    Signal N gives status 128 + N, or -N if it killed the supervisor process itself.
+    """
     number = -status if status < 0 else status - 128
     if not 0 < number < signal.NSIG:
         return UserError(
             f"the run ended with status {status}" + (f" after: {last_line}" if last_line else "")
         )
     if (state := RunState.read(root)).exit_status == status and state.first_error in last_line:
-        return UserError(state.first_error)  # The watchdog has killed it, and says why.
+        return UserError(state.first_error)  # The watchdog killed the driver and recorded why.
     cause = ", as when the host runs out of memory" * (number == signal.SIGKILL)
     return UserError(
         f"the driver was killed by signal {number} ({signal.strsignal(number)}){cause}",

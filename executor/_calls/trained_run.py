@@ -1,4 +1,4 @@
-"""A real run as Python sees it: its results, and a handle on its job while that is queued or running."""
+"""The Python handle for a training job's results and, while it is active, for controlling it."""
 
 import os
 import subprocess
@@ -30,10 +30,14 @@ _ACTIVE: Final = ("queued", "starting", "running", "saving")
 
 @dataclass(frozen=True)
 class TrainedRun(RecordedRun):
-    """A real run, finished or not. folder: its results. job: its experiment file, which every command takes.
+    """A handle to a training run and its results, whether or not it has finished.
 
-    `steps` and `evaluations` cover the whole run. The tables, `summary` and plots that it shares with a simulated
-    run are those of its last attempt; a run that was resumed has the others in `attempts`.
+    `steps` and `evaluations` cover the whole run. The tables, `summary` and plots that simulated runs also
+    have cover only the last attempt (start or resume). Earlier ones are in `attempts`.
+
+    Attributes:
+        folder: The results folder.
+        job: The experiment file, which every command accepts.
     """
 
     folder: Path
@@ -41,40 +45,43 @@ class TrainedRun(RecordedRun):
 
     @property
     def is_finished(self) -> bool:
-        """Whether it made its last step. If not, the same call resumes it."""
+        """Whether the run has completed its last step. If not, repeating the original call resumes it."""
         return RunState.read(self.folder).exit_status == Exit.DONE
 
     @property
     def directory(self) -> Path:
-        """The same as `folder`."""
+        """The run's results folder, an alias of `folder`."""
         return self.folder
 
     @property
     def status(self) -> str:
-        """`queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed`, or `dead` if it was killed."""
+        """The run's status: `queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed` or `dead`.
+
+        `dead` means killed.
+        """
         state = RunState.read(self.folder)
         return phase_of(state, job_of(state, self.folder), time.time())
 
     @property
     def warnings(self) -> list[str]:
-        """What its attempts warned of once their checks had passed, and whether steps are missing."""
+        """The warnings issued after the preflight checks, plus one if train steps are missing."""
         state = RunState.read(self.folder)
         missing = f"the run has made only {state.step} of its {state.total_steps} steps"
         return [missing] * (state.step < state.total_steps) + kept_warnings(self.folder)
 
     @property
     def job_id(self) -> str:
-        """The id of its newest Slurm job; empty for a local run."""
+        """The id of the run's latest Slurm job, or empty for a local run."""
         return RunState.read(self.folder).job_id
 
     @property
     def steps(self) -> pd.DataFrame:
-        """A row for each train step, by weight version."""
+        """The training metrics, with one row per train step, indexed by weight version."""
         return _curve(self.folder / STEPS_FILE)
 
     @property
     def evaluations(self) -> pd.DataFrame:
-        """A row for each evaluation, by weight version."""
+        """The evaluation results, with one row per evaluation, indexed by weight version."""
         return _curve(self.folder / EVAL_FILE)
 
     @property
@@ -84,19 +91,29 @@ class TrainedRun(RecordedRun):
 
     @property
     def attempts(self) -> list[RecordedRun]:
-        """The records from its start and from each resume, in order. Raises UserError before the first has ended."""
+        """The records of the run's first start and of each resume, in order.
+
+        Raises UserError until the first attempt has ended.
+        """
         return [RecordedRun(path) for path in attempts_of(self.folder)]
 
     @property
     def record(self) -> Run:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The record of its last attempt, up to the last whole step. Raises UserError before the first step."""
+        """The record of the run's latest start or resume, up to the last complete train step.
+
+        Raises UserError before the first step.
+        """
         return Run.open(last_attempt(self.folder))
 
     @worded_for_python()
     def wait(self, timeout_s: float | None = None) -> Self:
-        """Print the job's log until the run has ended, and return the run. An interrupt leaves the job running.
+        """Wait for the run to end, printing its log and why it is pending, and return the run.
 
-        Says why it is pending. Raises TimeoutError, and UserError if it failed, was killed or can never start.
+        An interrupt leaves the job running.
+
+        Raises:
+            TimeoutError: After `timeout_s`.
+            UserError: If the run failed, was killed or can never start.
         """
         log, pending = _LogFollower(), PendingReasons()
 
@@ -105,7 +122,7 @@ class TrainedRun(RecordedRun):
             job = job_of(state, self.folder)
             pending.of_job(job)
             log.print_new_lines(state.log)
-            if job is not None and job.is_batch:  # A run that has ended may still requeue its job.
+            if job is not None and job.is_batch:  # A run that has ended may still requeue its Slurm job.
                 return not job.has_ended
             return phase_of(state, job, time.time()) in _ACTIVE
 
@@ -118,9 +135,16 @@ class TrainedRun(RecordedRun):
         return self
 
     def report(self, out: str | Path | None = None) -> Path:
-        """Write `report.html` into `out`, by default the run's folder, and return its path. Raises UserError."""
+        """Write an HTML report, `report.html`, and return its path.
+
+        Args:
+            out: The folder for the report, by default the run's folder.
+
+        Raises:
+            UserError: If the report cannot be built.
+        """
         target = self.folder if out is None else folder_of("out", out)
-        # The report is the simulator's, which the executor does not import.
+        # Use a subprocess, because the executor does not import the simulator, which builds the report.
         command = [*module_command(sys.executable, "sim"), "report", str(self.folder), "--out", str(target)]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         if ended.returncode:
@@ -128,18 +152,21 @@ class TrainedRun(RecordedRun):
         return target / "report.html"
 
     def cancel(self, *, now: bool = False) -> None:
-        """Take the job out of the queue, or stop the run after its current step, with a checkpoint.
+        """Cancel a queued job, or stop the run after its current step and save a checkpoint.
 
-        now: stop without a checkpoint. `wait` returns when it has ended, and the call that began it resumes it.
+        Use `wait` to block until it has stopped, and repeat the original call to resume it.
+
+        Args:
+            now: Stop immediately, without a checkpoint.
         """
         print(stop_run(self.folder, job_of(RunState.read(self.folder), self.folder), now=now))  # noqa: T201
 
 
 @worded_for_python()
 def reopen(run: str | int | os.PathLike[str]) -> TrainedRun:
-    """Return the run in a folder, or that of a Slurm job's id, as `run` or `train` did. Raises UserError.
+    """Return a handle to an existing run, given its folder or Slurm job id, or raise UserError.
 
-    Its `job` exists only if one of these began it.
+    The handle's `job` file exists only if `executor.run` or `executor.train` started the run.
     """
     root, _ = find_run(os.path.expanduser(str(run)))
     if root is None:
@@ -148,12 +175,12 @@ def reopen(run: str | int | os.PathLike[str]) -> TrainedRun:
 
 
 def job_file_of(root: Path) -> Path:
-    """Return where Python writes the experiment of the run in `root`."""
+    """Return the path of the experiment file that the Python API writes for the run in `root`."""
     return root.with_name(f"{root.name}.job") / "job.yaml"
 
 
 class _LogFollower:
-    """Prints each whole line of a log once."""
+    """Follows log files, printing each complete line once."""
 
     def __init__(self) -> None:
         self._read: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""Reads the objects that a user of TRL passes to its trainer. TRL and peft need not be installed."""
+"""Parsing of the objects that TRL users pass to `GRPOTrainer`. TRL and peft need not be installed."""
 
 import dataclasses
 import json
@@ -21,9 +21,9 @@ _TRAINER_ONLY: Final = {
     "reward_processing_classes": "call the reward model in a function",
     **dict.fromkeys(("tools", "rollout_func", "environment_factory"), "write an agent or an environment"),
 }
-"""Arguments of `GRPOTrainer` that are refused, with the alternative."""
+"""The unsupported `GRPOTrainer` arguments, each with its alternative."""
 _BEFORE_THEY_EXISTED: Final = {"loss_type": "grpo", "use_bias_correction_kl": False}
-"""What the versions of TRL did whose config lacks a field."""
+"""The implied values of fields that older TRL configs lack."""
 _FILLED_IN: Final = (
     "accelerator_config",
     "fsdp_config",
@@ -32,21 +32,25 @@ _FILLED_IN: Final = (
     "local_rank",
     "pad_to_multiple_of",
 )
-"""Fields that transformers changes by itself."""
+"""The config fields that transformers modifies automatically."""
 _GENERATION: Final = {
     "top_p": "top_p",
     "top_k": "top_k",
     "max_new_tokens": "max_completion_length",
     "max_tokens": "max_completion_length",
 }
-"""The entries of `generation_kwargs` that override a setting."""
+"""The TRL setting that each supported `generation_kwargs` entry overrides."""
 
 
 class TrlArguments:
-    """The keywords of `executor.train` that have TRL's names. Raises UserError.
+    """The parsed TRL-style keyword arguments of `executor.train`. Unsupported ones raise UserError.
 
-    values: the settings of `GRPOConfig`. tasks: the data sets and rewards, by TRL's names. tokenizer: or None.
-    is_trls: the call is one of `GRPOTrainer`, or has a setting of TRL's algorithm, so TRL's defaults apply.
+    Attributes:
+        values: The `GRPOConfig` settings.
+        tasks: The datasets and rewards, by TRL name.
+        tokenizer: The given tokenizer, or None.
+        is_trls: Whether TRL's defaults apply, because the call has `GRPOTrainer` arguments or TRL algorithm
+            settings.
     """
 
     def __init__(self, keywords: Mapping[str, Any]) -> None:
@@ -59,7 +63,7 @@ class TrlArguments:
         }
         self.tokenizer = given.pop("processing_class", None)
         if self.tokenizer is None:
-            self.tokenizer = given.pop("tokenizer", None)  # Its name before transformers 4.46.
+            self.tokenizer = given.pop("tokenizer", None)  # The argument's name before transformers 4.46.
         args = given.pop("args", None)
         self.values = config_values(args) | config_values(given)
         of_trainer = (args, self.tasks["train_dataset"], self.tasks["reward_funcs"])
@@ -67,7 +71,7 @@ class TrlArguments:
         self._read_generation_kwargs()
 
     def _read_generation_kwargs(self) -> None:
-        """Leave only the entries that Libra cannot follow, which are refused."""
+        """Move supported `generation_kwargs` into `values`, leaving unsupported ones to be rejected later."""
         if not isinstance(entries := self.values.get("generation_kwargs"), dict):
             return
         idle = {"do_sample": True, "temperature": self.values.get("temperature", 1.0)}
@@ -81,7 +85,7 @@ class TrlArguments:
 
 
 def config_values(args: Any) -> dict[str, Any]:
-    """Return the settings of a `GRPOConfig`, a mapping or a namespace, without the idle defaults of the first."""
+    """Return a `GRPOConfig`, mapping or namespace as a dict, omitting a `GRPOConfig`'s irrelevant defaults."""
     if isinstance(args, Namespace | SimpleNamespace):
         args = vars(args)
     if args is None or isinstance(args, Mapping):
@@ -90,19 +94,19 @@ def config_values(args: Any) -> dict[str, Any]:
     if base is None or not dataclasses.is_dataclass(base):
         raise UserError(f"args: is a {type(args).__name__}; give TRL's GRPOConfig, or a dict of its settings")
     values = dict(_BEFORE_THEY_EXISTED)
-    for each in dataclasses.fields(base):  # The fields of a subclass are the script's own.
+    for each in dataclasses.fields(base):  # Skip a subclass's fields, which belong to the user's script.
         value = plain(getattr(args, each.name))
         default = each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
         is_changed = value != default and bool(value or default) and each.name not in _FILLED_IN
         if each.init and (is_changed or each.name in (*SETTINGS, *ONLY, "bf16")):
             values[each.name] = value
-    if sampling := getattr(args, "vllm_sampling_params", None):  # Unsloth's subclass samples by it.
+    if sampling := getattr(args, "vllm_sampling_params", None):  # Unsloth's subclass uses this for sampling.
         values["vllm_sampling_params"] = sampling
     return values
 
 
 def lora_values(config: Any) -> dict[str, Any]:
-    """Return the fields of a `LoraConfig` or a mapping."""
+    """Return a `LoraConfig` or mapping as a dict of plain values."""
     if isinstance(config, Mapping):
         return {str(name): plain(value) for name, value in config.items()}
     if type(config).__name__ != "LoraConfig" or not dataclasses.is_dataclass(config):
@@ -113,7 +117,7 @@ def lora_values(config: Any) -> dict[str, Any]:
 
 
 def plain(value: Any) -> Any:
-    """Return the value of an enumeration's member, a path as text, and an array or its scalar as Python's."""
+    """Convert an enum member, path, array or array scalar to a built-in value. Others pass through."""
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, os.PathLike):
@@ -122,7 +126,7 @@ def plain(value: Any) -> Any:
 
 
 def model_name(model: Any) -> str:
-    """Return the hub id or folder of a model that is not loaded. Raises UserError."""
+    """Return a model's hub id or folder as a string, or raise UserError if `model` is neither."""
     if isinstance(model, str | os.PathLike) and os.fspath(model):
         return os.fspath(model)
     raise UserError(
@@ -131,14 +135,14 @@ def model_name(model: Any) -> str:
 
 
 def check_tokenizer(given: Any, model: str) -> None:
-    """Raise UserError if a `processing_class` would make other tokens than the model's own tokenizer."""
+    """Raise UserError if the given tokenizer or processor tokenizes differently from the model's own."""
     own = pretrained("AutoTokenizer", model, "check its name")
     if described(getattr(given, "tokenizer", given)) != described(own):
         raise UserError(f"processing_class: differs from the tokenizer of {model}; save both into one folder")
 
 
 def pretrained(loader: str, model: str, fix: str) -> Any:
-    """Load the tokenizer or config of a hub id or folder. loader: the name of transformers' class."""
+    """Load a tokenizer or config from a hub id or folder, using the transformers class named `loader`."""
     import transformers  # pyright: ignore[reportMissingImports]
 
     name, _, revision = (model, "", "") if os.path.isdir(model) else model.partition("@")
@@ -152,7 +156,7 @@ def pretrained(loader: str, model: str, fix: str) -> Any:
 
 
 def described(tokenizer: Any) -> str:
-    """Return all that decides a tokenizer's tokens and texts. Padding does not, because Libra pads nothing."""
+    """Serialize everything that determines a tokenizer's output, except padding, which Libra never uses."""
     names = ("chat_template", "response_template", "bos_token", "eos_token")
     parts = [getattr(tokenizer, name, None) for name in names]
     return json.dumps([*parts, tokenizer.get_vocab(), tokenizer.encode("A 1.")], sort_keys=True, default=str)

@@ -1,1 +1,1 @@
-"""The command line of real runs."""
+"""The command-line interface for training jobs."""

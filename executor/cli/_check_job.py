@@ -1,4 +1,4 @@
-"""`check --submit`: run the checks that need nodes in one short Slurm job, and print its report."""
+"""The `check --submit` command, which runs the node checks in a short Slurm job and prints its report."""
 
 import argparse
 import contextlib
@@ -23,7 +23,10 @@ from libra.system.slurm.jobs import Job, job_on
 
 
 def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Callable[[str], None]) -> int:
-    """Return the exit status. The job uses a temporary folder beside the run's. Raises UserError."""
+    """Run the preflight checks in a Slurm job and print its report. Return 0, or raise UserError.
+
+    The job uses a temporary folder beside `root`.
+    """
     hosts = cluster_hosts(plan.slurm.options)
     check_reach([plan], args.experiment, root, hosts)
     with tempfile.TemporaryDirectory(
@@ -52,7 +55,13 @@ def run_in_job(
     timeout_s: float | None = None,
     meanwhile: Callable[[], None] = lambda: None,
 ) -> tuple[str, Job | None]:
-    """Submit a batch script, and return its job once that has ended. Raises UserError, and then cancels the job."""
+    """Submit the batch script `text`, wait for it to end, and return the job's id and final state.
+
+    The job is cancelled if the wait is interrupted or fails.
+
+    Raises:
+        UserError: If a Slurm command fails, or the wait exceeds `timeout_s`.
+    """
     job_log(folder).parent.mkdir()
     (folder / "job.sbatch").write_text(text, encoding="utf-8")
     job_id = script.submit(folder / "job.sbatch")

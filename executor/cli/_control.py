@@ -1,4 +1,4 @@
-"""Finds and stops a run from another process, for the commands and for Python."""
+"""Finding and stopping a run from another process, for the CLI and the Python API."""
 
 import sys
 import time
@@ -14,7 +14,10 @@ from libra.system.slurm.jobs import Job, find_job
 
 
 def find_run(run: str) -> tuple[Path | None, Job | None]:
-    """Folder and newest job of a run, by either. A job straight from sbatch has no folder before it runs."""
+    """Return a run's folder and latest Slurm job, given its folder or a job id.
+
+    The folder is None for a job submitted directly with sbatch that has not started.
+    """
     root = fleet_root(Path(run)) or Path(run)
     if not (root / RUN_FILE).is_file():
         if not run.isdecimal():
@@ -34,7 +37,14 @@ def find_run(run: str) -> tuple[Path | None, Job | None]:
 
 
 def stop_run(root: Path, job: Job | None, *, now: bool) -> str:
-    """Ask the driver to stop, or cancel a job that has none. Returns a line that says which. Raises UserError."""
+    """Ask the run's driver process to stop, or cancel its Slurm job if no driver is running.
+
+    Returns:
+        A message that says what was done.
+
+    Raises:
+        UserError: If the request or the cancellation fails.
+    """
     state = RunState.read(root)
     phase = phase_of(state, job, time.time())
     if state.has_driver and phase not in ("queued", "dead"):

@@ -1,4 +1,4 @@
-"""Reports a command's error: as a line for a person, or as data for the Python call that started the command."""
+"""Reporting of a command's error, either printed or pickled for the Python call that launched it."""
 
 import pickle
 import sys
@@ -9,17 +9,17 @@ from libra.core.errors import RunFinished, UserError
 
 
 def report(error: UserError, file: Path | None) -> None:
-    """Write the error to `file`. Print it if there is no such file, or it cannot be written."""
+    """Pickle the error to `file`, or print it to stderr if `file` is None or unwritable."""
     if file is not None:
         with suppress(OSError):
-            # Another subclass may be the user's own, which the caller could not import.
+            # Other subclasses may be user-defined, and the caller might be unable to import them.
             file.write_bytes(pickle.dumps(error if isinstance(error, RunFinished) else UserError(error)))
             return
     print(f"error: {error}", file=sys.stderr, flush=True)
 
 
 def handed_over(file: Path) -> UserError | None:
-    """Return the error that `report` wrote, if it wrote a whole one."""
+    """Return the error that a command pickled to `file`, or None if the file is missing or incomplete."""
     try:
         return pickle.loads(file.read_bytes())
     except (OSError, EOFError, pickle.UnpicklingError):

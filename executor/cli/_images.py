@@ -1,4 +1,4 @@
-"""`images`: fill the folder of images of an `r2e_gym` job, and try each row's true fix."""
+"""The `images` command, which builds an `r2e_gym` job's container images and tests each reference fix."""
 
 import argparse
 import asyncio
@@ -20,7 +20,7 @@ from libra.workloads.environment import EnvironmentWorkload
 
 
 def images(args: argparse.Namespace) -> int:
-    """Build the images that the folder lacks. The status is 1 if any is still missing or does not start."""
+    """Build the job's missing container images. Return 1 if any is still missing or fails to start."""
     if args.jobs < 1:
         raise UserError(f"--jobs: must be at least 1, got {args.jobs}")
     resolved = load(args)
@@ -44,7 +44,11 @@ def images(args: argparse.Namespace) -> int:
 
 
 async def _until_ended(filling: Filling) -> None:
-    """A lost terminal or a login node's time limit stops the builds too, which run in sessions of their own."""
+    """Run the image builds, and cancel them on SIGHUP or SIGTERM.
+
+    Builds run in their own sessions, so they would otherwise survive a lost terminal or a login node's time
+    limit.
+    """
     task = asyncio.create_task(filling.run())
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP.

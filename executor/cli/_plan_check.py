@@ -1,4 +1,4 @@
-"""Decide whether `check` can look only at the plan, as on a laptop, and give its verdicts then."""
+"""The plan-only mode of `check`, which validates just the settings, for example on a laptop."""
 
 import shutil
 from collections import Counter
@@ -18,12 +18,15 @@ from libra.system.slurm import commands
 
 
 def why_plan_only(resolved: Resolved) -> str:
-    """Say what this machine lacks, if it is not where the job runs either; empty if all can be checked here."""
+    """Return why `check` can validate only the settings on this machine, or "" for a full check.
+
+    The result is always "" on a machine that would run or submit the job.
+    """
     return _lacking(resolved) if _is_elsewhere(resolved) else ""
 
 
 def why_script_only(resolved: Resolved) -> str:
-    """Return what this machine lacks to plan a Slurm job with its real model and engines, or "" if nothing."""
+    """Return why this machine cannot validate a Slurm job with its real model and vLLM, or "" if it can."""
     if not _has_weights(resolved):
         return "this machine does not have the model's weights"
     try:
@@ -49,7 +52,7 @@ def dry_run_lines(reason: str) -> list[str]:
 
 
 def needs_several_nodes(resolved: Resolved) -> bool:
-    """Return whether the job has several nodes and names no launcher, so that it is meant for `submit`."""
+    """Return whether the job has several nodes and no explicit launcher, and so is meant for `submit`."""
     return (
         resolved.experiment.cluster.num_nodes > 1 and value_at(resolved.document, "executor.launcher") is None
     )
@@ -62,7 +65,7 @@ def summary_of(verdicts: Sequence[Verdict]) -> str:
 
 
 def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
-    """Check what follows from the plan alone, and say what is left out and why. Raises UserError."""
+    """Run the checks that need only the settings, and list the skipped ones. Failures raise UserError."""
     verdicts = [trainer_fit(plan), host_fit(plan), *check_settings(plan)]
     if local_source(plan.resolved) is None:
         unseen = (
@@ -76,7 +79,7 @@ def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
 
 
 def one_machine_warning(plan: planning.RunPlan) -> str:
-    """Say that a job for several nodes has a launcher for one machine; empty if it has not."""
+    """Return a warning if a multi-node job uses a single-machine launcher, or else ""."""
     cluster = plan.resolved.experiment.cluster
     if cluster.num_nodes == 1 or plan.abilities.spans_nodes:
         return ""
@@ -87,7 +90,7 @@ def one_machine_warning(plan: planning.RunPlan) -> str:
 
 
 def _is_elsewhere(resolved: Resolved) -> bool:
-    """Whether the job is for GPUs that this machine neither has nor can ask Slurm for."""
+    """Return whether the job needs GPUs that this machine neither has nor can request from Slurm."""
     launcher = abilities_of(resolved.private["executor"].launcher)
     if (
         resolved.experiment.hardware_config == "CPU"
@@ -104,7 +107,7 @@ def _has_weights(resolved: Resolved) -> bool:
 
 
 def _lacking(resolved: Resolved) -> str:
-    """Say what the whole check needs and this machine does not have; empty if it has all."""
+    """Describe what this machine lacks for a full check, or return ""."""
     if not _has_weights(resolved):
         return "this machine has no GPU and not the model's weights"
     with suppress(UserError):

@@ -1,4 +1,4 @@
-"""`preview`: the first prompts as the model reads them, what ends a turn, and what right answers earn."""
+"""The `preview` command, which shows rendered prompts, stop conditions and reference answers' rewards."""
 
 import argparse
 import sys
@@ -22,7 +22,7 @@ _CHECKED_CHARACTERS: Final = 400
 
 
 def preview(args: argparse.Namespace) -> int:
-    """Print the first tasks. It needs the model's tokenizer, but no weights, engine or GPU."""
+    """Print the first tasks' prompts and rewards. This needs a tokenizer, but no weights, engine or GPU."""
     resolved = load(args)
     if args.show_config:
         return show_config(resolved)
@@ -31,7 +31,11 @@ def preview(args: argparse.Namespace) -> int:
 
 
 def print_preview(resolved: Resolved, num_rows: int) -> None:
-    """Print the first tasks of one experiment. Raises UserError."""
+    """Print the prompts and rewards of an experiment's first `num_rows` tasks.
+
+    Raises:
+        UserError: If the settings are invalid, or no prompt can be rendered.
+    """
     config: ExecutorConfig = resolved.private["executor"]
     if num_rows < 1:
         raise UserError(f"--rows: must be at least 1, got {num_rows}")
@@ -65,7 +69,7 @@ def print_preview(resolved: Resolved, num_rows: int) -> None:
 
 
 def brief_preview(plan: RunPlan) -> tuple[list[str], list[Verdict]]:
-    """Return what `check` shows of a preview: its lines, and a verdict on the rewards."""
+    """Return a short task preview for the `check` command: output lines, and the reward check's results."""
     if plan.config.playback:
         return [], []
     previewer = Previewer(plan.environment, load_tokens(plan), plan.config, plan.resolved.experiment.seed)

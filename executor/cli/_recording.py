@@ -1,4 +1,7 @@
-"""`libra record`: the agent endpoint as a proxy in front of the user's own server. It needs no torch and no model."""
+"""The `libra record` command, a proxy that records an agent's calls to the user's own server.
+
+It needs neither torch nor a model.
+"""
 
 import argparse
 import sys
@@ -11,7 +14,7 @@ from libra.system._command_line import Command, Parser
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command, and return its exit status."""
+    """Run `libra record` and return its exit status."""
     escape_unencodable_output()
     args = _parser().parse_args(argv)
     try:

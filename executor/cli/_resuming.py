@@ -1,4 +1,4 @@
-"""Checks that a job may start or resume in a folder, and opens that folder."""
+"""Validation and opening of the run folder in which a job starts or resumes."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -20,12 +20,15 @@ from libra.config.job._origins import is_chosen
 from libra.config.resolve import Resolved
 
 _DERIVED: Final = ("cost.", "workload.simulated", "workload.limits", "workload.slots", "workload.evaluation")
-"""Libra derives these keys from others, so a change is reported only if the user gives the key."""
+"""Prefixes of the config keys that Libra derives. Their changes are reported only if the user set them."""
 _MAX_CHANGES_SHOWN: Final = 12
 
 
 def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
-    """Raise UserError unless the run can start in `root`. Of a finished run, say whether it was this very job."""
+    """Raise UserError unless the run can start or resume in `root`.
+
+    If `root` contains a finished run, the error says whether this job differs from it.
+    """
     resolved = plan.resolved
     try:
         RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
@@ -54,7 +57,7 @@ def open_folder(resolved: Resolved, root: Path, say: Callable[[str], None], *, f
 
 
 def _changes(stored: Mapping[str, Any], resolved: Resolved) -> list[str]:
-    """Describe each key whose value differs from the stored one, beginning with those that the user gives."""
+    """Describe each config value that differs from the stored config, listing user-set keys first."""
 
     def values(config: Mapping[str, Any]) -> dict[str, Any]:
         return {dotted(path): value for path, value in leaves(config)}

@@ -1,4 +1,4 @@
-"""`selftest`: run the checks here or in a Slurm job, and print their table."""
+"""The `selftest` command, which runs the self-test locally or in a Slurm job and prints the results."""
 
 import argparse
 import math
@@ -36,7 +36,11 @@ _QUEUE_S: Final = 24 * 3600.0
 
 
 def selftest(args: argparse.Namespace) -> int:
-    """Return 0 if no check failed, and 1 otherwise. Raises UserError before any check has run."""
+    """Run the self-test and return its exit status: 0 if no check failed, or 1 if any did.
+
+    Raises:
+        UserError: If the setup is invalid, before any check has run.
+    """
     names = _chosen(args.only)
     if args.in_job:
         say(JOB_BEGINS)
@@ -84,7 +88,8 @@ def _prepare(site: Site) -> None:
 def _run_here(site: Site, names: Sequence[str]) -> int:
     plan, rows = site.plan(), list[Row]()
     set_variables(site.folder, has_container=uses_container(plan.slurm))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # A cancelled job leaves its archive too.
+    # Treat SIGTERM as an interrupt, so that a cancelled job also writes its archive.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     job_id = os.environ.get("SLURM_JOB_ID") if plan.on_slurm else None
     ends_s = time.monotonic() + (time_left_s(find_job(job_id)) if job_id else math.inf)
     try:
@@ -127,9 +132,9 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
     if len(rows) < len(names):
         ended = f"job {job_id} ended as {job.state if job else 'unknown'}; see {job_log(folder, job_id)}"
         cause = ended if rows else str(UserError(not_started(job_id, job, job_log(folder, job_id), folder)))
-        # That cause may quote the prologue's output, which only its owner should see.
+        # `cause` may quote the prologue's output, which is private, so it is kept out of the archive.
         rows, packed = _with_rest(rows, names, cause), _with_rest(rows, names, ended)
-    # The job's own archive is preferred, since only the job knows the secrets that its prologue exports.
+    # Prefer the job's own archive, since only the job knows which secrets its prologue exports.
     return _conclude(site, rows, None if (folder / ARCHIVE).exists() else packed)
 
 
@@ -138,14 +143,17 @@ def _tell(row: Row) -> None:
 
 
 def _with_rest(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Row]:
-    """Return the rows, with the check that was under way as failed and the later ones as skipped."""
+    """Complete the result rows, marking the interrupted check as failed and later checks as skipped."""
     rest = names[len(rows) :]
     failed = [Row(name, "failed", cause) for name in rest[:1]]
     return [*rows, *failed, *(Row(name, "skipped", "it was not reached") for name in rest[1:])]
 
 
 def _conclude(site: Site, rows: Sequence[Row], packed: Sequence[Row] | None) -> int:
-    """packed: the rows for the archive; None if the job has written it."""
+    """Print the results, archive the rows in `packed`, and return the exit status.
+
+    `packed` is None if the Slurm job already wrote the archive.
+    """
     folder = site.folder
     print(f"\n{report.table(rows)}", flush=True)
     try:

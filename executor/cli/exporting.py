@@ -1,4 +1,4 @@
-"""`export`: write a run's checkpoint as a Hugging Face folder."""
+"""The `export` command, which converts a run's checkpoint to Hugging Face format."""
 
 import argparse
 import functools
@@ -20,7 +20,10 @@ from libra.cost.model_config import ModelConfig
 
 
 def export(args: argparse.Namespace) -> int:
-    """Write into a new or empty folder. The run is only read, so it may be in progress."""
+    """Export a checkpoint in Hugging Face format to a new or empty folder.
+
+    The run is only read, so it may be in progress.
+    """
     out: Path = args.out
     checkpoint = _find_checkpoint(args.run, args.step)
     facts = read_facts(checkpoint)
@@ -28,7 +31,7 @@ def export(args: argparse.Namespace) -> int:
         raise UserError(f"--out: {out} exists and is not an empty folder; name a new one")
     if args.model:
         model = find_source(args.model, Path()).folder
-    else:  # The FSDP backend needs the start model's weights too.
+    else:  # The FSDP backend also needs the initial model's weights.
         model = Path(facts["model_path"]) if "fsdp" in facts else _start_model(checkpoint)
     if "fsdp" in facts and not model.is_dir():
         raise UserError(
@@ -48,8 +51,8 @@ def export(args: argparse.Namespace) -> int:
     else:
         write = functools.partial(write_hf, read_weights(checkpoint, shape), model)
     out.mkdir(parents=True, exist_ok=True)
-    # `out` may be a mount point or the current folder, so it is filled and not replaced. It loads as a model only
-    # once config.json is there.
+    # `out` may be a mount point or the current folder, so fill it instead of replacing it. Move config.json
+    # last, because the folder loads as a model only once that file exists.
     with tempfile.TemporaryDirectory(prefix="partial-", dir=out) as partial:
         written = Path(partial) / "model"
         write(written)
@@ -67,14 +70,14 @@ def export(args: argparse.Namespace) -> int:
 
 
 def _run_settings(checkpoint: Path) -> dict[str, Any]:
-    """Return the `executor` block of the checkpoint's run, or nothing if the checkpoint was copied out of it."""
+    """Return the `executor` config of the checkpoint's run, or {} if the checkpoint was copied elsewhere."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         return json.loads((checkpoint.absolute().parents[2] / RUN_FILE).read_bytes())["config"]["executor"]
     return {}
 
 
 def _find_checkpoint(run: Path, step: int | None) -> Path:
-    """The trainer's folder of that step, or of the newest. `run` may also be one checkpoint."""
+    """Return the trainer's checkpoint folder for `step` (default: latest). `run` may be a single checkpoint."""
     if (run / "trainer").is_dir():
         found = {read_facts(run / "trainer")["version"]: run}
     else:
@@ -90,7 +93,10 @@ def _find_checkpoint(run: Path, step: int | None) -> Path:
 
 
 def _start_model(checkpoint: Path) -> Path:
-    """Where config and tokenizer are: in the checkpoint, or for format 1 where the trainer last read them."""
+    """Return the folder with the initial model's config and tokenizer.
+
+    It is inside the checkpoint or, for checkpoint format 1, wherever the trainer last read them.
+    """
     folders = [checkpoint / MODEL_FILES]
     with suppress(OSError, ValueError, LookupError, TypeError):
         spec = checkpoint.absolute().parents[2] / "logs" / "trainer_spec.json"

@@ -1,7 +1,8 @@
-"""Sets up the resource planner for a real run, whose trainer changes only with `runtime_reconfigure_training`.
+"""Setup of the Global Resource Planner for a training job.
 
-Settings that could never be applied, or would price another machine or model, are rejected at the start. The search
-(`executor.runtime.world.solving`) has candidate plans simulated by a `python -m sim evaluate` child process.
+Plans change the trainer only with `runtime_reconfigure_training`. Settings that could never be applied, or
+that model another machine or model, are rejected at startup. The search (`executor.runtime.world.solving`)
+simulates candidate plans in a `python -m sim evaluate` subprocess.
 """
 
 import json
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.config import resolve_for_executor
-from executor.config import with_plans_as_applied as with_plans_as_applied  # released under this module
+from executor.config import with_plans_as_applied as with_plans_as_applied  # Re-exported for compatibility.
 from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
@@ -22,7 +23,7 @@ from libra.config._completion.resuming import pool_change
 from libra.config._findings.planner_limits import bucket_warnings, unmodelled_warnings
 from libra.config._launchers import abilities_of
 from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
-from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module
+from libra.config._runnable.planning import forced_plan as forced_plan  # Re-exported for compatibility.
 from libra.config.document import Document, Tree
 from libra.config.planning import (
     PLANNED,
@@ -50,12 +51,12 @@ from libra.workloads.environment import EnvironmentWorkload
 
 @dataclass(frozen=True, slots=True)
 class SimulatorProcess:
-    """Simulates plans in a child process. experiment: what is simulated, as plain data."""
+    """An evaluator that simulates candidate GPU plans in a subprocess, given the experiment's config."""
 
     experiment: Tree
 
     def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
-        """See `Evaluator`."""
+        """Simulate each plan and return its mean step time in seconds, or infinity if it cannot finish."""
         request = request_of(self.experiment, plans, sizes, num_steps)
         done = subprocess.run(
             [*module_command(sys.executable, "sim"), "evaluate"],
@@ -71,7 +72,7 @@ class SimulatorProcess:
 
 
 CPU = "CPU"
-"""`hardware_config` of a machine without GPUs."""
+"""The `hardware_config` value for a machine without GPUs."""
 
 
 _STRATEGY: Final = "global_resource_planner.initial_allocation_strategy"
@@ -85,10 +86,11 @@ _SIZES: Final = (*(f"train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep
 
 
 def with_initial_split(resolved: Resolved, resumes: Path | None) -> Resolved:
-    """Apply `initial_allocation_strategy: grp`: plan the first split, or keep that of the run in `resumes`.
+    """Return the config with the planner's initial split of GPUs between training and rollout.
 
-    A run that moves to other GPUs is planned again.
-    Where no plan can be made, the default strategy starts as configured and a stated one raises UserError.
+    This applies `initial_allocation_strategy: grp`. A run resumed from `resumes` keeps its split, unless its
+    GPUs have changed. If planning is impossible, keep the configured split, or raise UserError if `grp` was
+    set explicitly.
     """
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
@@ -118,7 +120,10 @@ def _why_no_initial_plan(resolved: Resolved) -> str:
 
 
 def _with_stored_split(resolved: Resolved, stored: Document) -> Resolved:
-    """Sizes that the experiment states still count, because a checkpoint loads under any layout."""
+    """Return the config with the resumed run's GPU split and trainer layout.
+
+    Explicitly configured sizes take precedence, because a checkpoint loads under any layout.
+    """
     document, trainer, unset = resolved.document.copy(), resolved.experiment.trainer, TrainerLayoutConfig()
     open_sizes = [f"trainer.{name}" for name in _SIZES if getattr(trainer, name) == getattr(unset, name)]
     for key in (*_SPLIT, *open_sizes):
@@ -128,7 +133,7 @@ def _with_stored_split(resolved: Resolved, stored: Document) -> Resolved:
 
 
 def swaps_trainer(resolved: Resolved) -> bool:
-    """Whether a plan may restart the trainer under another layout."""
+    """Return whether the planner may restart the trainer with a different parallel layout."""
     planner = resolved.experiment.global_resource_planner
     applies = planner.enabled and planner.runtime_dynamic_reconfiguration_enabled
     return (
@@ -139,9 +144,16 @@ def swaps_trainer(resolved: Resolved) -> bool:
 def real_solver(
     resolved: Resolved, layout: tuple[int, ...], shape: ModelShape, installed: Installed | None
 ) -> Solve | None:
-    """What answers the `SolvePlan` of this run; None where it does not plan. Raises UserError.
+    """Return the function that searches for GPU allocation plans, or None if the planner is disabled.
 
-    layout: the trainer's. installed: see `RunPlan`.
+    The function handles the run's `SolvePlan` actions.
+
+    Args:
+        layout: The trainer's parallel layout.
+        installed: The installed vLLM, or None for external engines.
+
+    Raises:
+        UserError: If the planner's settings do not suit this run.
     """
     planner = resolved.experiment.global_resource_planner
     if planner.changes_runs:
@@ -154,7 +166,10 @@ def real_solver(
 
 
 def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
-    """Costs come from the catalogue, by names that nothing else in a real run depends on."""
+    """Raise UserError if the cost model is configured for a different device type or model.
+
+    Costs are looked up by catalogue names that nothing else in a training job depends on.
+    """
     experiment = resolved.experiment
     on_cpu = installed is not None and installed.device is Device.CPU
     if installed is not None and on_cpu != (experiment.hardware_config == CPU):
@@ -173,7 +188,7 @@ def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | 
 
 
 def planning_note(resolved: Resolved) -> str:
-    """What a person should know of the planning of this run, in one line; empty where there is none."""
+    """Return a one-line summary of the planner's behavior and warnings for the user, or "" if none."""
     ignored = resolved.experiment.global_resource_planner.ignored.replace("global_resource_planner.", "")
     notes = (_lending_note(resolved), _plans_note(resolved), *_missing_settings(resolved), ignored)
     notes += tuple(bucket_warnings(resolved))
@@ -183,7 +198,7 @@ def planning_note(resolved: Resolved) -> str:
 
 
 def _missing_settings(resolved: Resolved) -> Iterator[str]:
-    """Name what else to set where the settings of a swap or of loans are given and would have no effect."""
+    """Yield hints on the settings still needed for a cluster swap or GPU lending to take effect."""
     planner = resolved.experiment.global_resource_planner
 
     swaps = (
@@ -213,7 +228,7 @@ def _lending_note(resolved: Resolved) -> str:
         return ""
     pool = HybridPool(place(plan, experiment.cluster), planner)
     replicas = pool.placement.replicas
-    # As in `Borrower.lendable`, a router with buckets keeps one replica of each TP size.
+    # As in `Borrower.lendable`, a router with length buckets keeps one replica of each TP size in rollout.
     kept = {each.tp: each for each in replicas}.values() if problem_of(resolved).constraints.mixes else ()
     most = pool.capacity([each.replica_id for each in replicas if each not in kept])
     if not most and pool.capacity([each.replica_id for each in replicas]):

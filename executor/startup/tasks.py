@@ -1,4 +1,4 @@
-"""What a real run plays: the tasks of an environment, or the simulator's workload."""
+"""Loading of a training job's tasks, from an environment or a replayed simulator workload."""
 
 from collections.abc import Callable
 from math import ceil
@@ -17,11 +17,11 @@ from libra.config.resolve import Resolved
 from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 
 _FILTERED_SHARE: Final = 0.9
-"""A played workload is read far enough for dynamic sampling to drop this share. After that its groups repeat."""
+"""The fraction of groups that dynamic sampling may drop before a replayed workload starts repeating."""
 
 
 class Tasks(NamedTuple):
-    """kind: the environment's name for messages."""
+    """A run's loaded environment, workload and data splits. `kind` names the environment in messages."""
 
     workload: EnvironmentWorkload
     environment: Environment
@@ -30,7 +30,10 @@ class Tasks(NamedTuple):
 
 
 def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
-    """Check the settings now, and return what loads the data, which can take minutes. Both raise UserError."""
+    """Validate the task settings, and return a function that loads the data.
+
+    Loading can take minutes. Both steps can raise UserError.
+    """
     config: ExecutorConfig = resolved.private["executor"]
     workload = resolved.experiment.workload
     if config.playback:

@@ -1,4 +1,4 @@
-"""Turns the experiment's shared trainer settings into the configuration that the trainer's ranks run."""
+"""Conversion of the experiment's trainer settings into the config used by the trainer's ranks."""
 
 from dataclasses import replace
 from math import prod
@@ -37,9 +37,13 @@ def resolve_trainer(
     planned: tuple[int, ...] = (),
     num_gpus: int = 0,
 ) -> TrainerConfig:
-    """Choose open sizes and the memory plan as the simulator does, for the model that runs. Raises UserError.
+    """Return the trainer config with unset parallel sizes and memory settings filled in.
 
-    planned, num_gpus: a plan's layout (`libra.core.events.LAYOUT`), or only its size, in place of the experiment's.
+    They are chosen as in the simulator, but for the actual model. Invalid settings raise UserError.
+
+    Args:
+        planned: A parallel layout (`libra.core.events.LAYOUT`) that overrides the experiment's.
+        num_gpus: Overrides only the trainer's GPU count.
     """
     return plan_trainer(own, experiment, shape, planned, num_gpus)[0]
 
@@ -52,7 +56,10 @@ def plan_trainer(
     num_gpus: int = 0,
     gpu_gib: float = 0.0,
 ) -> tuple[TrainerConfig, MemoryPlan]:
-    """As `resolve_trainer`, with the memory plan. gpu_gib: a GPU's memory, in place of `hardware_config`'s."""
+    """Return the completed trainer config, as `resolve_trainer` does, together with its memory plan.
+
+    `gpu_gib` overrides the GPU memory of `hardware_config`.
+    """
     memory = _memory_plan(experiment, shape, planned, num_gpus, gpu_gib)
     layout, longest = memory.layout, experiment.heterogeneous_rollout.max_model_len
     trainer = replace(

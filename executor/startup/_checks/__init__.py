@@ -1,1 +1,1 @@
-"""The checks that refuse a run before it takes any GPU. Start reading at `preflight`."""
+"""Checks that reject an invalid run before it uses any GPU. Start reading at `preflight`."""

@@ -1,4 +1,4 @@
-"""Checks a job's estimator and loss before anything starts."""
+"""Preflight checks of a job's advantage estimator and loss."""
 
 import json
 import os
@@ -20,7 +20,10 @@ _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
 
 
 def try_plugins(plan: RunPlan) -> list[Verdict]:
-    """Run a user's estimator and loss on a small batch, on the CPU in the trainer's Python. Raises UserError."""
+    """Test a custom advantage estimator and loss on a small batch, raising UserError on failure.
+
+    The test runs on the CPU, in the trainer's Python interpreter.
+    """
     grpo, limit_s = plan.trainer.grpo, plan.config.engines.startup_timeout_s
     if grpo.advantage in ESTIMATORS and grpo.loss in LOSSES:
         return []
@@ -57,7 +60,7 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
 
 
 def check_loss(plan: RunPlan) -> list[Verdict]:
-    """Warn if a built-in loss cannot differ from the default, or lacks a term of TRL's."""
+    """Warn if a built-in loss is equivalent to the default, or lacks TRL's MoE load-balancing term."""
     grpo, lacks = plan.trainer.grpo, list[Verdict]()
     if grpo.convention == "trl" and plan.shape.num_experts:
         lacks.append(

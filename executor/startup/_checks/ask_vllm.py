@@ -1,6 +1,7 @@
-"""Asks the installed vLLM whether it accepts the commands of a run's GPU engines, before the job waits for GPUs.
+"""A check that the installed vLLM accepts a run's GPU engine commands, before the job is queued.
 
-It takes as long as importing vLLM, so `check` and `submit` ask, and `run` leaves the answer to the engines' start.
+It takes as long as importing vLLM, so only `check` and `submit` use it. `run` finds out when the engines
+start.
 """
 
 import json
@@ -42,17 +43,20 @@ _KEYS: Final = {
     "--enable-return-routed-experts": "executor.trainer.routing_replay",
     "--enable-lora": "trainer.lora",
 }
-"""The setting behind each flag that vLLM may object to."""
+"""The config key behind each flag that vLLM may reject."""
 _CAPABILITIES: Final = {"ampere": (8, 0), "ada": (8, 9), "blackwell": (10, 0), "blackwell_rtx": (12, 0)}
 _HOPPER: Final = (9, 0)
 _NEEDS_GPU: Final = re.compile(
     r"libcuda|NVIDIA driver|No CUDA GPUs|_OpNamespace|failed to be inspected|NVMLError"
 )
-"""Marks errors that may come from the lack of a driver or of vLLM's kernels, and so prove nothing."""
+"""Matches errors that are inconclusive, because a missing driver or missing vLLM kernels may cause them."""
 
 
 def ask_vllm(plan: RunPlan) -> list[Verdict]:
-    """Return a verdict on the GPU engines' commands, which is a warning if vLLM cannot tell. Raises UserError."""
+    """Check that vLLM accepts the GPU engines' command lines, and raise UserError if it rejects one.
+
+    An inconclusive check returns a warning.
+    """
     installed = plan.installed
     if installed is None or installed.device is Device.CPU:
         return []
@@ -78,7 +82,10 @@ def ask_vllm(plan: RunPlan) -> list[Verdict]:
 
 
 def engine_commands(plan: RunPlan) -> list[EngineCommand]:
-    """Return the command of each kind of replica, also under a forced plan."""
+    """Return the vLLM launch command for each kind of rollout replica in the run.
+
+    If the config forces a later change of GPU plan, that plan's replicas are included.
+    """
     assert plan.installed is not None
     commands: list[EngineCommand] = []
     with closing(LocalLauncher("127.0.0.1", plan.config.engines.ports)) as unused:
@@ -95,7 +102,7 @@ def engine_commands(plan: RunPlan) -> list[EngineCommand]:
 
 
 def _without_each(argv: Sequence[str], extra_args: Sequence[str]) -> dict[str, list[str]]:
-    """Return the command without each of its settings, by the setting's key."""
+    """Map each setting's config key to a copy of the command line that omits that setting."""
     found: dict[str, list[str]] = {}
     for flag in filter(argv.__contains__, _KEYS):
         at = argv.index(flag)
@@ -107,7 +114,10 @@ def _without_each(argv: Sequence[str], extra_args: Sequence[str]) -> dict[str, l
 
 
 def _answer(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] | None:
-    """Return what `_dry_start` refuses, or only an `error` if it gives no answer."""
+    """Dry-run the commands in vLLM and return the rejection's details, or None if all are accepted.
+
+    If `_dry_start` gives no result, the dict has only `error`.
+    """
     config, gpu = plan.config.engines, find_gpu(plan.resolved.experiment.hardware_config)
     question = {
         "gpu": {
@@ -121,7 +131,7 @@ def _answer(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] 
         ],
     }
     container = plan.slurm.container if plan.on_slurm else ()
-    if container:  # The image may set a PYTHONPATH of its own.
+    if container:  # The image may set its own PYTHONPATH.
         container = (*container, "env", f"PYTHONPATH={commands[0].env['PYTHONPATH']}")
     try:
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Checks that a trained draft belongs to the model, from their files alone."""
+"""File-based checks that a speculative decoding draft model matches the target model."""
 
 from pathlib import Path
 
@@ -14,7 +14,11 @@ from libra.cost.serving._speculation import KEY, SpeculationConfig
 def check_draft(
     speculation: SpeculationConfig, model: Model, folder: Path, max_model_len: int, *, on_paper: bool
 ) -> None:
-    """Raise UserError unless vLLM can draft for the model in `folder`. on_paper: files may be elsewhere."""
+    """Raise UserError unless the speculative decoding draft is compatible with the model in `folder`.
+
+    Args:
+        on_paper: Tolerate missing files, which may be on another machine.
+    """
     check_draft_model(speculation, model, max_model_len, on_paper=on_paper)
     if speculation.enabled and speculation.method == "mtp" and (folder / "config.json").is_file():
         _check_head(model, folder)
@@ -28,7 +32,7 @@ def _check_head(model: Model, folder: Path) -> None:
     if not all((folder / name).exists() for name in shard_names(folder)) and not any(
         folder.glob("*.index.json")
     ):
-        return  # The weights are still on the hub.
+        return  # The weights have not been downloaded from the hub yet.
     if not any("mtp." in name or f"layers.{model.num_layers}." in name for name in weight_files(folder)):
         raise UserError(
             f"mtp, but the weights in {folder} lack the head that its config.json names, as after saving with "

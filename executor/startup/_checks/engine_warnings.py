@@ -1,4 +1,4 @@
-"""Warns of engine settings under which a run starts, but does not do what they suggest."""
+"""Warnings about engine settings that are valid but do not have the expected effect."""
 
 from pathlib import Path
 from typing import Final
@@ -12,18 +12,18 @@ from libra.cost.model_config import ModelConfig
 
 _LAYERS: Final = "eagle_aux_hidden_state_layer_ids"
 _VISIBLE_LR: Final = 1e-3
-"""From this learning rate on, one step of Adam changes a weight below 0.5 in bfloat16."""
+"""The lowest learning rate at which one Adam step changes any bfloat16 weight below 0.5."""
 
 
 def check_engine_settings(plan: RunPlan) -> list[Verdict]:
-    """Return the warnings about drafts and precision."""
+    """Return warnings about the engines' speculative decoding and numerical precision."""
     speculation = plan.resolved.experiment.heterogeneous_rollout.engine.speculation
     lines = (*unused_draft(speculation), *_ignored_layers(plan), *rounding_warnings(plan.config))
     return [*(Verdict("engines", "warning", line) for line in lines), *_check_precision(plan)]
 
 
 def _ignored_layers(plan: RunPlan) -> list[str]:
-    """Warn if vLLM may give an EAGLE-3 draft the hidden states of other layers than it was trained on."""
+    """Warn if vLLM may feed an EAGLE-3 draft hidden states from layers it was not trained on."""
     speculation, installed = plan.resolved.experiment.heterogeneous_rollout.engine.speculation, plan.installed
     file = Path(speculation.draft_model, "config.json")
     if not (speculation.enabled and speculation.draft_model and file.is_file()):
@@ -33,7 +33,7 @@ def _ignored_layers(plan: RunPlan) -> list[str]:
     draft = ModelConfig.read(file.parent).fields
     nested, depth = draft.get("eagle_config"), plan.shape.priced.num_layers
     layers = nested.get(_LAYERS) if isinstance(nested, dict) else None
-    if draft.get(_LAYERS) or layers in (None, [2, depth // 2, depth - 3]):  # The last are vLLM's default.
+    if draft.get(_LAYERS) or layers in (None, [2, depth // 2, depth - 3]):  # That list is vLLM's default.
         return []
     return [
         f"vllm {installed.version} may ignore {_LAYERS} under eagle_config in {file}, and then accepts fewer "
@@ -42,7 +42,10 @@ def _ignored_layers(plan: RunPlan) -> list[str]:
 
 
 def _check_precision(plan: RunPlan) -> list[Verdict]:
-    """Warn if the engines would round small updates away. A trainer in bfloat16 rounds them without bias."""
+    """Warn if casting float32 trainer weights to bfloat16 engines would lose small updates.
+
+    A bfloat16 trainer rounds them without bias.
+    """
     trainer = plan.trainer
     is_coarser = trainer.dtype == "float32" != plan.engine_dtype
     if not is_coarser or trainer.lora or trainer.optimizer.lr >= _VISIBLE_LR:

@@ -1,4 +1,4 @@
-"""Which file system a path is on, and whether that is this host's own."""
+"""Detection of the file system that contains a path, and whether it is local to this host."""
 
 import re
 from dataclasses import dataclass
@@ -13,19 +13,19 @@ _SCRATCH: Final = (Path("/tmp"), Path("/var/tmp"), Path("/dev/shm"))
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A mounted file system. kind: its type, such as `nfs4`; empty where that is unknown."""
+    """A mounted file system. `kind` is its type, such as `nfs4`, or empty if unknown."""
 
     point: Path
     kind: str
 
     @property
     def is_local(self) -> bool:
-        """Whether it is this host's own disk or memory. Other hosts see it only if this host exports it."""
+        """Whether the file system is on local disk or in memory, so other hosts see it only if exported."""
         return self.kind in _LOCAL_KINDS
 
 
 def mount_of(path: Path, table: Path = Path("/proc/self/mounts")) -> Mount:
-    """Return the file system on which `path` is, or would be made."""
+    """Return the mounted file system that contains `path`, which need not exist."""
     real, found = path.resolve(), Mount(Path("/"), "")
     try:
         rows = [line.split() for line in table.read_text(errors="surrogateescape").splitlines()]
@@ -39,7 +39,10 @@ def mount_of(path: Path, table: Path = Path("/proc/self/mounts")) -> Mount:
 
 
 def own_scratch(path: Path) -> Path | None:
-    """Return the temporary folder of this host that holds `path`, unless something else is mounted there."""
+    """Return the host-local temporary directory, such as /tmp, that contains `path`, or None.
+
+    Paths on a file system mounted inside that directory do not count.
+    """
     mount, real = mount_of(path), path.resolve()
     holders = (each for each in _SCRATCH if real.is_relative_to(each) and each.is_relative_to(mount.point))
     return next(holders, None) if mount.is_local else None

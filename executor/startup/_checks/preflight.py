@@ -1,8 +1,8 @@
-"""Checks before a run starts. Each failure is a one-line UserError.
+"""Preflight checks for a training job. Each failure raises a one-line UserError.
 
-`check`, `submit` and `run` test disk, memory, external engines and prompt lengths. On the allocated nodes, `check`
-tests files, ports, GPUs, the trainer's kernels and a collective. `run` skips the last two, which the trainer's start
-repeats.
+`check`, `submit` and `run` test disk, memory, external engines and prompt lengths. On the allocated nodes,
+`check` tests files, ports, GPUs, the trainer's kernels and a collective. `run` skips the last two, because
+trainer startup repeats them.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from executor.runtime.results.dashboards import check_dashboards
 from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.startup._checks.algorithm import check_loss
 from executor.startup._checks.engine_warnings import check_engine_settings
-from executor.startup._checks.memory import ENGINE_GIB as ENGINE_GIB  # released under this module
+from executor.startup._checks.memory import ENGINE_GIB as ENGINE_GIB  # Re-exported for compatibility.
 from executor.startup._checks.memory import RANK_GIB as RANK_GIB
 from executor.startup._checks.memory import (
     Verdict,
@@ -70,20 +70,25 @@ if TYPE_CHECKING:
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
-"""For an environment's own checks, which may download an image."""
+"""The timeout for an environment's own checks, which may download a container image."""
 CLOSE_S: Final = 120.0
 
 
 def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
-    """Addresses that the experiment names, and its prompts. Raises UserError.
+    """Check the configured addresses and the prompts, then download the model if needed.
 
-    own_process: no other program runs in it, which might want models of transformers.
+    Args:
+        own_process: Whether Libra has this process to itself, so that no other code needs transformers' model
+            classes.
+
+    Raises:
+        UserError: If a check fails.
     """
     config = plan.config.engines
     if not plan.abilities.spans_nodes:
         check_host(config.host)
     if plan.installed is None:
-        StaticLauncher(config.endpoints, len(plan.replicas))  # refuses too few or too many
+        StaticLauncher(config.endpoints, len(plan.replicas))  # Validates the endpoint count.
         asyncio.run(knock(config.endpoints, plan.engine_key()))
         if plan.config.sampling.temperature != 1:
             asyncio.run(check_logprobs_mode(config.endpoints, config.silence_timeout_s, plan.engine_key()))
@@ -97,12 +102,12 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
 
 
 def runs_user_code(plan: RunPlan) -> bool:
-    """Whether the environment may be the user's own code, which may load a reward model."""
+    """Return whether the environment may run user code, which could load a reward model."""
     return ":" in plan.environment_kind or plan.environment_kind == "dataset"
 
 
 def download_model(plan: RunPlan) -> None:
-    """Fetch the weights of a hub model that is not cached, unless it would not fit. Raises UserError."""
+    """Download an uncached hub model's weights. Raise UserError first if the run would not fit in memory."""
     source = ModelSource(plan.model_path, plan.repo_id)
     if not source.needs_download:
         return
@@ -117,7 +122,7 @@ def download_model(plan: RunPlan) -> None:
 
 
 def check_pricing(plan: RunPlan) -> list[Verdict]:
-    """A warning if routers and reports would work with the costs of another model."""
+    """Warn if the cost model used by routers and reports describes a different model."""
     found = price_mismatch(
         plan.resolved.experiment.model_arch_config, plan.shape.priced, str(plan.model_path)
     )
@@ -125,7 +130,7 @@ def check_pricing(plan: RunPlan) -> list[Verdict]:
 
 
 def check_correction(plan: RunPlan) -> list[Verdict]:
-    """A warning if samples of older weights would be trained on as if they were on-policy."""
+    """Warn if stale samples would be trained on without any off-policy correction."""
     grpo, experiment = plan.trainer.grpo, plan.resolved.experiment
     key = "max_head_offpolicyness" if experiment.max_batches_ahead is None else "max_batches_ahead"
     is_stale = experiment.batches_ahead and experiment.max_head_offpolicyness
@@ -151,7 +156,7 @@ def _check_concurrency(plan: RunPlan) -> list[Verdict]:
 
 
 def check_settings(plan: RunPlan) -> list[Verdict]:
-    """Return every warning that follows from the plan alone."""
+    """Return all warnings that can be derived from the run's settings alone."""
     caches = [Verdict("KV cache", "warning", line) for line in plan.check_caches()]
     on_cpus = device_mismatch(plan.resolved, plan.installed) if plan.on_slurm else ""
     return [
@@ -176,7 +181,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
 
 
 def look_at_environment(environment: Environment) -> list[str]:
-    """What the environment has to say before a run (`Prepared`). Raises UserError where it lacks something."""
+    """Run the environment's `preflight` hook, if any, and return its notes. Failures raise UserError."""
     return asyncio.run(_look(environment))
 
 
@@ -200,13 +205,13 @@ async def _look(environment: Environment) -> list[str]:
 
 
 async def close_environment(environment: Environment) -> None:
-    """End what it has started, if it starts anything (`Closing`)."""
+    """Release the environment's resources, if it implements `Closing`."""
     await _close_environment(environment, CLOSE_S)
 
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:
-    """Ask each engine of others once whether it is well. Raises UserError that names the first that is not."""
-    from executor.engines._http.client import EngineHttp, new_session  # loads aiohttp
+    """Health-check each external engine once, and raise UserError for the first that fails."""
+    from executor.engines._http.client import EngineHttp, new_session  # Deferred, as it loads aiohttp.
 
     async with new_session(key) as session:
         answers = await asyncio.gather(
@@ -233,8 +238,11 @@ async def _knock(engine: "EngineHttp") -> None:
 
 
 async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: str = "") -> None:
-    """Static engines must report processed log-probs, under which a forced token has log-prob 0. Raises UserError."""
-    from executor.engines._http.client import EngineClient, new_session  # loads aiohttp
+    """Raise UserError unless the external engines report processed (post-temperature) log-probs.
+
+    In that mode, a forced token has log-prob 0.
+    """
+    from executor.engines._http.client import EngineClient, new_session  # Deferred, as it loads aiohttp.
     from executor.engines._http.wire import GenerateRequest
 
     async with new_session(key) as session:
@@ -253,19 +261,22 @@ async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: s
 
 
 def load_tokens(plan: RunPlan) -> ChatTokens | None:
-    """The model's tokenizer; None where transformers, which only a run needs, is not installed."""
+    """Load the model's tokenizer, or return None if transformers (needed only to train) is missing."""
     if not importlib.util.find_spec("transformers"):
         return None
     return start_tokens(plan.model_path, plan.trainer.lora).with_options(plan.config.chat_template_kwargs)
 
 
 def existing_parent(path: Path) -> Path:
-    """The path, or the nearest folder above it that exists."""
+    """Return `path` if it exists, or else its nearest existing ancestor."""
     return next(each for each in (path, *path.absolute().parents) if each.exists())
 
 
 def check_disk(plan: RunPlan, out: Path) -> Verdict:
-    """Room for final/, checkpoints and published weights: those that are kept, and one that is being written."""
+    """Raise UserError if `out` lacks disk space for the final model, checkpoints and published weights.
+
+    The estimate covers retained versions plus one being written.
+    """
     free_gib, needed_gib = free_disk_gib(out), disk_needed_gib(plan, out)
     found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f} GiB"
     if needed_gib > free_gib:
@@ -274,7 +285,7 @@ def check_disk(plan: RunPlan, out: Path) -> Verdict:
 
 
 def free_disk_gib(out: Path) -> float:
-    """Where the folder `out` is, or will be. Raises UserError if it cannot be made."""
+    """Return the free disk space at `out`, or raise UserError if that folder cannot be created."""
     place = existing_parent(out)
     if not (place.is_dir() and os.access(place, os.W_OK)):
         raise UserError(f"cannot be made in {place}", place=out, fix=("give a writable ", OUT))
@@ -282,36 +293,42 @@ def free_disk_gib(out: Path) -> float:
 
 
 def disk_needed_gib(plan: RunPlan, out: Path) -> float:
-    """What the run in `out` will add to it."""
+    """Estimate the additional disk space that the run will use in `out`."""
     config = plan.config
-    # Bytes a parameter: Adam's two moments and the weights in float32, and these again where they are bfloat16.
+    # Bytes per parameter: Adam's two moments and the weights in float32, plus a copy of the weights if they
+    # are bfloat16.
     weight_bytes = 4 if plan.trainer.dtype == "float32" else 2
     saved_bytes = 12 if weight_bytes == 4 or plan.trainer.fsdp else 14  # FSDP stores no such copy.
     interval, steps = config.checkpoint.interval_steps, plan.resolved.experiment.total_steps
-    interval = 1 if swaps_trainer(plan.resolved) else interval  # a restart writes one too
+    interval = 1 if swaps_trainer(plan.resolved) else interval  # A trainer restart also writes a checkpoint.
     num_saved = min(config.checkpoint.keep + 1, -(-steps // (interval or steps)))
     num_saved = max(1, num_saved - len(list((out / CHECKPOINTS).glob("step-*"))))
     num_published = config.weight_sync.keep_versions + 1 if config.weight_sync.mode == "disk" else 0
     model = plan.shape.priced.with_lora(plan.trainer.lora)
     kept_bytes = model.trained_params * (num_saved * saved_bytes + num_published * weight_bytes)
-    # Beside the final model lie the best one and the one that is being evaluated.
+    # With `keep_best`, the best model and the one being evaluated are stored beside the final model.
     num_models = 3 if config.checkpoint.keep_best else 1
     return (kept_bytes + num_models * (plan.shape.num_params + model.adapter_params) * weight_bytes) / 2**30
 
 
 Facts: TypeAlias = Mapping[Node, Mapping[str, Any]]
-"""What `Node.look` has found on each."""
+"""The properties of each node, such as its memory and GPUs, as reported by `Node.look`."""
 
 _BUSY_SHARE: Final = 0.1
-"""Of a GPU's memory in use by others. vLLM refuses to start unless its own share is free, which may allow less."""
+"""The maximum fraction of a GPU's memory that other processes may be using.
+
+The limit may be lower, because vLLM starts only if its own fraction is free.
+"""
 
 
 async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verdict]:
-    """out: the run's folder, which need not exist yet."""
+    """Check each node's address, files, ports, memory and GPUs. The run folder `out` need not exist."""
     nodes = launcher.nodes
     model_files = [str(path) for path in sorted(plan.model_path.iterdir()) if path.is_file()]
-    to_read = [] if len(nodes) > 1 and needs_copy(plan, out) else model_files  # `run` copies it into `out`
-    # A folder of the same name on each node's own disk would pass for a shared one; a new file does not.
+    # `run` will copy the model into `out`.
+    to_read = [] if len(nodes) > 1 and needs_copy(plan, out) else model_files
+    # Probe with a new file, because same-named folders on the nodes' local disks would look like a shared
+    # folder.
     with tempfile.NamedTemporaryFile(
         prefix=".libra-probe-", dir=existing_parent(out.resolve().parent)
     ) as probe:
@@ -364,7 +381,10 @@ def _check_shared_memory(plan: RunPlan, used: Mapping[NodeId, Node], facts: Fact
 
 
 def _check_forced(forced: RunPlan, facts: Facts) -> None:
-    """Which machines it will get is not known yet, so it must fit the smallest."""
+    """Check that the GPU plan forced by the config fits in the smallest node's host memory.
+
+    The nodes that the plan will get are not yet known.
+    """
     node = min(facts, key=lambda node: facts[node]["memory_gib"])
     try:
         for node_id in forced.layout.used_nodes:
@@ -391,12 +411,18 @@ async def _check_ports(plan: RunPlan, node: Node, num_trainer_ports: int, num_en
 
 
 def _gpus_needed(plan: RunPlan) -> int:
-    """Return how many GPUs of each node the run may use. External engines have their own."""
+    """Return how many GPUs per node the run may use, excluding those of external engines."""
     return plan.layout.gpus_per_node if plan.installed else plan.resolved.experiment.train_gpus
 
 
 async def for_found_gpus(plan: RunPlan, launcher: Launcher) -> RunPlan:
-    """Return the plan for the smallest of the GPUs that `check_nodes` has accepted. Raises UserError."""
+    """Return the run plan with its memory settings adapted to the smallest GPU found on the nodes.
+
+    Call this after `check_nodes` has accepted the GPUs.
+
+    Raises:
+        UserError: If the settings cannot be adapted.
+    """
     if not plan.layout.on_gpus:
         return plan
     found = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
@@ -405,7 +431,7 @@ async def for_found_gpus(plan: RunPlan, launcher: Launcher) -> RunPlan:
 
 
 def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
-    """They are there, nobody else uses them, and a trainer rank fits on the smallest."""
+    """Check that the required GPUs exist and are free, and that a trainer rank fits on the smallest."""
     if not plan.layout.on_gpus:
         return [Verdict("GPUs", "skipped", "this run computes on CPUs"), trainer_fit(plan)]
     needed = _gpus_needed(plan)
@@ -435,7 +461,10 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
 
 
 async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
-    """Run a plain and a compiled kernel in the trainer's interpreter, on a GPU of each node. Raises UserError."""
+    """Test an eager and a compiled kernel on one GPU per node, in the trainer's Python interpreter.
+
+    Failures raise UserError.
+    """
     if not plan.layout.on_gpus:
         return []
     nodes = [launcher.node(node_id) for node_id in plan.layout.used_nodes]
@@ -470,7 +499,7 @@ async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
 
 
 async def check_links(launcher: Launcher) -> list[Verdict]:
-    """Connect from every node to every other, if there are several. Raises UserError."""
+    """Check that every node can connect to every other node, and raise UserError if not."""
     check = getattr(launcher, "check_links", None)
     return [Verdict("network", "ok", await check())] if check and len(launcher.nodes) > 1 else []
 
@@ -484,11 +513,15 @@ async def check_collective(
     *,
     times_links: bool = False,
 ) -> Verdict:
-    """An all-reduce with a rank on each GPU or node, in the trainer's interpreter, and its versions there.
+    """Test an all-reduce with one rank per GPU (or CPU node), in the trainer's Python interpreter.
 
-    num_gpus: the nodes and how many GPUs of each take part; by default all that the run may use.
-    out: the run's folder, beside which the logs of a failure stay; by default they stay in a temporary folder.
-    logs: a folder that keeps them in any case. times_links: also time the links, and have NCCL log into that folder.
+    The ranks' package versions are also compared.
+
+    Args:
+        num_gpus: The GPU count of each participating node. Defaults to all that the run may use.
+        out: The run folder, beside which failure logs are kept. Defaults to a temporary folder.
+        logs: A folder that keeps the logs even on success.
+        times_links: Also measure link bandwidth, and write NCCL logs to that folder.
     """
     counts = num_gpus or dict.fromkeys(launcher.nodes, _gpus_needed(plan))
     nodes, on_gpus = list(counts), plan.layout.on_gpus
@@ -508,7 +541,7 @@ async def check_collective(
         for rank, (node, local_rank) in enumerate(places):
             name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
             env = rank_environment(rank, local_rank, on_gpus)
-            if times_links:  # These win over a site's own variables and its nccl.conf.
+            if times_links:  # These override the site's own variables and its nccl.conf.
                 env |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET,P2P,SHM,ENV"}
                 env["NCCL_DEBUG_FILE"] = str(logs / f"nccl-{rank}.log")
             ranks.append(await node.start(Program(name, argv, logs / f"rank-{rank}.log", env, gpus[node])))
@@ -527,7 +560,7 @@ async def check_collective(
 
 @contextlib.contextmanager
 def _logs_kept_on_failure(out: Path | None) -> Generator[Path]:
-    """Yield a new folder. After a UserError it stays, and the error names it."""
+    """Yield a temporary log folder. On UserError, keep the folder and add its path to the error."""
     parent = None if out is None else existing_parent(out.resolve().parent)
     folder = Path(tempfile.mkdtemp(prefix="libra-check-logs-", dir=parent))
     is_kept = False

@@ -1,7 +1,7 @@
-"""Shows what the model would read and earn: the first prompts, the stop tokens, and the rewards of right answers.
+"""A preview of a job's first prompts, its stop tokens and the rewards of reference answers.
 
-An environment does not say in what form it wants an answer, so the usual forms are tried until one earns more than an
-empty response does.
+Environments do not declare their answer format, so common formats are tried until one scores higher than an
+empty response.
 """
 
 from collections.abc import Sequence
@@ -43,7 +43,11 @@ _SHOWN_CHARACTERS: Final = 60
 
 @dataclass(slots=True)
 class TaskPreview:
-    """response: the right response that earned most. A reward is None where it is unknown, and `fault` says why."""
+    """One task's rendered prompt, and the rewards of its reference answer and of an empty response.
+
+    `response` is the best-scoring format of that answer. An unknown reward is None, and `fault` gives the
+    reason.
+    """
 
     place: str
     prompt: str = ""
@@ -56,11 +60,11 @@ class TaskPreview:
 
     @property
     def is_paid(self) -> bool:
-        """Whether the right answer earns more than an empty response."""
+        """Whether the reference answer scores higher than an empty response."""
         return self.reward is not None and (self.empty_reward is None or self.reward > self.empty_reward)
 
     def rewards(self) -> str:
-        """Describe both rewards."""
+        """Describe the rewards of the reference answer and of an empty response."""
         if self.response is None:
             return self.fault or "there is no reference answer to score"
         right, empty = (
@@ -72,7 +76,10 @@ class TaskPreview:
 
 
 class Previewer:
-    """tokens: None where transformers is not installed; prompts are then not rendered."""
+    """Renders an environment's first prompts and scores their reference answers.
+
+    Prompts are not rendered if `tokens` is None (transformers is not installed).
+    """
 
     def __init__(
         self, environment: Environment, tokens: ChatTokens | None, config: ExecutorConfig, seed: int
@@ -82,7 +89,7 @@ class Previewer:
         self._config = config
 
     def first(self, count: int) -> list[TaskPreview]:
-        """Preview the first tasks. This runs the environment's tools and rewards, and then closes it."""
+        """Preview the first `count` tasks, running their tools and rewards, then close the environment."""
         tasks = self._trial.environment.tasks
 
         async def work() -> list[TaskPreview]:
@@ -91,7 +98,7 @@ class Previewer:
         return self._trial.run(work)
 
     def stops(self) -> str:
-        """Describe what ends a turn."""
+        """Describe the stop tokens, stop strings and token limit that end a turn."""
         rules = self._trial.environment.turn_rules
         sampling, tokens = self._config.sampling.bounded(rules.max_tokens, rules.stop), self._tokens
         ends = [f"{tokens.decode([i], special=True)} ({i})" for i in tokens.stop_token_ids] if tokens else []
@@ -141,7 +148,7 @@ class Previewer:
     async def _beside_empty(
         self, rewards: WeightedRewards, index: int, response: str, found: TaskPreview
     ) -> tuple[float | None, float | None]:
-        """Score a group of this response and empty ones, and return the rewards of both."""
+        """Score `response` in a group filled with empty responses, and return its reward and an empty one's."""
         task, group = self._trial.environment.tasks[index], list[Completion]()
         try:
             for text in (response, ""):
@@ -161,7 +168,7 @@ class Previewer:
         return right, empty
 
     async def _reward(self, index: int, response: str, found: TaskPreview) -> float | None:
-        """Play an episode that says `response` in every turn."""
+        """Return the reward of an episode that gives `response` in every turn, or None on failure."""
         try:
             async with self._trial.episode(index) as (episode, _):
                 if (end := await self._play(episode, response)) is not None:
@@ -184,7 +191,7 @@ class Previewer:
 
 
 def _right_responses(task: Task) -> list[str]:
-    """Return the row's own solution and its answer, in the forms that rewards commonly ask for."""
+    """Return the task's reference solution, and its answer in each commonly expected format."""
     solution, answer = getattr(task, "solution", ""), "" if task.answer is None else str(task.answer)
     stored = getattr(task, "meta", {}).get("answer")
     stored = stored.get("target") if isinstance(stored, dict) else stored
@@ -195,7 +202,7 @@ def _right_responses(task: Task) -> list[str]:
 
 
 def reward_warnings(previews: Sequence[TaskPreview]) -> list[str]:
-    """Warn if right answers earn no more than empty responses."""
+    """Warn if reference answers score no higher than empty responses."""
     judged = [each for each in previews if each.response is not None]
     unpaid = [each for each in judged if not each.is_paid]
     if not unpaid:

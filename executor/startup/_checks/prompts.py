@@ -1,4 +1,4 @@
-"""Checks the first prompts before a run: whether they can be rendered, fit the context and describe their tools."""
+"""Preflight checks that the initial prompts render, fit the context and describe their tools."""
 
 import logging
 from typing import Final
@@ -17,20 +17,21 @@ _LOG: Final = logging.getLogger(__name__)
 NUM_PROMPTS_LOOKED_AT: Final = 256
 _NUM_SLOW_RESETS: Final = 8
 _NUM_AGENTS: Final = 3
-"""A row says nothing about the length of an agent's prompt, so only the first few agents are started."""
+"""The number of agent programs to start. A data row does not predict an agent's prompt length."""
 
 
 def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
-    """Warn of prompts that leave no room for an answer or do not start. Raises UserError if no prompt is left.
+    """Warn about overlong prompts and tasks that fail to start. Raise UserError if none is usable.
 
-    Tokenising a large data set takes minutes. A token has at least one byte, so after the first tasks have shown what
-    the template adds, only those with enough bytes to be too long, or with a new sequence of roles, are measured.
+    Tokenizing a large dataset takes minutes, so the first tasks are used to measure the chat template's
+    overhead. Since a token has at least one byte, later tasks are tokenized only if they have enough bytes to
+    be too long, or a new sequence of roles.
     """
     if tokens is None:
         return
     experiment, kind = plan.resolved.experiment, plan.environment_kind
     trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
-    # TRL gives every prompt the whole completion length, so its users must hear of those that get less.
+    # TRL gives every prompt the full completion length, so warn its users about prompts that get less.
     room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
     survey = _Survey(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
     trial.run(survey.look)
@@ -83,9 +84,14 @@ def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
 
 
 class _Survey:
-    """too_long: tokens by task. faults: why a task does not start. warnings: each with its first place.
+    """A scan of the tasks' initial prompts for length problems and errors.
 
-    oversized: tasks that were not tokenised. cramped: the lengths of prompts that leave less than `room` tokens.
+    Attributes:
+        too_long: Overlong prompts' token counts, by task index.
+        faults: Why each failed task did not start.
+        warnings: Each warning's first location.
+        oversized: The tasks too large to tokenize.
+        cramped: The lengths of prompts that leave fewer than `room` tokens.
     """
 
     def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
@@ -125,7 +131,10 @@ class _Survey:
                 self.cramped.append(length)
 
     async def _measure(self, index: int, task: Task, is_new: bool) -> int:
-        """Return the first prompt's tokens, or 0 if it has none. Raises UserError for a row of a data file."""
+        """Return the token count of a task's initial prompt, or 0 if it cannot be tokenized.
+
+        A bad prompt in a data file raises UserError, unless `skip_bad_rows` is set.
+        """
         self.num_opened += 1
         prompt: Observation | None = None
         try:

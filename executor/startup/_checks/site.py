@@ -1,4 +1,4 @@
-"""Checks that a Slurm job's engines, container and devices fit together."""
+"""Checks that a Slurm job's engines, container and devices are compatible."""
 
 import asyncio
 import os
@@ -20,13 +20,13 @@ from libra.system.slurm._options import for_containers
 from libra.system.slurm.config import SlurmConfig
 
 _IMAGE_S: Final = 1800.0
-"""The first start of a container may download and unpack its image."""
+"""The container start timeout, which allows for downloading and unpacking the image."""
 
 
 def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> Installed:
-    """Return the engines' vLLM. One of no version stands for that in a container which cannot start here.
+    """Detect the engines' vLLM installation, or raise UserError.
 
-    Raises UserError.
+    If it is in a container that cannot start here, return a placeholder without a version.
     """
     config, site = resolved.private["executor"], resolved.private["slurm"]
     python, job_id = config.engines.python, os.environ.get("SLURM_JOB_ID")
@@ -48,7 +48,7 @@ def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> I
 
 
 def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
-    """Return a line if the job is for GPUs and its engines are built for CPUs."""
+    """Return a message if the job is configured for GPUs but vLLM is a CPU build, or else ""."""
     hardware = resolved.experiment.hardware_config
     if installed is None or installed.device is not Device.CPU or hardware == "CPU":
         return ""
@@ -60,13 +60,13 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
 
 
 def check_device(resolved: Resolved, installed: Installed | None) -> None:
-    """Raise UserError for a new job that names its GPU and would train on CPUs."""
+    """Raise UserError if a new job explicitly specifies a GPU but would train on CPUs."""
     if value_at(resolved.document, "hardware_config") and (line := device_mismatch(resolved, installed)):
         raise UserError(line, key="hardware_config")
 
 
 async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
-    """Raise UserError unless the container starts on every node, and sees Libra and these paths."""
+    """Raise UserError unless the container starts on every node and can see Libra and `paths`."""
     libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
     with tempfile.TemporaryDirectory() as logs:
         looks = (_unseen(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)
@@ -84,7 +84,7 @@ async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence
 
 
 async def _unseen(node: Node, paths: Sequence[str], log: Path) -> str:
-    """Return the last words of a step that could not list the paths."""
+    """List `paths` inside the node's container, and return the error message, or "" on success."""
     step = await node.start(Program("container check", ["ls", "-dL", *paths], log))
     try:
         status = await asyncio.wait_for(step.wait(), _IMAGE_S)

@@ -1,4 +1,4 @@
-"""Gives each engine the draft lengths that are priced, as far as the installed vLLM takes them."""
+"""Selection of speculative decoding draft lengths from the cost model, within vLLM's limits."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -24,11 +24,14 @@ _ONE_LENGTH: Final = Origin("the fastest single length, since vLLM before 0.32 t
 
 
 def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Model) -> Resolved:
-    """Give a trained draft one length for all batches, where this vLLM cannot capture its graphs with several.
+    """Return the config with one draft length for all batch sizes, if the installed vLLM requires that.
 
-    Before 0.32, vLLM subtracts the longest length from each other one to size the draft's own CUDA graphs.
-    Raises UserError if the experiment itself gives several for a dense model. Most others get vLLM's older model
-    runner, which takes them.
+    Before 0.32, vLLM cannot capture a trained draft's CUDA graphs for several lengths, because it sizes them
+    by subtracting the longest length from each other one.
+
+    Raises:
+        UserError: If several lengths are configured for a dense model. Most other models use vLLM's older
+            model runner, which supports them.
     """
     engine = resolved.experiment.heterogeneous_rollout.engine
     speculation, most = engine.speculation, engine.max_num_seqs
@@ -57,7 +60,7 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
 
 
 def _draining_s(experiment: ExperimentConfig) -> float:
-    """Return the sum of a token's time at every batch size that the replicas pass through as they drain."""
+    """Return the predicted time per token, summed over the batch sizes of the replicas as they drain."""
     rollout = experiment.heterogeneous_rollout
     sizes, context_tokens = rollout.tp_list(), rollout.engine.speculation.acceptance.context_tokens
     usual = max(1, experiment.max_concurrent_rollouts // len(sizes))
@@ -73,7 +76,7 @@ def _cost_of(experiment: ExperimentConfig, tp: int) -> ReplicaCost:
 
 
 def engine_of(experiment: ExperimentConfig, tp: int) -> EngineConfig:
-    """Return the engine settings with the draft lengths that the simulator gives a replica of this TP size."""
+    """Return the engine config with the speculative draft lengths that the simulator uses for this TP size."""
     engine = experiment.heterogeneous_rollout.engine
     if not engine.speculation.enabled:
         return engine
@@ -84,7 +87,10 @@ def engine_of(experiment: ExperimentConfig, tp: int) -> EngineConfig:
 
 
 def described(experiment: ExperimentConfig, document: Document | None = None) -> list[str]:
-    """Return the lines of `check` that show the draft lengths of each TP size. document: tells who chose them."""
+    """Return the `check` output lines that show the speculative draft lengths for each TP size.
+
+    `document` is used to report how they were chosen.
+    """
     rollout = experiment.heterogeneous_rollout
     speculation = rollout.engine.speculation
     if not speculation.enabled:
@@ -97,7 +103,8 @@ def described(experiment: ExperimentConfig, document: Document | None = None) ->
     if document is not None and origin_at(document, _LENGTHS) == _ONE_LENGTH:
         basis = f"{_ONE_LENGTH}; from {measured} acceptance"
     lines: list[str] = []
-    if speculation.draft_model and not Path(speculation.draft_model).exists():  # only with --plan-only
+    # Possible only with --plan-only.
+    if speculation.draft_model and not Path(speculation.draft_model).exists():
         lines.append(
             f"speculation  {speculation.draft_model} is no folder here, so the draft was not checked"
         )

@@ -1,4 +1,4 @@
-"""Checks of a job that the submitting host can make before the job waits in the queue."""
+"""Checks that run on the submitting host before a Slurm job is queued."""
 
 import socket
 import sys
@@ -15,7 +15,11 @@ from libra.system.slurm.commands import ask, on_cluster
 
 
 def cluster_hosts(options: Sequence[str] = ()) -> dict[str, str]:
-    """Return the short host name of each node where a job with these options goes, by its name. Raises UserError."""
+    """Return each node's short host name, by node name, for the Slurm cluster that `options` select.
+
+    Raises:
+        UserError: If `sinfo` fails.
+    """
     where = on_cluster(clusters_asked(options))
     listed = ask(["sinfo", *where, "--all", "--Node", "--noheader", "--format=%N %n"])
     rows = (line.split() for line in listed.splitlines())
@@ -23,14 +27,14 @@ def cluster_hosts(options: Sequence[str] = ()) -> dict[str, str]:
 
 
 def has_other_hosts(hosts: dict[str, str]) -> bool:
-    """Whether a job may run on another host than this one."""
+    """Return whether the cluster has any host other than this one."""
     return bool(set(hosts.values()) - {_this_host()})
 
 
 def check_reach(
     plans: Sequence[RunPlan], experiment: Path, root: Path, hosts: dict[str, str]
 ) -> list[Verdict]:
-    """Warn of what nodes may not see, and refuse what they cannot. Raises UserError."""
+    """Warn if compute nodes may be unable to access the job's paths, and raise UserError if they cannot."""
     verdicts, here = list[Verdict](), _this_host()
     if unknown := sorted(plans[0].slurm.addresses.keys() - hosts.keys()):
         found = f"Slurm has no node {unknown[0]}, so that address is not used; use the names that `sinfo -N` shows"

@@ -1,4 +1,4 @@
-"""Opens episodes before a run, to look at their prompts and rewards, and closes each of them again."""
+"""Trial episodes, which are opened before a run to inspect prompts and rewards, and then closed."""
 
 import asyncio
 import inspect
@@ -23,7 +23,13 @@ _T = TypeVar("_T")
 
 
 class Trial:
-    """seed: the experiment's. reset_limit_s: for an asynchronous `reset`. tokens: for an agent's requests."""
+    """Opens and closes an environment's episodes for preflight checks.
+
+    Args:
+        seed: The experiment's seed.
+        reset_limit_s: The timeout for an asynchronous `reset`.
+        tokens: The tokenizer for an agent program's requests.
+    """
 
     def __init__(
         self, environment: Environment, seed: int, reset_limit_s: float, tokens: ChatTokens | None = None
@@ -35,11 +41,11 @@ class Trial:
         self._reset_limit_s = reset_limit_s
         self._open = OpenEpisodes()
         self.is_slow = False
-        """Whether a `reset` was asynchronous, as one is that starts a container."""
+        """Whether any `reset` was asynchronous, for example to start a container."""
 
     @asynccontextmanager
     async def episode(self, index: int) -> AsyncIterator[tuple[Any, Observation]]:
-        """Yield an episode of a task and its first prompt. Raises whatever the environment raises."""
+        """Yield a new episode of task `index` and its initial prompt. Environment errors propagate."""
         rng = stream(self._seed, "environment.episode", index)
         state: Any = self.environment.reset(self.environment.tasks[index], rng)
         if inspect.isawaitable(state):
@@ -52,7 +58,7 @@ class Trial:
             await self._open.close_all()
 
     def run(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Do the work in an event loop of its own, and then close the environment."""
+        """Run `work` in a new event loop, and then close the environment."""
 
         async def closing() -> _T:
             IS_TRIAL.set(True)
@@ -66,7 +72,7 @@ class Trial:
             asyncio.get_running_loop()
         except RuntimeError:
             pass
-        else:  # A notebook has a running loop.
+        else:  # An event loop is already running, as in a notebook.
             with ThreadPoolExecutor(1) as pool:
                 return pool.submit(asyncio.run, closing()).result()
         return asyncio.run(closing())
