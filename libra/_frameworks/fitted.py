@@ -1,6 +1,6 @@
 """Cost model constants fitted to published training runs.
 
-`python -m benchmarks.advice_runs` fits and describes each one.
+`python -m benchmarks.frameworks.advice_runs` fits and describes each one.
 """
 
 from typing import Any, Final

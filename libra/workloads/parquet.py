@@ -72,7 +72,7 @@ class RunWorkload:
     """
     order: Literal["file", "sample"] = "file"
     """The order of groups: `file` keeps the recorded order, and `sample`
-    [samples](../workloads.md#seeds-and-epochs) them with the run's seed. Sweeps and searches default to
+    [samples](workloads.md#seeds-and-epochs) them with the run's seed. Sweeps and searches default to
     `sample`. A run with arrival times always keeps its order.
     """
     slots: EpisodeSlots | None = None

@@ -434,7 +434,7 @@ class TurnTableWorkload:
     """
     order: Literal["file", "shuffle", "sample"] = "file"
     """The order of groups: `file` keeps the file's order, `shuffle` shuffles them with the run's seed, and
-    `sample` [samples](../workloads.md#seeds-and-epochs) them with that seed. Sweeps and searches default to
+    `sample` [samples](workloads.md#seeds-and-epochs) them with that seed. Sweeps and searches default to
     `sample`, under which a trace with arrival times keeps its order.
     """
     tool_timeout_s: float | None = None

@@ -1,4 +1,4 @@
 """A benchmark that compares scheduling methods on a fixed suite of scenarios.
 
-Each method runs as one ordinary sweep over the scenarios' GPU layouts. See docs/benchmark.md.
+Each method runs as one ordinary sweep over the scenarios' GPU layouts. See docs/how-to/benchmark.md.
 """

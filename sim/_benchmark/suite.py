@@ -32,12 +32,12 @@ one separately ranked track.
 OPEN_LAYOUT: Final = "open_layout"
 """The subfolder of the scenarios in which a method may choose its own GPU layout."""
 SYNC_SETUPS: Final = "sync_setups.json"
-"""The file of extra GPU layouts, by scenario, that only the synchronous baseline tries. `benchmarks.suite
+"""The file of extra GPU layouts, by scenario, that only the synchronous baseline tries. `benchmarks.quality.suite
 setups` generates it.
 """
 SHIPPED_COSTS: Final = "shipped_costs.json"
 """The file of older cost settings that some scenarios' precomputed results used. Every method uses them in
-those scenarios, for a fair comparison. `benchmarks.suite write` deletes the file when it regenerates all
+those scenarios, for a fair comparison. `benchmarks.quality.suite write` deletes the file when it regenerates all
 results.
 """
 _OWN_TRACKS: Final = {"math_balanced": "balanced", "shell_mixed": "mixed"}

@@ -35,7 +35,7 @@ _OWN_TP_ERROR: Final = 0.55
 """The fraction of an inference engine's error bar that is specific to its TP size, chosen to fit published ratios."""
 _POLICY_FACTOR: Final = 1.15
 """The error factor of a scheduling policy's simulated gain: the largest error among the five methods in
-`benchmarks.ranking`.
+`benchmarks.accuracy.ranking`.
 """
 _SMALL_GAIN_ERROR: Final = 0.75
 """The error of a small simulated policy gain, as a fraction of the gain's logarithm, chosen to fit six

@@ -1,6 +1,6 @@
 """Framework-specific corrections to the generic estimate of a trainer's GPU memory.
 
-The terms are derived from the frameworks' code, and `benchmarks.advice_runs` checks them against logged
+The terms are derived from the frameworks' code, and `benchmarks.frameworks.advice_runs` checks them against logged
 peaks.
 """
 

@@ -58,7 +58,7 @@ AMD EPYC core. It scans no context at draft length 0.
 """
 _DRAFT_SHARE, _ACCEPTED_SHARE = 0.15, 0.09
 """The fractions by which a draft and each accepted token increase the scheduler's time per sequence. They
-were measured on one AMD EPYC core by `python -m benchmarks.draft_scheduling`.
+were measured on one AMD EPYC core by `python -m benchmarks.execution.draft_scheduling`.
 """
 _GPU_PROPOSER_S: Final = 50e-6
 """The assumed time of the two `ngram_gpu` kernels, which run in every step."""

@@ -58,7 +58,7 @@ class Oracle:
     determine the end time, and exact lengths allow an exponent that favours them.
 
     It does not foresee arrivals, tool calls or new replicas, so it is a strong policy but not a bound. For
-    bounds, see docs/comparing.md.
+    bounds, see docs/how-to/comparing.md.
     """
 
     def __init__(

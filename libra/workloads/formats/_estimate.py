@@ -3,7 +3,7 @@
 Four characters per token holds only for prose; formulas need about twice as many tokens. Instead, each byte
 is weighted by its character class and that of the previous byte. The weights are a least-squares fit to
 Qwen's tokenizer on dialogue, documentation, arithmetic, LaTeX, Python, JSON and Chinese.
-`benchmarks.token_estimate` evaluates them on other text.
+`benchmarks.accuracy.token_estimate` evaluates them on other text.
 """
 
 import re
