@@ -22,7 +22,7 @@ from sim.results._staleness import AXIS, Limits, StalenessResult
 
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 _QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
-_USUAL_STEPS: Final = 24
+_DEFAULT_STEPS: Final = 24
 
 
 @explains_keywords
@@ -80,7 +80,7 @@ def sweep_staleness(
     return result
 
 
-def _listed(name: str, values: object) -> list[Any]:
+def _as_list(name: str, values: object) -> list[Any]:
     is_several = isinstance(values, Iterable) and not isinstance(values, str)
     if not (found := list(cast(Iterable[Any], values)) if is_several else [values]):
         raise UserError("give at least one value", place=option(name, values))
@@ -88,14 +88,14 @@ def _listed(name: str, values: object) -> list[Any]:
 
 
 def _checked_ahead(values: object) -> list[float]:
-    found = _listed("ahead", values)
+    found = _as_list("ahead", values)
     if not all(isinstance(each, Real) and isfinite(each) and float(each) >= 0 for each in found):
         raise UserError("give numbers of batches, such as [0, 0.5, 1]", place=option("ahead", values))
     return sorted({float(each) for each in found})
 
 
 def _checked_ages(values: object) -> list[int]:
-    found = [NO_AGE_LIMIT if each is None else each for each in _listed("ages", values)]
+    found = [NO_AGE_LIMIT if each is None else each for each in _as_list("ages", values)]
     if not all(isinstance(each, Integral) and int(each) >= 0 for each in found):
         raise UserError(
             "give whole numbers of steps or None, such as [1, 2, None]", place=option("ages", values)
@@ -126,9 +126,9 @@ def _affordable_steps(job: Resolved, most_ahead: float) -> int:
     """
     batch_size, spare = job.experiment.batch_size, ceil(most_ahead)
     source, count = opened_workload(job), 0
-    while count < (_USUAL_STEPS + spare) * batch_size and (chunk := source.next_chunk()) is not None:
+    while count < (_DEFAULT_STEPS + spare) * batch_size and (chunk := source.next_chunk()) is not None:
         count += chunk.num_trajectories
-    num_steps, fewest = min(_USUAL_STEPS, count // batch_size - spare), 2 * (spare + 1)
+    num_steps, fewest = min(_DEFAULT_STEPS, count // batch_size - spare), 2 * (spare + 1)
     if num_steps < fewest:
         is_real = job.experiment.workload.kind == "environment"
         raise UserError(

@@ -173,7 +173,7 @@ def run(
         warnings.warn(problems[0], stacklevel=3)
     if global_random_state() != random_state and any(each.is_own for each in entries_of([job.resolved])):
         warnings.warn(_GLOBAL_RANDOM, ResultWarning, stacklevel=3)
-    _keep_while(temporary, [result.record])
+    _delete_when_unreferenced(temporary, [result.record])
     warn_of_run(result)
     return result
 
@@ -271,7 +271,7 @@ def sweep(
         raise
     if chosen.kind == "slurm":
         return result.wait() if wait else result
-    _keep_while(temporary, [result, *(cell.record for cell in result.runs({}))])
+    _delete_when_unreferenced(temporary, [result, *(cell.record for cell in result.runs({}))])
     warn_of_sweep(result, failed)
     return result
 
@@ -449,7 +449,7 @@ def _discard(temporary: Path | None) -> None:
         temporary_folders.discard(temporary)
 
 
-def _keep_while(temporary: Path | None, holders: Sequence[object]) -> None:
+def _delete_when_unreferenced(temporary: Path | None, holders: Sequence[object]) -> None:
     """Delete the temporary folder once all `holders` are garbage-collected, or at process exit."""
     if temporary is None:
         return

@@ -11,9 +11,9 @@ import pandas as pd
 from executor._calls.trl_objects import plain
 from libra.core.errors import UserError
 
-_FEWEST_STREAMED: Final = 10_000
+_MIN_STREAM_ROWS: Final = 10_000
 """The minimum number of rows to read from a stream, to allow for shuffling and for extending a short run."""
-_MOST_UNBOUNDED: Final = 100_000
+_MAX_STREAM_ROWS: Final = 100_000
 """The row count beyond which a stream that must be read completely is considered endless."""
 _NUM_COMPARED: Final = 100
 _FRAME_ROWS: Final = 1000
@@ -42,10 +42,10 @@ def stream_limit(num_prompts: int | None, num_stored: int) -> int:
             checkpoints identify prompts by position.
     """
     if num_prompts is None:
-        return max(_MOST_UNBOUNDED, num_stored)
-    if num_stored >= _FEWEST_STREAMED:
+        return max(_MAX_STREAM_ROWS, num_stored)
+    if num_stored >= _MIN_STREAM_ROWS:
         return num_stored
-    return max(_FEWEST_STREAMED, 2 * num_prompts)  # Allow for skipped or dropped prompts.
+    return max(_MIN_STREAM_ROWS, 2 * num_prompts)  # Allow for skipped or dropped prompts.
 
 
 def count_rows(path: Path) -> int:

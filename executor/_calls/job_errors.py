@@ -19,7 +19,7 @@ ARGUMENT_OF: Final = {
 """The config keys that only an `executor.train` argument can set, mapped to that argument."""
 _SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
 _HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
-_OF_MODEL: Final = frozenset(
+_MODEL_KEYS: Final = frozenset(
     map(Key, ("executor.model_path", "model_arch_config", "trainer.lora.adapter_path"))
 )
 _OTHER_MODEL: Final = (
@@ -50,11 +50,11 @@ class JobWording:
         subjects = [key.path for key in keys if isinstance(key, Subject)]
         shown = [key.path for key in keys if not (isinstance(key, Subject) and key.path in ARGUMENT_OF)]
         needs_set = any(key.startswith(_SECTIONS) for key in shown) and not any(map(self._argument, subjects))
-        is_about_model = self.is_other_copy and not _OF_MODEL.isdisjoint(keys)
+        is_about_model = self.is_other_copy and not _MODEL_KEYS.isdisjoint(keys)
         remarks = _HOW_TO_SET * needs_set + self.trl_names(shown) + _OTHER_MODEL * is_about_model
-        return error.worded(self._word) + remarks
+        return error.worded(self._format_part) + remarks
 
-    def _word(self, part: Part) -> str:
+    def _format_part(self, part: Part) -> str:
         if isinstance(part, Subject):
             argument = self._argument(part.path)
             return ARGUMENT_OF.get(part.path) or (f"{argument}: {part}" if argument else part.path)

@@ -12,7 +12,7 @@ from libra.system import atomic
 from libra.system.attempts import ATTEMPTS, LOCK_FILE
 from libra.system.locks import take_lock
 
-_EARLIER: Final = ".earlier"
+_BACKUP_FOLDER: Final = ".earlier"
 
 
 class JobFolder:
@@ -64,10 +64,10 @@ class JobFolder:
         """Move the staged files into place, backing up any replaced files for `undo`."""
         names = [each.name for each in self.draft.iterdir()]
         self.path.mkdir(exist_ok=True)
-        (self.draft / _EARLIER).mkdir()
+        (self.draft / _BACKUP_FOLDER).mkdir()
         for name in names:
             if (self.path / name).exists():
-                (self.path / name).rename(self.draft / _EARLIER / name)
+                (self.path / name).rename(self.draft / _BACKUP_FOLDER / name)
             (self.draft / name).rename(self.path / name)
             self._installed.append(name)
 
@@ -88,7 +88,7 @@ class JobFolder:
         while self._installed:
             name = self._installed.pop()
             (self.path / name).rename(self.draft / name)
-        for earlier in list((self.draft / _EARLIER).glob("*")):
+        for earlier in list((self.draft / _BACKUP_FOLDER).glob("*")):
             earlier.rename(self.path / earlier.name)
         if self.path in self._created:  # Remove the bytecode cache of the job's functions.
             shutil.rmtree(self.path / "__pycache__", ignore_errors=True)

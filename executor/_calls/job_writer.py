@@ -25,7 +25,7 @@ from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, all_of
 
-_UNLIKE_LIBRAS: Final = (
+_SURPRISING_TRL_DEFAULTS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
     "lr_scheduler_type", "adam_beta2", "loss_type",
 )  # fmt: skip
@@ -63,7 +63,7 @@ class JobWriter:
         self._own = Document(source="")
         # Sections merge with each other, and later with the keys translated from TRL.
         for key, each in own.items():
-            (one := Document(source="")).replace(key, self._stored(key, each), SET)
+            (one := Document(source="")).replace(key, self._serializable(key, each), SET)
             self._own.merge(one)
         rows: list[tuple[str, Any, str]] = []
         flatten(self._own.tree, (), self._own, rows)
@@ -71,7 +71,7 @@ class JobWriter:
         for key in self._leaves.keys() & ARGUMENT_OF:
             raise UserError(f"set=: {key}: is given by the argument {ARGUMENT_OF[key]}; leave that key out")
         model.check_keys(self._leaves)
-        self._is_trls = trl.is_trls or (bool(trl.values) and _began_as_trls(resumed))
+        self._is_trls = trl.is_trls or (bool(trl.values) and _uses_trl_conventions(resumed))
         if self._is_trls and os.environ.get("WORLD_SIZE", "1") != "1":
             raise UserError(
                 "WORLD_SIZE: Libra starts its own ranks; run this script with python, not with a launcher"
@@ -116,7 +116,9 @@ class JobWriter:
         has_steps = "total_steps" in self._leaves or (self._trl.values.get("max_steps") or 0) > 0
         if self._is_trls and not has_steps:
             return None
-        steps, batch, group = (_size(keys, name) for name in ("total_steps", "batch_size", "n_samples"))
+        steps, batch, group = (
+            _int_setting(keys, name) for name in ("total_steps", "batch_size", "n_samples")
+        )
         return steps * max(1, batch // group)
 
     def _train_file(self, data: Any, num_prompts: int | None) -> str:
@@ -165,7 +167,7 @@ class JobWriter:
         self._translated = translation.keys
         document = Document({"name": name, "model": ""})
         apply_overrides(
-            document, {key: self._stored(key, each) for key, each in translation.keys.items()}, "args"
+            document, {key: self._serializable(key, each) for key, each in translation.keys.items()}, "args"
         )
         document.merge(self._own)
         self._drop_overridden(document)
@@ -190,7 +192,7 @@ class JobWriter:
             values |= {"project": opened.project, "run_name": opened.name}
         translation = Translation(values, self._leaves)
         if self._is_trls:
-            steps = _size(self._leaves, "total_steps") if "total_steps" in self._leaves else 0
+            steps = _int_setting(self._leaves, "total_steps") if "total_steps" in self._leaves else 0
             translation.add_run(self._num_rows, _EVAL_PATH in self._files_keys | self._leaves, steps)
         else:
             translation.add_only_given()
@@ -222,7 +224,7 @@ class JobWriter:
     def _describe_conventions(self, translation: Translation) -> None:
         kept = [
             f"{name}={DEFAULTS[name]}"
-            for name in _UNLIKE_LIBRAS
+            for name in _SURPRISING_TRL_DEFAULTS
             if name not in self._trl.values and SETTINGS[name].key not in self._leaves
         ]
         if (self._trl.values.get("max_steps") or 0) > 0:
@@ -240,10 +242,10 @@ class JobWriter:
             self.notes.append(f"note: TRL's defaults apply in place of Libra's: {', '.join(kept)}")
         self.notes.append(f"note: unlike TRL, {'; '.join(unlike)}")
 
-    def _stored(self, key: str, value: Any) -> Any:
+    def _serializable(self, key: str, value: Any) -> Any:
         """Return a config value in serializable form. An advantage or loss function is pickled to a file."""
         if isinstance(value, Mapping):
-            return {str(name): self._stored(f"{key}.{name}", each) for name, each in value.items()}
+            return {str(name): self._serializable(f"{key}.{name}", each) for name, each in value.items()}
         if callable(value) and key in (f"{GRPO}advantage", f"{GRPO}loss"):
             self._files_keys[key] = algorithm_key(key.removeprefix(GRPO), value, self._files, self.notes)
             return self._files_keys[key]
@@ -302,14 +304,14 @@ def _data_path(argument: str, data: str | os.PathLike[str]) -> str:
     return path
 
 
-def _began_as_trls(config: dict[str, Any] | None) -> bool:
+def _uses_trl_conventions(config: dict[str, Any] | None) -> bool:
     """Return whether a stored run uses TRL's conventions, which any TRL argument enabled in earlier releases."""
     document = Document(config or {})
     tasks = value_at(document, _TASKS.rstrip(".")) or {}
     return value_at(document, f"{GRPO}convention") == "trl" and tasks.get("chat", True) is None
 
 
-def _size(keys: Mapping[str, Any], name: str) -> int:
+def _int_setting(keys: Mapping[str, Any], name: str) -> int:
     """Return a top-level integer setting, or its default. Validation reports malformed values later."""
     given = keys.get(name)
     default: Any = ExperimentConfig.__dataclass_fields__[name].default

@@ -13,9 +13,9 @@ from libra.config._trl.translation import Translation
 from libra.config.job._adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
 from libra.core.errors import UserError
 
-_CHOOSE_LAYERS: Final = ("exclude_modules", "layers_to_transform", "layers_pattern")
-_CHOOSE_FIRST_VALUES: Final = ("init_lora_weights", "loftq_config", "eva_config", "corda_config")
-_INSTEAD: Final = (
+_LAYER_SELECTOR_FIELDS: Final = ("exclude_modules", "layers_to_transform", "layers_pattern")
+_INIT_FIELDS: Final = ("init_lora_weights", "loftq_config", "eva_config", "corda_config")
+_PLAIN_LORA_HINT: Final = (
     "create the adapter without that; or, to keep what it has learnt, pass model.merge_and_unload() with a plain "
     "LoraConfig as peft_config="
 )
@@ -37,16 +37,20 @@ class LoadedAdapter:
         (self._name,) = names
         config = base.peft_config[self._name]
         if type(config).__name__ != "LoraConfig":
-            raise UserError(f"model: has a {type(config).__name__}, and Libra trains only LoRA; {_INSTEAD}")
+            raise UserError(
+                f"model: has a {type(config).__name__}, and Libra trains only LoRA; {_PLAIN_LORA_HINT}"
+            )
         self._layers = {path: each for path, each in self._layers.items() if self._name in each.r}
         self.values = with_layers(lora_values(config), base, self._layers, "model")
-        for name in (*_CHOOSE_FIRST_VALUES, "inference_mode"):
+        for name in (*_INIT_FIELDS, "inference_mode"):
             self.values.pop(name, None)
         translation = Translation({})
         translation.add_lora(self.values)
         for name in translation.refused:
             found = f"{name}={self.values[name]!r:.60}"
-            raise UserError(f"model: its adapter has {found}, and Libra trains only plain LoRA; {_INSTEAD}")
+            raise UserError(
+                f"model: its adapter has {found}, and Libra trains only plain LoRA; {_PLAIN_LORA_HINT}"
+            )
         self._check_state()
         self._has_usual_start = config.init_lora_weights is True
 
@@ -119,7 +123,7 @@ def with_layers(values: dict[str, Any], model: Any, layers: dict[str, Any], argu
                 f"{argument}: adapts {name} in only some layers, and Libra does in all; choose layers only by "
                 f"target_modules={names}"
             )
-    return {name: each for name, each in values.items() if name not in _CHOOSE_LAYERS} | {
+    return {name: each for name, each in values.items() if name not in _LAYER_SELECTOR_FIELDS} | {
         "target_modules": names
     }
 

@@ -15,7 +15,7 @@ from executor._calls.trl_objects import UNQUANTISED
 from libra.core.errors import UserError
 
 ADAPTER_FOLDER: Final = "adapter"
-_IDLE_FIELDS: Final = ("transformers_version", "use_cache", "architectures", "dtype", "torch_dtype")
+_UNHASHED_FIELDS: Final = ("transformers_version", "use_cache", "architectures", "dtype", "torch_dtype")
 _NUM_PROBED_TOKENS: Final = 16
 _TOLERANCE_IN_FLOAT32: Final = 0.01
 _TOLERANCE: Final = 0.25
@@ -69,7 +69,9 @@ class LoadedModel:
         """Return a hash of the model's config, EOS tokens and weights."""
         import torch
 
-        fields = {name: each for name, each in self._config().to_dict().items() if name not in _IDLE_FIELDS}
+        fields = {
+            name: each for name, each in self._config().to_dict().items() if name not in _UNHASHED_FIELDS
+        }
         fields |= {"_name_or_path": "", "end_tokens": self.base.generation_config.eos_token_id}
         weights = self._weights()
         if self.adapter and self.has_stored_adapter:

@@ -121,13 +121,13 @@ def run(
         # Store the name, because the job file is not named after the experiment.
         document.tree["name"] = name_of(document)
     root = Path(out or default_root(name_of(document) or "job")).expanduser().absolute()
-    file = _free_job_file(root, chosen.kind)
+    file = _checked_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)
     text = f"{_HEADER}run.\n{dumped(standing_alone(document.copy()))}"
     files[file.name] = with_origin(text, file.parent).encode()
     with JobFolder(file.parent, root) as folder:
         folder.write(files)
-        trained = _start(folder, _given(document), chosen.kind, fresh=fresh)
+        trained = _start(folder, _keys_from_arguments(document), chosen.kind, fresh=fresh)
     if chosen.kind == "slurm" and wait:
         trained.wait()
     _warn_if_stopped(root)
@@ -193,12 +193,12 @@ def train(
         raise UserError("push_to_hub: the caller uploads the model when the run ends; leave out wait=False")
     start = JobModel(model, given.tokenizer, peft_config, given.values.get("model_init_kwargs"))
     asked, root = _folders(out, given.values.get("output_dir"))
-    file = _free_job_file(root, chosen.kind)
+    file = _checked_job_file(root, chosen.kind)
     files = move_to_files(own, file.parent, by_hash=False)
     for role, chosen_one in (("advantage", advantage), ("loss", loss)):
         if chosen_one is not None:
             own.replace(f"{GRPO}{role}", chosen_one, argument(f"{role}="))
-    keys = {**(set or {}), **_given(own)}
+    keys = {**(set or {}), **_keys_from_arguments(own)}
     with JobFolder(file.parent, root) as folder:
         job = JobWriter(start, given, keys, folder, None if fresh else stored_config(root))
         job.add_tasks(data, reward, eval_data)
@@ -214,7 +214,7 @@ def train(
         start.remove_earlier_copies()
     if chosen.kind == "slurm" and wait:
         trained.wait()
-    _hand_over(trained, start, given, asked.name)
+    _deliver_trained_model(trained, start, given, asked.name)
     _warn_if_stopped(root)
     return trained
 
@@ -234,7 +234,7 @@ def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[
     return own
 
 
-def _hand_over(trained: TrainedRun, start: JobModel, given: TrlArguments, name: str) -> None:
+def _deliver_trained_model(trained: TrainedRun, start: JobModel, given: TrlArguments, name: str) -> None:
     """Load the trained weights into an in-memory model, and push them to the Hub if requested."""
     if line := start.take_result(trained.model):
         _say(line)
@@ -277,14 +277,14 @@ def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
     return asked, asked
 
 
-def _given(document: Document) -> dict[str, Any]:
+def _keys_from_arguments(document: Document) -> dict[str, Any]:
     """Return the config values set by the call's arguments, by dotted key."""
     paths = [path for path in document.origins if document.origin(path).rank >= Rank.ASSIGNMENT]
     keys = [".".join(map(str, path)) for path in paths]
     return {key: value_at(document, key) for key in keys}
 
 
-def _free_job_file(root: Path, backend: str) -> Path:
+def _checked_job_file(root: Path, backend: str) -> Path:
     """Return the job file's path, or raise UserError if a job cannot be written and started there."""
     if backend == "slurm":
         require_slurm()
@@ -302,9 +302,9 @@ def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool
     root = folder.root
     trained = TrainedRun(root, job_file_of(root))
     folder.install()
-    verb = ["submit" if backend == "slurm" else "run", str(trained.job), "--out", str(root)]
+    arguments = ["submit" if backend == "slurm" else "run", str(trained.job), "--out", str(root)]
     try:
-        _command([*verb, "--fresh"] if fresh else verb, given, root)
+        _command([*arguments, "--fresh"] if fresh else arguments, given, root)
     except RunFinished as error:
         if error.difference:
             raise
@@ -318,7 +318,7 @@ def _command(words: list[str], given: Iterable[str], root: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="libra-") as scratch:
         file = Path(scratch, "error")
         program = [
-            *_without_variables_of(given),
+            *_unset_env_prefix(given),
             *module_command(sys.executable, "executor"),
             "--error-file",
             str(file),
@@ -329,7 +329,7 @@ def _command(words: list[str], given: Iterable[str], root: Path) -> None:
             raise handed_over(file) or ending from None
 
 
-def _without_variables_of(keys: Iterable[str]) -> list[str]:
+def _unset_env_prefix(keys: Iterable[str]) -> list[str]:
     """Return an `env -u` prefix that unsets the environment variables that would override these keys."""
     sections = tuple(f"{key}." for key in keys)
     prefix = ["env"]

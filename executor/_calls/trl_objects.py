@@ -14,7 +14,7 @@ from libra.config._trl.translation import chooses_algorithm
 from libra.core.errors import UserError
 
 UNQUANTISED: Final = "an adapter then trains on the unquantised weights, which need more memory"
-_TRAINER_ONLY: Final = {
+_UNSUPPORTED_ARGUMENTS: Final = {
     "callbacks": "read run.steps afterwards, or log with report_to",
     "optimizers": "Libra trains with AdamW, by learning_rate and lr_scheduler_type",
     "quantization_config": UNQUANTISED,
@@ -22,9 +22,9 @@ _TRAINER_ONLY: Final = {
     **dict.fromkeys(("tools", "rollout_func", "environment_factory"), "write an agent or an environment"),
 }
 """The unsupported `GRPOTrainer` arguments, each with its alternative."""
-_BEFORE_THEY_EXISTED: Final = {"loss_type": "grpo", "use_bias_correction_kl": False}
+_OLD_TRL_DEFAULTS: Final = {"loss_type": "grpo", "use_bias_correction_kl": False}
 """The implied values of fields that older TRL configs lack."""
-_FILLED_IN: Final = (
+_AUTO_SET_FIELDS: Final = (
     "accelerator_config",
     "fsdp_config",
     "disable_tqdm",
@@ -55,7 +55,7 @@ class TrlArguments:
 
     def __init__(self, keywords: Mapping[str, Any]) -> None:
         given = dict(keywords)
-        for name, instead in _TRAINER_ONLY.items():
+        for name, instead in _UNSUPPORTED_ARGUMENTS.items():
             if plain(given.pop(name, None)) not in (None, [], (), (None, None), [None, None]):
                 raise UserError(f"{name}: is not supported, so leave it out; {instead}")
         self.tasks = {
@@ -93,11 +93,11 @@ def config_values(args: Any) -> dict[str, Any]:
     base = next((each for each in reversed(type(args).__mro__) if each.__name__ == "GRPOConfig"), None)
     if base is None or not dataclasses.is_dataclass(base):
         raise UserError(f"args: is a {type(args).__name__}; give TRL's GRPOConfig, or a dict of its settings")
-    values = dict(_BEFORE_THEY_EXISTED)
+    values = dict(_OLD_TRL_DEFAULTS)
     for each in dataclasses.fields(base):  # Skip a subclass's fields, which belong to the user's script.
         value = plain(getattr(args, each.name))
         default = each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
-        is_changed = value != default and bool(value or default) and each.name not in _FILLED_IN
+        is_changed = value != default and bool(value or default) and each.name not in _AUTO_SET_FIELDS
         if each.init and (is_changed or each.name in (*SETTINGS, *ONLY, "bf16")):
             values[each.name] = value
     if sampling := getattr(args, "vllm_sampling_params", None):  # Unsloth's subclass uses this for sampling.

@@ -60,7 +60,7 @@ _STEPS_S: Final = 120.0
 _ARCHIVE_S: Final = 45.0
 """The time reserved before the job's time limit for stopping processes and writing the archive."""
 _GENERAL_FOLDERS: Final = ("XDG_CACHE_HOME", "XDG_STATE_HOME")
-_BELOW_THE_CACHE: Final = ("HF_HOME", "VLLM_CACHE_ROOT")
+_XDG_CACHE_DEPENDENTS: Final = ("HF_HOME", "VLLM_CACHE_ROOT")
 _OTHER_CACHES: Final = (
     "VLLM_CONFIG_ROOT",
     "TRITON_CACHE_DIR",
@@ -85,7 +85,7 @@ def set_variables(folder: Path, *, has_container: bool = False) -> None:
         os.environ.pop(name, None)
     names = [*_OTHER_CACHES]
     if "XDG_CACHE_HOME" not in os.environ:
-        names += _BELOW_THE_CACHE
+        names += _XDG_CACHE_DEPENDENTS
     if not has_container:  # These variables would also relocate the container image cache.
         names += _GENERAL_FOLDERS
     for name in names:
@@ -101,7 +101,9 @@ def run_checks(site: Site, names: Collection[str], time_left_s: Callable[[], flo
     for name in (each for each in CHECKS if each in names):
         began_s = time.monotonic()
         causes = [each for each in failed if each in CHECKS[name].needs]
-        word, found = _outcome(name, site, min(limit_s, time_left_s() - _ARCHIVE_S), on_one_host=bool(causes))
+        word, found = _run_check(
+            name, site, min(limit_s, time_left_s() - _ARCHIVE_S), on_one_host=bool(causes)
+        )
         if causes:
             found += f" (tried on one host, since {causes[0]} failed)"
         # Links that could be timed work, however slowly, so later checks can still use all hosts.
@@ -110,7 +112,7 @@ def run_checks(site: Site, names: Collection[str], time_left_s: Callable[[], flo
         yield Row(name, word, " ".join(found.split()), time.monotonic() - began_s)
 
 
-def _outcome(name: str, site: Site, limit_s: float, *, on_one_host: bool) -> tuple[str, str]:
+def _run_check(name: str, site: Site, limit_s: float, *, on_one_host: bool) -> tuple[str, str]:
     folder = site.folder / LOGS / name
     if limit_s <= 0:
         return (

@@ -46,13 +46,13 @@ _ONE_NODE: Final = "there is one node; to test several, give a job with more, an
 
 
 @asynccontextmanager
-async def _opened(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
+async def _open_site(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
     plan = site.plan()
     async with open_launcher(plan, allocation_for(plan), uuid.uuid4().hex, lambda _: None) as launcher:
         yield plan, launcher
 
 
-async def _answer_of(node: Node, argv: Sequence[str], log: Path) -> str:
+async def _last_output_line(node: Node, argv: Sequence[str], log: Path) -> str:
     """Run a program on a node and return the last line of its output."""
     process = await node.start(Program(f"a probe on {node.name}", argv, log, {"PYTHONPATH": import_path()}))
     try:
@@ -66,12 +66,12 @@ async def _answer_of(node: Node, argv: Sequence[str], log: Path) -> str:
 async def _probe(plan: RunPlan, node: Node, logs: Path, *words: object) -> str:
     python = plan.config.trainer_python if plan.on_slurm and uses_container(plan.slurm) else sys.executable
     argv = [python, "-P", "-m", probe.__name__, *map(str, words)]
-    return await _answer_of(node, argv, logs / f"{node.name}.log")
+    return await _last_output_line(node, argv, logs / f"{node.name}.log")
 
 
 async def hosts(site: Site, logs: Path) -> Verdict:
     """Check that every node can start a process and listen on its address."""
-    async with _opened(site) as (_, launcher):
+    async with _open_site(site) as (_, launcher):
         for node in launcher.nodes:
             if not (await node.look(()))["listens"]:
                 raise UserError(
@@ -84,7 +84,7 @@ async def hosts(site: Site, logs: Path) -> Verdict:
 
 async def python(site: Site, logs: Path) -> Verdict:
     """Check the trainer's and engines' Python and package versions on every node."""
-    async with _opened(site) as (plan, launcher):
+    async with _open_site(site) as (plan, launcher):
         config, nodes = plan.config, launcher.nodes
         trainer = await _versions(nodes, "executor.trainer_python", config.trainer_python, logs)
         engines = await _versions(nodes, "executor.engines.python", config.engines.python, logs)
@@ -96,8 +96,12 @@ async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Pat
     argv = [interpreter, "-c", Path(facts.__file__).read_text(encoding="utf-8")]
     fix = "name a Python that `make install-gpu` or `make install-real` has set up, at a path that all nodes have"
     try:
-        answers = await await_all(_answer_of(node, argv, logs / f"{key}-{node.name}.log") for node in nodes)
-        found = [_described(node, key, json.loads(each)) for node, each in zip(nodes, answers, strict=True)]
+        answers = await await_all(
+            _last_output_line(node, argv, logs / f"{key}-{node.name}.log") for node in nodes
+        )
+        found = [
+            _describe_versions(node, key, json.loads(each)) for node, each in zip(nodes, answers, strict=True)
+        ]
     except (UserError, ValueError) as error:
         raise UserError(f"{interpreter}: {error}", key=key, fix=fix) from None
     for node, own in zip(nodes, found, strict=True):
@@ -106,7 +110,7 @@ async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Pat
     return found[0]
 
 
-def _described(node: Node, key: str, found: dict[str, Any]) -> str:
+def _describe_versions(node: Node, key: str, found: dict[str, Any]) -> str:
     packages = found["packages"]
     if tuple(map(int, found["python"].split(".")[:2])) < _OLDEST_PYTHON:
         raise UserError(f"it is Python {found['python']} on {node.name}, which is too old")
@@ -132,11 +136,13 @@ async def disk(site: Site, logs: Path) -> Verdict:
 async def shared_folder(site: Site, logs: Path) -> Verdict:
     """Check that every node can read the test model, including from inside its container."""
     paths = [str(site.folder / MODEL / "config.json")]
-    async with _opened(site) as (plan, launcher):
+    async with _open_site(site) as (plan, launcher):
         found = await await_all(node.look(paths) for node in launcher.nodes)
-        if blind := [node.name for node, each in zip(launcher.nodes, found, strict=True) if each["missing"]]:
+        if unreadable_on := [
+            node.name for node, each in zip(launcher.nodes, found, strict=True) if each["missing"]
+        ]:
             raise UserError(
-                f"{site.folder} cannot be read on {', '.join(blind)}",
+                f"{site.folder} cannot be read on {', '.join(unreadable_on)}",
                 fix=("mount it there, or give an ", OUT, " that all nodes share"),
             )
         if plan.on_slurm and uses_container(plan.slurm):
@@ -149,7 +155,7 @@ async def locks(site: Site, logs: Path) -> Verdict:
     held = take_lock(path := logs / "lock")
     assert held is not None, "the folder is new"
     try:
-        async with _opened(site) as (plan, launcher):
+        async with _open_site(site) as (plan, launcher):
             nodes = launcher.nodes
             answers = await await_all(_probe(plan, node, logs, "lock", path) for node in nodes)
     finally:
@@ -167,7 +173,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
     """Check that atomic renames on the shared file system propagate to and from every node."""
     text, file = uuid.uuid4().hex, logs / "replaced"
     fix = ("give an ", OUT, " on a POSIX file system that all nodes can write to, such as NFS or Lustre")
-    async with _opened(site) as (plan, launcher):
+    async with _open_site(site) as (plan, launcher):
         nodes = launcher.nodes
         try:
             # The nodes read the old file first, so that they cache it.
@@ -189,7 +195,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
 
 async def gpus(site: Site, logs: Path) -> Verdict:
     """Check each node's free GPUs, and run a test kernel on one GPU."""
-    async with _opened(site) as (plan, launcher):
+    async with _open_site(site) as (plan, launcher):
         found = await await_all(node.look(()) for node in launcher.nodes)
         counted, *_ = check_gpus(plan, dict(zip(launcher.nodes, found, strict=True)))
         kernels = await check_kernels(plan, launcher)
@@ -200,25 +206,25 @@ async def gpus(site: Site, logs: Path) -> Verdict:
 
 async def network(site: Site, logs: Path) -> Verdict:
     """Check that every node can connect to every other node."""
-    async with _opened(site) as (_, launcher):
+    async with _open_site(site) as (_, launcher):
         found = await check_links(launcher)
     return found[0] if found else Verdict("", "skipped", _ONE_NODE)
 
 
 async def collective(site: Site, logs: Path) -> Verdict:
     """Run an all-reduce across all GPUs or nodes, and check the link speeds and NCCL transports."""
-    async with _opened(site) as (plan, launcher):
+    async with _open_site(site) as (plan, launcher):
         summed = await check_collective(plan, launcher, logs=logs, times_links=True)
         nodes = [node.name for node in launcher.nodes]
     if summed.word == "skipped":
         return Verdict("", "skipped", _ONE_NODE)
     on_gpus, hardware = plan.layout.on_gpus, plan.resolved.experiment.hardware_config
-    said = "\n".join(log.read_text(errors="replace") for log in sorted(logs.glob("*.log")))
-    found = links.links_in(said, nodes, on_gpus=on_gpus)
+    log_text = "\n".join(log.read_text(errors="replace") for log in sorted(logs.glob("*.log")))
+    found = links.links_in(log_text, nodes, on_gpus=on_gpus)
     atomic.write_file(logs / LINKS, json.dumps([asdict(link) for link in found], indent=1))
     costs = yaml.safe_dump(links.measured_costs(found, find_gpu(hardware)))
     atomic.write_file(site.folder / COSTS, f"# Measured by the self-test. Use it as a base_config.\n{costs}")
-    word, text = links.judge(found, links.known_gpu(hardware), said if on_gpus else None)
+    word, text = links.judge(found, links.known_gpu(hardware), log_text if on_gpus else None)
     if word == "failed":
         raise UserError(text)
     return Verdict("", word, text)

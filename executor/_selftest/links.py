@@ -13,9 +13,9 @@ from libra.cost.hardware import GIB, Gpu, find_gpu
 
 _SLOW, _BROKEN = 0.5, 0.1
 """The fractions of the cost model's expected bandwidth below which a link gets a warning or fails, respectively."""
-_MOST_NAMED: Final = 3
+_MAX_LINKS_LISTED: Final = 3
 _TRANSPORT: Final = re.compile(r"NCCL INFO Channel .* via (P2P/\w+|SHM|NET/[\w ]+)(.*)")
-_USUAL: Final = CollectiveConfig()
+_DEFAULT_COLLECTIVES: Final = CollectiveConfig()
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,19 +102,19 @@ def _expected(link: Link, links: Sequence[Link], gpu: Gpu | None) -> float:
     if gpu is None:
         return max(each.bytes_per_s for each in links if each.is_inside == link.is_inside)
     if not link.is_inside:
-        return gpu.network_bytes_per_s * _USUAL.network_efficiency
-    return gpu.node_bytes_per_s * getattr(_USUAL, _inside_key(gpu))
+        return gpu.network_bytes_per_s * _DEFAULT_COLLECTIVES.network_efficiency
+    return gpu.node_bytes_per_s * getattr(_DEFAULT_COLLECTIVES, _intra_node_efficiency_key(gpu))
 
 
-def _inside_key(gpu: Gpu) -> str:
+def _intra_node_efficiency_key(gpu: Gpu) -> str:
     return "nvlink_reduce_efficiency" if gpu.nvlink_bytes_per_s else "pcie_efficiency"
 
 
 def _slow_links(slow: Sequence[Link], links: Sequence[Link], gpu: Gpu | None) -> Iterator[str]:
-    for link in slow[:_MOST_NAMED]:
+    for link in slow[:_MAX_LINKS_LISTED]:
         subject = f"{gpu.name} should reach about" if gpu else "the best link has"
         yield f"{link}, where {subject} {_speed(_expected(link, links, gpu))}"
-    if num_more := len(slow[_MOST_NAMED:]):
+    if num_more := len(slow[_MAX_LINKS_LISTED:]):
         yield f"{num_more} more are slow, which links.json lists"
     if any(link.is_inside for link in slow):
         yield "see `nvidia-smi topo -m` and NCCL_P2P_DISABLE"
@@ -174,11 +174,13 @@ def measured_costs(links: Sequence[Link], gpu: Gpu) -> dict[str, Any]:
     collectives: dict[str, float] = {}
     cost: dict[str, Any] = {"train": {"collectives": collectives}}
     if inside := [link.bytes_per_s for link in links if link.is_inside]:
-        collectives[_inside_key(gpu)] = _rounded(min(1.0, min(inside) / gpu.node_bytes_per_s))
+        collectives[_intra_node_efficiency_key(gpu)] = _rounded(min(1.0, min(inside) / gpu.node_bytes_per_s))
     if between := [link.bytes_per_s for link in links if not link.is_inside]:
         collectives["network_efficiency"] = _rounded(min(1.0, min(between) / gpu.network_bytes_per_s))
         # This key is a nominal bandwidth, of which a weight sync achieves the default fraction.
-        cost["sync"] = {"network_gib_per_s": _rounded(min(between) / _USUAL.network_efficiency / GIB)}
+        cost["sync"] = {
+            "network_gib_per_s": _rounded(min(between) / _DEFAULT_COLLECTIVES.network_efficiency / GIB)
+        }
     return {"cost": cost}
 
 

@@ -29,6 +29,6 @@ def write_tiny_model(folder: Path, num_experts: int = 0, **sizes: int) -> None:
             f"no model was written in {_MODEL_S:g} s; check its file system", place=folder.parent
         ) from None
     if done.returncode:
-        said = done.stderr.strip().rpartition("\n")[2]
+        last_line = done.stderr.strip().rpartition("\n")[2]
         fix = "free space there, and use the Python of `make install-gpu` or `make install-real`"
-        raise UserError(f"the tiny model cannot be written ({said})", place=folder.parent, fix=fix)
+        raise UserError(f"the tiny model cannot be written ({last_line})", place=folder.parent, fix=fix)

@@ -54,7 +54,7 @@ _SECRET_PART: Final = re.compile(r"KEY|TOKEN|JWT", re.I)
 _LEFT_OUT: Final = "(the prologue is left out)"
 _SCRIPT: Final = re.compile(r"(?ms)^(set -eo pipefail\n).*\n(?=exec )")
 """Matches a batch script's prologue, which precedes the final `exec` line."""
-_SHORTEST: Final = 8
+_MIN_SECRET_LENGTH: Final = 8
 """The minimum length for redacting a variable's value or a lowercase word. Shorter strings are too common in logs."""
 
 
@@ -73,12 +73,12 @@ class Redactor:
             words: list[str] = [str(each) for each in value_at(site, key) or ()]
             self._whole |= dict(zip(words, self._arguments(words), strict=True))
         for name, value in os.environ.items():
-            if len(value) >= _SHORTEST and not _is_harmless_variable(name):
-                self._add_secret(value, shortest=_SHORTEST)
+            if len(value) >= _MIN_SECRET_LENGTH and not _is_harmless_variable(name):
+                self._add_secret(value, shortest=_MIN_SECRET_LENGTH)
         self._known = known_secrets()
         self._whole = {text: shown for text, shown in self._whole.items() if text != shown}
         longest_first = sorted(self._words, key=len, reverse=True) or [REMOVED]
-        self._pattern = re.compile("|".join(map(_bounded, longest_first)))
+        self._pattern = re.compile("|".join(map(_secret_pattern, longest_first)))
 
     def file(self, name: str, text: str) -> str:
         """Return a file's text with secrets redacted.
@@ -108,7 +108,7 @@ class Redactor:
 
     def _text(self, text: str) -> str:
         for whole, shown in self._whole.items():
-            if len(whole) >= _SHORTEST:
+            if len(whole) >= _MIN_SECRET_LENGTH:
                 text = text.replace(whole, shown)
         text = _URL.sub(lambda url: url[1] + url[2] + f"/{REMOVED}" * bool(url[3].strip("/,.;)")), text)
         return without_secret_text(self._pattern.sub(REMOVED, text), self._known)
@@ -142,8 +142,10 @@ class Redactor:
             *parts,
             *(each for url in _URL.findall(value) for each in re.split(r"\W", url[2])),
         ):
-            is_plain = word.isalpha() and word.islower() and len(word) < _SHORTEST
-            if len(word) >= (shortest if word == value else _SHORTEST) and not (is_plain or _is_path(word)):
+            is_plain = word.isalpha() and word.islower() and len(word) < _MIN_SECRET_LENGTH
+            if len(word) >= (shortest if word == value else _MIN_SECRET_LENGTH) and not (
+                is_plain or _is_path(word)
+            ):
                 self._words.add(word)
 
 
@@ -164,9 +166,9 @@ def _split(line: str) -> list[str]:
         return line.split()
 
 
-def _bounded(word: str) -> str:
+def _secret_pattern(word: str) -> str:
     """Return a regex for a secret, which matches only whole words if the secret is short."""
-    return re.escape(word) if len(word) >= _SHORTEST else rf"(?<![\w.]){re.escape(word)}(?![\w.])"
+    return re.escape(word) if len(word) >= _MIN_SECRET_LENGTH else rf"(?<![\w.]){re.escape(word)}(?![\w.])"
 
 
 def _without_prologue_output(log: str) -> str:

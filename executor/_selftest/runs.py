@@ -51,7 +51,7 @@ FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
     "elastic_hybrid_signal_ttl_steps": 100_000,  # Many tiny steps pass while a rank starts.
 }
 """Planner settings that lend an engine's GPU to the trainer, regardless of the benefit."""
-_OWN_CACHE: Final = {KV_CACHE: None}
+_DEFAULT_KV_CACHE: Final = {KV_CACHE: None}
 """An override that lets vLLM size the KV cache, as in a training job. From vLLM 0.36, such a cache has a
 separate sleep code path.
 """
@@ -82,7 +82,7 @@ def _smallest_cluster(site: Site, num_gpus: int, tp: int = 1) -> dict[str, int]:
     raise TooSmall(f"it needs {num_gpus} {'GPUs' if layout.on_gpus else 'processes'}{shared}")
 
 
-def _split(site: Site, sizes: list[int], sync: str = "disk") -> dict[str, Any]:
+def _disaggregated(site: Site, sizes: list[int], sync: str = "disk") -> dict[str, Any]:
     """Return settings for a disaggregated run with one trainer rank and engines of the given TP sizes."""
     return {
         "cluster": _smallest_cluster(site, 1 + sum(sizes), max(sizes)),
@@ -97,7 +97,7 @@ def _across_nodes(site: Site) -> dict[str, Any]:
     """Return settings for at least three GPUs, with one engine and trainer ranks on all the rest."""
     cluster = _smallest_cluster(site, 3)
     num_ranks = cluster["num_nodes"] * cluster["gpus_per_node"] - 1
-    return _split(site, [1]) | {"cluster": cluster, "train_gpus": num_ranks}
+    return _disaggregated(site, [1]) | {"cluster": cluster, "train_gpus": num_ranks}
 
 
 def _colocated(site: Site) -> dict[str, Any]:
@@ -114,7 +114,7 @@ def _colocated(site: Site) -> dict[str, Any]:
 
 async def engine(site: Site, folder: Path) -> Verdict:
     """Check generation on an engine with TP size 2."""
-    return await _train(site, folder, _split(site, [2]), "an engine with TP 2")
+    return await _train(site, folder, _disaggregated(site, [2]), "an engine with TP 2")
 
 
 async def trainer(site: Site, folder: Path) -> Verdict:
@@ -125,12 +125,12 @@ async def trainer(site: Site, folder: Path) -> Verdict:
 
 async def disk_sync(site: Site, folder: Path) -> Verdict:
     """Check weight sync through the shared file system."""
-    return await _train(site, folder, _split(site, [1], "disk"), "a rank and an engine")
+    return await _train(site, folder, _disaggregated(site, [1], "disk"), "a rank and an engine")
 
 
 async def direct_sync(site: Site, folder: Path) -> Verdict:
     """Check weight sync by direct broadcast from the trainer to the engine."""
-    return await _train(site, folder, _split(site, [1], "direct"), "a rank and an engine")
+    return await _train(site, folder, _disaggregated(site, [1], "direct"), "a rank and an engine")
 
 
 async def resume(site: Site, folder: Path) -> Verdict:
@@ -153,7 +153,7 @@ async def resume(site: Site, folder: Path) -> Verdict:
 
 async def colocation(site: Site, folder: Path) -> Verdict:
     """Check that colocated engines with the default KV cache size can sleep during training."""
-    settings = _colocated(site) | _OWN_CACHE | {"colocated_engines": "sleep"}
+    settings = _colocated(site) | _DEFAULT_KV_CACHE | {"colocated_engines": "sleep"}
     return await _train(site, folder, settings, "engines slept during training")
 
 
@@ -165,7 +165,7 @@ async def context(site: Site, folder: Path) -> Verdict:
 
 async def streaming(site: Site, folder: Path) -> Verdict:
     """Check streaming training, which computes gradients before the batch is complete."""
-    settings = _split(site, [1], "direct") | {"stream_training": True}
+    settings = _disaggregated(site, [1], "direct") | {"stream_training": True}
     return await _train(site, folder, settings, "a rank trained while an engine generated")
 
 
@@ -176,7 +176,10 @@ async def swap(site: Site, folder: Path) -> Verdict:
         applied = [each.step for each in PlanFile.read(folder / _RUN).entries if each.kind == "applied"]
         return bool(applied) and len(_steps_of(folder)) >= applied[0] + _STEPS
 
-    settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_SWAP, "total_steps": _ENDLESS}
+    settings = _disaggregated(site, [1, 1]) | {
+        "global_resource_planner": FORCED_SWAP,
+        "total_steps": _ENDLESS,
+    }
     return await _train(site, folder, settings, "an engine became a second rank", has_trained_since)
 
 
@@ -186,7 +189,10 @@ async def loan(site: Site, folder: Path) -> Verdict:
     def has_trained_since() -> bool:
         return sum(step["figures"].get("num_joiners", 0) > 0 for step in _steps_of(folder)) >= _STEPS
 
-    settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_LOAN, "total_steps": _ENDLESS}
+    settings = _disaggregated(site, [1, 1]) | {
+        "global_resource_planner": FORCED_LOAN,
+        "total_steps": _ENDLESS,
+    }
     planner = site.plan().resolved.experiment.global_resource_planner
     settings[JOIN_TIMEOUT] = planner.elastic_hybrid_join_timeout_s  # Use the user's timeout, or its default.
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
@@ -240,7 +246,7 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
     model = folder / "model"
     await asyncio.to_thread(write_tiny_model, model, num_experts=experts, **sizes)
     batch_size = max(24, 8 * layout.num_dp_ranks)  # At least two groups per data-parallel rank.
-    settings = own | _OWN_CACHE | {"model_arch_config": str(model), "executor.model_path": str(model)}
+    settings = own | _DEFAULT_KV_CACHE | {"model_arch_config": str(model), "executor.model_path": str(model)}
     settings |= {"batch_size": batch_size, "max_concurrent_rollouts": batch_size, "total_steps": _STEPS}
     return await _train(site, folder, settings, "the job's own layout")
 
@@ -263,7 +269,7 @@ async def _train(
     finally:
         await process.stop()
     if process.returncode != expected:
-        raise UserError(_cause(root, log, process.returncode))
+        raise UserError(_failure_cause(root, log, process.returncode))
     incidents = RunState.read(root).incidents
     if faults := [line for line in incidents if _WARNING not in line]:
         raise UserError(f"it recovered from a fault: {faults[0]}")
@@ -281,26 +287,26 @@ def _has_streamed(root: Path) -> bool:
     return any(each > 0 for each in Run.open(last_attempt(root)).train_steps["streamed_s"].tolist())
 
 
-def _cause(root: Path, log: Path, status: int | None) -> str:
-    said = [line for line in last_lines(log) if line.strip()]
-    errors = [line.removeprefix("error: ") for line in said if line.startswith("error: ")]
+def _failure_cause(root: Path, log: Path, status: int | None) -> str:
+    log_lines = [line for line in last_lines(log) if line.strip()]
+    errors = [line.removeprefix("error: ") for line in log_lines if line.startswith("error: ")]
     if cause := RunState.read(root).first_error or "".join(errors[-1:]):
         # Point to the log instead, because its last lines do not fit in a table row.
         return re.sub(r"last lines of (\S+):$", r"see \1", cause)
-    return f"the run ended with status {status}: {said[-1] if said else 'it said nothing'}"
+    return f"the run ended with status {status}: {log_lines[-1] if log_lines else 'it said nothing'}"
 
 
 def _compare_logprobs(steps: list[dict[str, Any]]) -> str:
     if not any(step["figures"]["updated"] for step in steps[:-1]):
         raise UserError("no step changed the weights, so no sync was tried", fix="send the archive")
     gaps = [step["figures"]["logprob_diff_mean"] for step in steps if step["figures"]["updated"]]
-    apart = float(np.max(gaps))  # Unlike `max`, this propagates NaN.
-    if not apart <= MAX_LOGPROB_DIFF:
+    max_diff = float(np.max(gaps))  # Unlike `max`, this propagates NaN.
+    if not max_diff <= MAX_LOGPROB_DIFF:
         raise UserError(
-            f"the log-probs of engine and trainer differ by {apart:.3g}",
+            f"the log-probs of engine and trainer differ by {max_diff:.3g}",
             fix="do not train here, and send the archive",
         )
-    return f"over {len(steps)} steps, the log-probs of engine and trainer differ by {apart:.1g}"
+    return f"over {len(steps)} steps, the log-probs of engine and trainer differ by {max_diff:.1g}"
 
 
 def _steps_of(folder: Path) -> list[dict[str, Any]]:

@@ -35,7 +35,7 @@ def images(args: argparse.Namespace) -> int:
         say,
     )
     try:
-        asyncio.run(_until_ended(filling))
+        asyncio.run(_run_until_signal(filling))
     except (KeyboardInterrupt, asyncio.CancelledError):
         say("interrupted; the same command continues with what is left")
         return Exit.STOPPED
@@ -43,7 +43,7 @@ def images(args: argparse.Namespace) -> int:
     return Exit.FAILED if filling.failures else Exit.DONE
 
 
-async def _until_ended(filling: Filling) -> None:
+async def _run_until_signal(filling: Filling) -> None:
     """Run the image builds, and cancel them on SIGHUP or SIGTERM.
 
     Builds run in their own sessions, so they would otherwise survive a lost terminal or a login node's time

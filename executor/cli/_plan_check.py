@@ -22,7 +22,7 @@ def why_plan_only(resolved: Resolved) -> str:
 
     The result is always "" on a machine that would run or submit the job.
     """
-    return _lacking(resolved) if _is_elsewhere(resolved) else ""
+    return _lacking(resolved) if _runs_on_another_machine(resolved) else ""
 
 
 def why_script_only(resolved: Resolved) -> str:
@@ -89,7 +89,7 @@ def one_machine_warning(plan: planning.RunPlan) -> str:
     )
 
 
-def _is_elsewhere(resolved: Resolved) -> bool:
+def _runs_on_another_machine(resolved: Resolved) -> bool:
     """Return whether the job needs GPUs that this machine neither has nor can request from Slurm."""
     launcher = abilities_of(resolved.private["executor"].launcher)
     if (

@@ -96,9 +96,9 @@ def _run_here(site: Site, names: Sequence[str]) -> int:
         for row in run_checks(site, names, lambda: ends_s - time.monotonic()):
             rows.append(row)
             report.store_rows(site.folder, rows)
-            _tell(row)
+            _print_row(row)
     except KeyboardInterrupt:
-        rows = _with_rest(rows, names, "the self-test was interrupted")
+        rows = _with_unfinished_checks(rows, names, "the self-test was interrupted")
         _conclude(site, rows, rows)
         return Exit.STOPPED
     return _conclude(site, rows, rows)
@@ -116,12 +116,12 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
     text = short_script(site.largest_plan(), "selftest", folder, argv, limit_s)
     script.check(plan.slurm, text)
     _prepare(site)
-    told: list[Row] = []
+    printed: list[Row] = []
 
     def tell_new_rows() -> None:
-        for row in report.stored_rows(folder)[len(told) :]:
-            told.append(row)
-            _tell(row)
+        for row in report.stored_rows(folder)[len(printed) :]:
+            printed.append(row)
+            _print_row(row)
 
     try:
         job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
@@ -133,16 +133,19 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
         ended = f"job {job_id} ended as {job.state if job else 'unknown'}; see {job_log(folder, job_id)}"
         cause = ended if rows else str(UserError(not_started(job_id, job, job_log(folder, job_id), folder)))
         # `cause` may quote the prologue's output, which is private, so it is kept out of the archive.
-        rows, packed = _with_rest(rows, names, cause), _with_rest(rows, names, ended)
+        rows, packed = (
+            _with_unfinished_checks(rows, names, cause),
+            _with_unfinished_checks(rows, names, ended),
+        )
     # Prefer the job's own archive, since only the job knows which secrets its prologue exports.
     return _conclude(site, rows, None if (folder / ARCHIVE).exists() else packed)
 
 
-def _tell(row: Row) -> None:
+def _print_row(row: Row) -> None:
     say(f"{row.check}: {row.word}")
 
 
-def _with_rest(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Row]:
+def _with_unfinished_checks(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Row]:
     """Complete the result rows, marking the interrupted check as failed and later checks as skipped."""
     rest = names[len(rows) :]
     failed = [Row(name, "failed", cause) for name in rest[:1]]

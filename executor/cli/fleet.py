@@ -70,7 +70,7 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
     return resolve_real_fleet(document, resumes=lambda name: args.out or default_root(name))
 
 
-def _planned(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:
+def _load_plan(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:
     """Return the fleet's launch plan and run folder, or print the config and return None."""
     fleet = _load(args)
     if args.show_config:
@@ -109,7 +109,7 @@ def _job_script(plan: FleetPlan, args: argparse.Namespace, root: Path, *, frozen
 
 def check(args: argparse.Namespace) -> int:
     """Print each pipeline's launch plan and the results of the fleet's preflight checks."""
-    if (planned := _planned(args)) is None:
+    if (planned := _load_plan(args)) is None:
         return 0
     plan, root = planned
     allocation = allocation_for_fleet(plan)
@@ -125,7 +125,7 @@ def check(args: argparse.Namespace) -> int:
         verdicts += asyncio.run(_check_nodes(plan, allocation, root))
     if plan.budget is not None:
         verdicts.append(Verdict("GPU memory", "ok", plan.budget.summary()))
-    print(*_described(plan), "", *verdicts, *_notes(plan, []), sep="\n")
+    print(*_describe_fleet(plan), "", *verdicts, *_notes(plan, []), sep="\n")
     return 0
 
 
@@ -153,7 +153,7 @@ async def _check_nodes(plan: FleetPlan, allocation: Allocation | None, root: Pat
         return [*verdicts, await check_collective(widest, launcher, own if widest.layout.on_gpus else None)]
 
 
-def _described(plan: FleetPlan) -> list[str]:
+def _describe_fleet(plan: FleetPlan) -> list[str]:
     section = plan.fleet.config.fleet
     failure = "the first failure stops all" if section.strict else "a failure stops only its pipeline"
     lines = [
@@ -177,7 +177,7 @@ def submit(args: argparse.Namespace) -> int:
     """Run the preflight checks that need no compute nodes, then submit the fleet as one Slurm job."""
     if args.dry_run and not args.show_config:
         return _print_script(args)
-    if (planned := _planned(args)) is None:
+    if (planned := _load_plan(args)) is None:
         return 0
     plan, root = planned
     verdicts, text = [check_hosts_before_allocation(plan)], _job_script(plan, args, root, frozen=True)
@@ -232,7 +232,7 @@ def run(args: argparse.Namespace) -> int:
 def _run(args: argparse.Namespace) -> int:
     began_at = time.time()
     signal.signal(signal.SIGUSR1, no_time)  # The runner installs its own handler later.
-    if (planned := _planned(args)) is None:
+    if (planned := _load_plan(args)) is None:
         return 0
     plan, root = planned
     allocation = allocation_for_fleet(plan)

@@ -107,7 +107,7 @@ def status(args: argparse.Namespace) -> int:
     cause = why_dead(state, job, root) if root and phase == "dead" else ""
     fleet = root and fleet_status(root, phase)
     saved = fleet.num_saved if fleet else version_reached(root / CHECKPOINTS) if root else 0
-    plans, plan_rows = _plans(root, is_alive=phase in _ALIVE)
+    plans, plan_rows = _read_plan_history(root, is_alive=phase in _ALIVE)
     if args.json:
         more = {
             "phase": phase,
@@ -147,7 +147,7 @@ def status(args: argparse.Namespace) -> int:
             state.has_driver and f"{time.time() - state.heartbeat_at:.0f} s ago, from {state.host}",
         ),
         ("GPU-hours", root and f"{state.gpu_hours:,.2f}"),
-        ("launch", _launch(state)),
+        ("launch", _format_launch_time(state)),
         ("start-up", ", ".join(f"{name} {took_s:.1f} s" for name, took_s in state.start_times_s.items())),
         *plan_rows,
         *(("incident", line) for line in state.incidents),
@@ -156,7 +156,7 @@ def status(args: argparse.Namespace) -> int:
     return 0
 
 
-def _launch(state: RunState) -> str:
+def _format_launch_time(state: RunState) -> str:
     """Format a run's startup time. Runs from earlier releases stored only the launch overhead."""
     overhead_s, total_s = state.launch_overhead_s, state.first_turn_after_s
     if overhead_s is None:
@@ -169,7 +169,7 @@ def _launch(state: RunState) -> str:
     )
 
 
-def _plans(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[str, str]]]:
+def _read_plan_history(root: Path | None, *, is_alive: bool) -> tuple[PlanFile, list[tuple[str, str]]]:
     """Return a run's resource plan history, and status rows for the current plan and recent entries."""
     try:
         plans = PlanFile.read(root) if root else PlanFile()

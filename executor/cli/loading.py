@@ -63,20 +63,20 @@ def load_with_notes(args: argparse.Namespace) -> tuple[Resolved, list[str]]:
             f"warning: {args.experiment}: the sweep over {', '.join(axes)} is ignored, and its base setup is used; "
             "choose a cell with --cell, or add --set sweep=null"
         )
-    stored = _resumed(document, args)
+    stored = _resumed_run_config(document, args)
     if stored is not None:
         keep_uninherited(document, inherited, stored)
     job = job_of(document, REAL_RUN, stored=stored)
-    return job.resolved, [*notes, *job.notes, *_without_data(job.document)]
+    return job.resolved, [*notes, *job.notes, *_missing_dataset_warnings(job.document)]
 
 
-def _resumed(document: Document, args: argparse.Namespace) -> dict[str, Any] | None:
+def _resumed_run_config(document: Document, args: argparse.Namespace) -> dict[str, Any] | None:
     """Return the stored configuration of the run that the command resumes, if any."""
     root = getattr(args, "out", None) or default_root(name_of(document))
     return None if getattr(args, "fresh", False) else stored_config(root)
 
 
-def _without_data(document: Document) -> Iterator[str]:
+def _missing_dataset_warnings(document: Document) -> Iterator[str]:
     """Yield a warning if no dataset is set, so that nobody unknowingly trains on toy tasks."""
     kind = value_at(document, f"{TASKS}.kind")
     for row in VARIABLES.values():

@@ -38,7 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv, argparse.Namespace(own_process=argv is None))
     try:
         check_command(sys.argv[1:] if argv is None else argv)
-        _choose_files(args)
+        _use_submitted_files(args)
     except UserError as error:
         report(error, args.error_file)
         return 2
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
 
 
-def _choose_files(args: argparse.Namespace) -> None:
+def _use_submitted_files(args: argparse.Namespace) -> None:
     """With `--as-submitted`, make this process and its children use the files copied at submission.
 
     Raises:
@@ -165,7 +165,7 @@ def _parser() -> argparse.ArgumentParser:
         )
 
     _add_selftest(verbs)
-    _add_verbs_on_folders(verbs)
+    _add_run_folder_commands(verbs)
     for name, each in verbs.choices.items():
         each.command = COMMANDS[name]
     return parser
@@ -209,7 +209,7 @@ def _add_selftest(verbs: Any) -> None:
     selftest.add_argument("--in-job", action="store_true", help=argparse.SUPPRESS)
 
 
-def _add_verbs_on_folders(verbs: Any) -> None:
+def _add_run_folder_commands(verbs: Any) -> None:
     status = verbs.add_parser("status")
     status.set_defaults(verb=("jobs", "status"))
     status.add_argument("--json", action="store_true", help="print the status as JSON")

@@ -47,9 +47,15 @@ from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.system import compiled
 from libra.system.slurm.jobs import Job, find_job
 
-_SLURM_PATIENCE_S = 1800.0
-_ASK_AGAIN_S = 5.0
-_FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
+_SLURM_RETRY_TIMEOUT_S = 1800.0
+_RETRY_INTERVAL_S = 5.0
+_SUMMARY_METRICS = (
+    "makespan_s",
+    "num_train_steps",
+    "train_tokens_per_s",
+    "output_tokens_per_s",
+    "staleness_mean",
+)
 _OPEN_FILES = 65_536
 _SUBMIT = Option("`python -m executor submit`", "backend='slurm'")
 _LOCAL = Option("--launcher local", "set={'executor.launcher': 'local'}")
@@ -100,7 +106,7 @@ def _run(args: argparse.Namespace) -> int:
         max_restarts=plan.config.max_trainer_restarts,
         time_left_s=lambda: time_left_s(job),
     )
-    ending = asyncio.run(_supervised(plan, allocation, root, supervisor, fresh=fresh))
+    ending = asyncio.run(_run_supervised(plan, allocation, root, supervisor, fresh=fresh))
     _tell(ending, supervisor.state.first_error, root, getattr(args, "error_file", None))
     if ending.wants_allocation:
         go_on(job, plan.slurm.max_requeues, supervisor.state, root)
@@ -150,7 +156,7 @@ def no_time(*_: object) -> None:
     )
 
 
-async def _supervised(
+async def _run_supervised(
     plan: RunPlan, allocation: Allocation | None, root: Path, supervisor: Supervisor, *, fresh: bool
 ) -> Ending:
     resolved = plan.resolved
@@ -188,7 +194,7 @@ def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> No
     """
     num_requeues = job.num_requeues if job else 0
     try:
-        job = _when_slurm_answers(job) if job and job.is_batch else None
+        job = _find_job_with_retries(job) if job and job.is_batch else None
     except UserError as error:
         say(f"not requeued: {error}; submit it again with --out {root} to resume")
         return
@@ -242,7 +248,7 @@ def host_of(plan: RunPlan, folder: RunFolder) -> Host:
 
 def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None = None) -> None:
     if (outcome := ending.outcome) is not None:
-        for name in _FIGURES:
+        for name in _SUMMARY_METRICS:
             if name in outcome.figures:
                 print(f"{name:32s} {outcome.figures[name]:16,.4g}", flush=True)
         if changes := describe_changes(outcome.figures):
@@ -258,13 +264,13 @@ def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None 
         say(ending.why)
 
 
-def _when_slurm_answers(job: Job) -> Job | None:
+def _find_job_with_retries(job: Job) -> Job | None:
     """Fetch the job's current state, retrying while Slurm is unreachable.
 
     The driver's network may be down, and a job that simply exits is not requeued.
 
     Raises:
-        UserError: If Slurm is still unreachable after `_SLURM_PATIENCE_S`.
+        UserError: If Slurm is still unreachable after `_SLURM_RETRY_TIMEOUT_S`.
     """
     deadline = 0.0
     while True:
@@ -273,8 +279,10 @@ def _when_slurm_answers(job: Job) -> Job | None:
             return find_job(job.job_id)
         except UserError as error:
             if not deadline:
-                deadline = time.monotonic() + _SLURM_PATIENCE_S
-                say(f"{job.batch_host} cannot reach Slurm, and tries for {_SLURM_PATIENCE_S:g} s to requeue")
+                deadline = time.monotonic() + _SLURM_RETRY_TIMEOUT_S
+                say(
+                    f"{job.batch_host} cannot reach Slurm, and tries for {_SLURM_RETRY_TIMEOUT_S:g} s to requeue"
+                )
             if time.monotonic() > deadline:
                 raise UserError((f"{job.batch_host} cannot reach Slurm: ", error)) from None
-        time.sleep(_ASK_AGAIN_S)
+        time.sleep(_RETRY_INTERVAL_S)

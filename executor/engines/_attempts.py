@@ -91,24 +91,24 @@ class Attempts:
         """
         request = generation.request
         await self._suspect()
-        await self._convict(await self._short_trial(request.dp_rank))
+        await self._report_fault(await self._short_trial(request.dp_rank))
         if not is_last_try or self.passes_elsewhere is None:
             return False
         if not await self.trial(request):
             return True
         if await self.passes_elsewhere(request):
-            await self._convict(f"it fails a turn that another engine completes: {error}")
+            await self._report_fault(f"it fails a turn that another engine completes: {error}")
         return False
 
     async def trial(self, request: GenerateRequest) -> str:
         """Run a copy of a request as a test, discarding its tokens. Return the error message, or "" on success."""
         copy = replace(request, request_id=f"trial-{uuid.uuid4().hex}")
         try:
-            return await self._outcome(self._client.open(copy))
+            return await self._run_trial(self._client.open(copy))
         except EngineError as error:
             return str(error)
 
-    async def _convict(self, fault: str) -> None:
+    async def _report_fault(self, fault: str) -> None:
         if fault:
             self.fault = self.fault or fault
             await self._suspect()
@@ -120,7 +120,7 @@ class Attempts:
             if fault:
                 await asyncio.sleep(self._config.health_period_s)
             try:
-                fault = await self._outcome(self._client.open_trial(dp_rank))
+                fault = await self._run_trial(self._client.open_trial(dp_rank))
             except EngineTimeout as error:
                 return f"it sends no tokens: {error}"
             except EngineError as error:
@@ -129,7 +129,7 @@ class Attempts:
                 return ""
         return f"its turns keep failing: {fault}"
 
-    async def _outcome(self, trial: Generation) -> str:
+    async def _run_trial(self, trial: Generation) -> str:
         """Run a test request, and return "" if it ends normally or times out on a healthy engine.
 
         An abnormal finish returns a message. Other failures raise `EngineError`.

@@ -9,7 +9,7 @@ from typing import Final
 
 from libra.core.ids import TrajectoryId
 
-_REMEMBERED: Final = 1 << 16
+_MAX_TRACKED_TRAJECTORIES: Final = 1 << 16
 """The number of trajectories whose rank is remembered. Older contexts have long been evicted from the engine."""
 
 
@@ -32,7 +32,7 @@ class RankBalancer:
             rank = min(in_turn, key=self._num_turns.__getitem__)
             self._next = rank + 1
         self._ranks[trajectory_id] = rank
-        if len(self._ranks) > _REMEMBERED:
+        if len(self._ranks) > _MAX_TRACKED_TRAJECTORIES:
             self._ranks.popitem(last=False)
         self._num_turns[rank] += 1
         return rank

@@ -8,7 +8,7 @@ from typing import Final
 
 from executor.engines._http.client import EngineClient, Generation
 
-_LOOKS: Final = 10
+_CHECKS_PER_TIMEOUT: Final = 10
 """The number of checks per timeout. Counting checks instead of seconds means that a driver stall uses up only one."""
 
 
@@ -31,7 +31,7 @@ class Silence:
 
     def __init__(self, client: EngineClient, limit_s: float) -> None:
         self.is_paused = False
-        self._client, self._period_s = client, limit_s / _LOOKS
+        self._client, self._period_s = client, limit_s / _CHECKS_PER_TIMEOUT
         self._watched: dict[Generation, _Watched] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._num_quiet = self._num_seen = self._num_empty = 0
@@ -39,7 +39,7 @@ class Silence:
     @property
     def is_total(self) -> bool:
         """Whether the engine has sent no tokens for any request in `limit_s`."""
-        return self._num_quiet >= _LOOKS
+        return self._num_quiet >= _CHECKS_PER_TIMEOUT
 
     @property
     def num_messages(self) -> int:
@@ -51,7 +51,7 @@ class Silence:
         """Monitor a request within the `with` block, and expire `limit` if its tokens stop arriving."""
         self._watched[generation] = _Watched(limit)
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._period_s, self._look)
+            self._timer = asyncio.get_running_loop().call_later(self._period_s, self._check_progress)
         try:
             yield
         finally:
@@ -59,9 +59,9 @@ class Silence:
             if generation.num_messages == 1 and not generation.so_far().token_ids:
                 self._num_empty += 1
 
-    def _look(self) -> None:
+    def _check_progress(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._period_s, self._look) if self._watched else None
+        self._timer = loop.call_later(self._period_s, self._check_progress) if self._watched else None
         is_waiting = bool(self._watched) and not self.is_paused
         self._num_quiet = 0 if self.num_messages > self._num_seen else self._num_quiet + is_waiting
         self._num_seen = self.num_messages
@@ -69,5 +69,5 @@ class Silence:
             is_stuck = 0 < generation.num_messages == watched.num_messages
             watched.num_quiet = watched.num_quiet + is_waiting if is_stuck else 0
             watched.num_messages = generation.num_messages
-            if (self.is_total or watched.num_quiet >= _LOOKS) and not watched.limit.expired():
+            if (self.is_total or watched.num_quiet >= _CHECKS_PER_TIMEOUT) and not watched.limit.expired():
                 watched.limit.reschedule(loop.time())

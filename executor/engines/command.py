@@ -35,7 +35,7 @@ SERVED_NAME = "libra"
 _EXTENSION = "executor.engines.vllm_plugins.worker_extension.WorkerExtension"
 _CONNECTOR = "executor.engines.vllm_plugins.kv_connector"
 _GPU_EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension"
-_LASTING_CACHE = re.compile(
+_PERSISTENT_CACHE_PATTERN = re.compile(
     r'kv.connector["\s:=]+(?!(?:Offloading|SimpleCPUOffload|Multi)Connector\b)(\w+)'
     r"|kv.offloading.b\w*[\s=]+(?!native\b)(\w+)"
     r"|(secondary.tiers)"
@@ -172,7 +172,9 @@ def check_engines(
         # argparse accepts any prefix of a flag as an abbreviation.
         if given.startswith("-tp") or (len(name) > 2 and any(flag.startswith(name) for flag in taken)):
             raise UserError(f"{given} is set by the driver; leave it out", key="executor.engines.extra_args")
-    if not engine.keep_prefix_cache_on_load and (cache := _LASTING_CACHE.search(" ".join(config.extra_args))):
+    if not engine.keep_prefix_cache_on_load and (
+        cache := _PERSISTENT_CACHE_PATTERN.search(" ".join(config.extra_args))
+    ):
         raise UserError(
             f"a weight load may not clear the KV cache of {cache[cache.lastindex or 0]}",
             key="executor.engines.extra_args",

@@ -37,7 +37,7 @@ def _import_server() -> None:
         runpy.run_module(VLLM_SERVER)
 
 
-class _AbsentModules(importlib.abc.Loader):
+class _TorchvisionMockImporter(importlib.abc.Loader):
     """An importer that mocks torchvision's modules, which a text model imports but never uses."""
 
     def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
@@ -60,11 +60,11 @@ def _serve_text_without_torchvision() -> None:
         or importlib.import_module("transformers.utils").is_torchvision_available()
     ):
         return
-    finder: Any = _AbsentModules()
+    finder: Any = _TorchvisionMockImporter()
     sys.meta_path.append(finder)
 
 
-def _inspect_models_here() -> None:
+def _inspect_models_in_process() -> None:
     """Make vLLM inspect uncached model classes in this process.
 
     Its subprocess, meant to avoid initializing CUDA here, reimports vLLM, which doubles the first startup
@@ -109,7 +109,7 @@ if __name__ == "__main__":
     _import_server()
     _omit_schemas()
     _serve_text_without_torchvision()
-    _inspect_models_here()
+    _inspect_models_in_process()
     system: Any = importlib.import_module("vllm.utils.system_utils")
     system._maybe_force_spawn = lambda: os.environ.update(VLLM_WORKER_MULTIPROC_METHOD="fork")
     queues: Any = importlib.import_module("vllm.distributed.device_communicators.shm_broadcast")

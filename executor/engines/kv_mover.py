@@ -27,9 +27,9 @@ from libra.core.ids import ActionId, FailureKind
 AT_ONCE: Final = 2
 TIMEOUT_S: Final = 120.0
 """The timeout for each of a copy's two requests, which may queue behind long turns."""
-_NOTE_TIMEOUT_S: Final = 30.0
+_METADATA_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.005
-_FIRST: Final = -(10**9)
+_HIGHEST_PRIORITY: Final = -(10**9)
 """A priority ahead of all turns, for engines that use priority scheduling."""
 
 
@@ -58,7 +58,7 @@ class KvMover:
         self._now = around.now
         self._emit = around.emit
         self._tasks = tasks
-        self._priority = _FIRST if by_priority else 0
+        self._priority = _HIGHEST_PRIORITY if by_priority else 0
         self._room = asyncio.Semaphore(AT_ONCE)
 
     def start(
@@ -70,9 +70,9 @@ class KvMover:
         token_ids: Sequence[int],
     ) -> None:
         """Start copying the KV cache of the context `token_ids`, or emit `ActionFailed` if that is impossible."""
-        refusal = self._refusal(source, target)
-        if refusal:
-            self._emit(ActionFailed(action_id, FailureKind.REFUSED, refusal))
+        reason = self._rejection_reason(source, target)
+        if reason:
+            self._emit(ActionFailed(action_id, FailureKind.REFUSED, reason))
         elif source.replica is None or target.replica is None:
             self._emit(ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down"))
         else:
@@ -81,7 +81,7 @@ class KvMover:
                 life.pending.add(action_id)
                 life.add_task(task)
 
-    def _refusal(self, source: Life, target: Life) -> str:
+    def _rejection_reason(self, source: Life, target: Life) -> str:
         """Return why KV cache can never be copied between these replicas, or "" if it can."""
         if self._folder is None:
             return "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
@@ -107,18 +107,18 @@ class KvMover:
                 started_s = self._now()
                 copied = await self._copy(f"m{action_id}", source, target, token_ids)
         except Refused as error:
-            self._end(action_id, source, target)
+            self._clear_pending(action_id, source, target)
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, str(error)))
             return
         except (EngineError, TimeoutError, OSError) as error:
             for life in (source, target):
                 if life.replica is not None:
                     await life.replica.suspect()  # If the replica is lost, this task is cancelled.
-            self._end(action_id, source, target)
+            self._clear_pending(action_id, source, target)
             message = (str(error).strip().splitlines() or [type(error).__name__])[0]
             self._emit(ActionFailed(action_id, FailureKind.ENGINE_ERROR, message))
             return
-        self._end(action_id, source, target)
+        self._clear_pending(action_id, source, target)
         self._emit(
             TrajectoryMigrated(
                 action_id,
@@ -132,7 +132,7 @@ class KvMover:
             )
         )
 
-    def _end(self, action_id: ActionId, source: Life, target: Life) -> None:
+    def _clear_pending(self, action_id: ActionId, source: Life, target: Life) -> None:
         source.pending.discard(action_id)
         target.pending.discard(action_id)
 
@@ -149,18 +149,18 @@ class KvMover:
         # Leave room for the one generated token.
         context = tuple(token_ids[: min(source.max_model_len, target.max_model_len) - 1])
         try:
-            parked = await self._ask(sender, context, PARK, name)
+            parked = await self._request_transfer(sender, context, PARK, name)
             if parked.cached_tokens <= 0:
                 return Copied(0, 0)
-            notes = await self._notes(name, source.plan.tp)
-            await self._ask(receiver, context, FETCH, name)
-            taken = self._taken(name)
+            notes = await self._wait_for_shard_metadata(name, source.plan.tp)
+            await self._request_transfer(receiver, context, FETCH, name)
+            taken = self._num_tokens_loaded(name)
             num_bytes = sum(note.num_bytes for note in notes)
             return Copied(taken, num_bytes * taken // notes[0].num_tokens)
         finally:
             kv_files.remove(self._folder, name)
 
-    async def _ask(
+    async def _request_transfer(
         self, replica: RealReplica, context: tuple[int, ...], what: str, name: str
     ) -> GenerateResult:
         request = GenerateRequest(
@@ -173,10 +173,10 @@ class KvMover:
         )
         return await replica.client.generate(request, TIMEOUT_S)
 
-    async def _notes(self, name: str, tp: int) -> list[kv_files.Note]:
+    async def _wait_for_shard_metadata(self, name: str, tp: int) -> list[kv_files.Note]:
         """Wait until every source rank has written its KV shard, and return their metadata."""
         assert self._folder is not None
-        async with asyncio.timeout(_NOTE_TIMEOUT_S):
+        async with asyncio.timeout(_METADATA_TIMEOUT_S):
             while True:
                 notes = [kv_files.read_note(self._folder, name, rank) for rank in range(tp)]
                 found = [note for note in notes if note is not None]
@@ -184,7 +184,7 @@ class KvMover:
                     return found
                 await asyncio.sleep(_POLL_S)
 
-    def _taken(self, name: str) -> int:
+    def _num_tokens_loaded(self, name: str) -> int:
         assert self._folder is not None
         with contextlib.suppress(FileNotFoundError):
             return int(kv_files.taken_path(self._folder, name).read_text(encoding="utf-8"))

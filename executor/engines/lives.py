@@ -129,11 +129,11 @@ class Lives(dict[ReplicaId, Life]):
     ) -> None:
         self._max_num_seqs = max_num_seqs
         self._ranks = dict(attention_dp)
-        super().__init__((plan.replica_id, self._new_life(plan)) for plan in plans)
+        super().__init__((plan.replica_id, self._new_replica_state(plan)) for plan in plans)
         self.allowed = [set(each) for each in gpus]
         self._launches_more = launches_more
 
-    def _new_life(self, plan: ReplicaPlan) -> Life:
+    def _new_replica_state(self, plan: ReplicaPlan) -> Life:
         return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1))
 
     def begin_start(self, action: StartReplica) -> Life:
@@ -142,7 +142,7 @@ class Lives(dict[ReplicaId, Life]):
         if life is None:
             if not self._launches_more:
                 raise UserError("no such replica, and Libra cannot add externally started engines")
-            life = self._new_life(ReplicaPlan(action.replica_id, action.tp, action.node_id))
+            life = self._new_replica_state(ReplicaPlan(action.replica_id, action.tp, action.node_id))
         life.check_start(action)
         life.plan = replace(life.plan, gpus=self._gpus_for(life))
         life.starting = True
@@ -164,10 +164,15 @@ class Lives(dict[ReplicaId, Life]):
 
     def free_gpus(self, node_id: NodeId) -> list[int]:
         """Return the node's GPUs, sorted, that neither the trainer nor a running or starting replica uses."""
-        taken = {gpu for life in self._on(node_id) if life.replica or life.starting for gpu in life.plan.gpus}
+        taken = {
+            gpu
+            for life in self._replicas_on_node(node_id)
+            if life.replica or life.starting
+            for gpu in life.plan.gpus
+        }
         return sorted(self.allowed[node_id] - taken)
 
-    def _on(self, node_id: NodeId) -> list[Life]:
+    def _replicas_on_node(self, node_id: NodeId) -> list[Life]:
         return [life for life in self.values() if life.plan.node_id == node_id]
 
     async def wait_room(self, life: Life) -> None:
@@ -177,6 +182,6 @@ class Lives(dict[ReplicaId, Life]):
 
     async def wait_vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
         """Wait until all stopping engines on these GPUs have exited."""
-        for life in self._on(node_id):
+        for life in self._replicas_on_node(node_id):
             if not set(gpus).isdisjoint(life.plan.gpus):
                 await life.wait_gone()

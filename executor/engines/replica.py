@@ -170,23 +170,23 @@ async def together(*awaitables: Awaitable[object]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _outside_of(
+async def _run_with_timeout_suspended(
     limit: asyncio.Timeout, load: Callable[[EngineClient], Awaitable[DiskUpdate | None]], client: EngineClient
 ) -> DiskUpdate | None:
     """Run `load` with the `limit` timer suspended, so that waiting for other engines cannot cause a timeout."""
     clock = asyncio.get_running_loop().time
     left_s = (limit.when() or 0.0) - clock()
     limit.reschedule(None)
-    instead = await load(client)
+    fallback_update = await load(client)
     limit.reschedule(clock() + left_s)
-    return instead
+    return fallback_update
 
 
 _LOG_LINES: Final = 20
 _POLL_S: Final = 1.0
-_SUSPECT_PAUSE_S: Final = 0.2
+_HEALTH_RETRY_DELAY_S: Final = 0.2
 _RESUME_TIMEOUT_S: Final = 10.0
-_HARMLESS: Final = ("check", "pause")
+_STAGES_BEFORE_OVERWRITE: Final = ("check", "pause")
 """The weight update stages in which a failure leaves the old weights intact."""
 
 
@@ -261,7 +261,7 @@ class RealReplica:
                 await client.set_version(version)
         except EngineError as error:
             await self.stop(0.0)
-            raise EngineStartError(self._story(f"came up but failed: {error}")) from None
+            raise EngineStartError(self._message_with_log_tail(f"came up but failed: {error}")) from None
         except BaseException:
             await self.stop(0.0)
             raise
@@ -273,18 +273,22 @@ class RealReplica:
         while not await is_up(client):
             if died.done():
                 raise EngineStartError(
-                    self._story(f"its engine ended with status {died.result()} before it was healthy")
+                    self._message_with_log_tail(
+                        f"its engine ended with status {died.result()} before it was healthy"
+                    )
                 )
             if self._now() >= deadline:
                 raise EngineStartError(
-                    self._story(f"its engine was not healthy after {self._config.startup_timeout_s:g} s")
+                    self._message_with_log_tail(
+                        f"its engine was not healthy after {self._config.startup_timeout_s:g} s"
+                    )
                 )
             await asyncio.wait({died}, timeout=min(_POLL_S, self._config.health_period_s))
 
     def _log_note(self) -> str:
         return f" (log: {self._engine.process.log_path})" if isinstance(self._engine, LaunchedEngine) else ""
 
-    def _story(self, what: str) -> str:
+    def _message_with_log_tail(self, what: str) -> str:
         tail = self._engine.log_tail(_LOG_LINES) if self._engine is not None else ""
         return f"{self.name}: {what}" + (f"; {tail}" if tail else "")
 
@@ -301,7 +305,7 @@ class RealReplica:
             suspected = asyncio.ensure_future(self._suspected.wait())
             pause_s = self._config.health_period_s
             if failures:
-                pause_s = min(_SUSPECT_PAUSE_S, pause_s)
+                pause_s = min(_HEALTH_RETRY_DELAY_S, pause_s)
             try:
                 await asyncio.wait(
                     {self._died, suspected}, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
@@ -312,29 +316,29 @@ class RealReplica:
                 self._suspected.clear()
                 if await is_up(self.client):
                     if self.attempts.fault:
-                        return self._story(self.attempts.fault)
+                        return self._message_with_log_tail(self.attempts.fault)
                     failures = 0
-                    self._acquit()
+                    self._notify_healthy()
                     continue
                 failures += 1
                 if isinstance(engine := self._engine, LaunchedEngine):
                     await engine.wait_for_node()  # An unresponsive node is detected by its own heartbeat.
             if self._died.done():
-                return self._story(f"its engine ended with status {self._died.result()}")
+                return self._message_with_log_tail(f"its engine ended with status {self._died.result()}")
             if failures >= self._config.lost_after_failures:
-                return self._story(f"{failures} health checks in a row failed")
+                return self._message_with_log_tail(f"{failures} health checks in a row failed")
 
     async def suspect(self) -> None:
         """Trigger a health check after a failed request, and wait until it passes.
 
         This never returns if the replica is lost.
         """
-        acquitted = asyncio.get_running_loop().create_future()
-        self._acquitted.append(acquitted)
+        healthy = asyncio.get_running_loop().create_future()
+        self._acquitted.append(healthy)
         self._suspected.set()
-        await acquitted
+        await healthy
 
-    def _acquit(self) -> None:
+    def _notify_healthy(self) -> None:
         waiting, self._acquitted = self._acquitted, []
         for future in waiting:
             if not future.done():
@@ -395,7 +399,7 @@ class RealReplica:
         empties_cache = launched_on_gpus and not has_own_worker_extension(self._config)
         paused_s, limit = self._now(), asyncio.timeout(deadline_s)
         if isinstance(update, JointUpdate):
-            update = replace(update, load=partial(_outside_of, limit, update.load))
+            update = replace(update, load=partial(_run_with_timeout_suspended, limit, update.load))
         refresh = Refresh(
             self.client, update, version, keep_prefix_cache, self._joined, self.asleep, empties_cache
         )
@@ -420,7 +424,7 @@ class RealReplica:
         late = isinstance(error, TimeoutError | EngineTimeout)
         too_long = isinstance(error, TimeoutError)
         what = f"took more than {deadline_s:g} s" if too_long else f"failed: {first_line(error)}"
-        torn = refresh.stage not in _HARMLESS
+        torn = refresh.stage not in _STAGES_BEFORE_OVERWRITE
         if refresh.stage == "pause":
             try:
                 async with asyncio.timeout(_RESUME_TIMEOUT_S):

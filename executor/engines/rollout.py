@@ -203,7 +203,7 @@ class VllmEngines:
         """Run `work` as a background task for an action, which fails if the replica is or goes down."""
         life = self._lives[replica_id]
         if life.replica is None:
-            self._emit(_down(action_id))
+            self._emit(_replica_down_event(action_id))
             return
         life.pending.add(action_id)
         life.add_task(self._tasks.spawn(work(life, life.replica, action_id)))
@@ -384,7 +384,7 @@ class VllmEngines:
         """Emit `ReplicaDrained` once the replica has no turns left."""
         life = self._lives[action.replica_id]
         if life.replica is None:
-            self._emit(_down(action_id))
+            self._emit(_replica_down_event(action_id))
             return
         life.pending.add(action_id)
         life.drains.append(action_id)
@@ -401,7 +401,7 @@ class VllmEngines:
         life = self._lives.get(action.replica_id)
         replica = None if life is None else life.replica
         if life is None or replica is None:  # The replica is already down, or its start was rejected.
-            self._emit(_down(action_id))
+            self._emit(_replica_down_event(action_id))
             return
         life.replica = None
         life.going = self._tasks.spawn(replica.stop())
@@ -489,5 +489,5 @@ class VllmEngines:
         await self._tasks.all_ended()
 
 
-def _down(action_id: ActionId) -> ev.ActionFailed:
+def _replica_down_event(action_id: ActionId) -> ev.ActionFailed:
     return ev.ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down")

@@ -65,7 +65,7 @@ class Tasks:
             self._fail(error)
 
 
-_ABORT_PATIENCE_S: Final = (0.2, 1.0, 3.0)
+_ABORT_WAITS_S: Final = (0.2, 1.0, 3.0)
 """The waits after each abort attempt, before the connection is closed. Aborts are repeated because one that
 arrives before its request has no effect.
 """
@@ -159,7 +159,7 @@ class TurnServer:
         if self._drafts is not None:
             request_id += request_suffix(prompt)
         request = request_for(prompt, request_id, action.priority if self._by_priority else 0)
-        stays_whole = self._stays_whole(request)
+        stays_whole = self._cannot_resume(request)
         is_limited = 0 < action.max_tokens < prompt.max_tokens and not stays_whole
         if is_limited:
             request = replace(request, max_tokens=action.max_tokens)
@@ -188,7 +188,7 @@ class TurnServer:
             self._drafts.begin(life, replica, turn, prompt)
         turn.task = self._tasks.spawn(self._run(life, replica, turn))
 
-    def _stays_whole(self, request: GenerateRequest) -> bool:
+    def _cannot_resume(self, request: GenerateRequest) -> bool:
         names = self._inexact_flags + inexact_settings_of(request)
         if names and not self._has_noted_whole:
             self._has_noted_whole = True
@@ -207,7 +207,7 @@ class TurnServer:
         if count is not None:
             turn.generation.on_data = None
         if count:
-            self._tasks.spawn(_ask_to_abort(replica, turn))
+            self._tasks.spawn(_send_abort(replica, turn))
 
     def abort(self, action: act.AbortTurn) -> None:
         """Abort a turn, unless it has already ended."""
@@ -221,10 +221,10 @@ class TurnServer:
         try:
             result = await replica.attempts.run(turn.generation)
         except PromptTooLong:
-            self._end_badly(life, turn, FailureKind.PROMPT_TOO_LONG)
+            self._fail_turn(life, turn, FailureKind.PROMPT_TOO_LONG)
         # A turn that cannot be resumed restarts from scratch, so it would time out forever.
         except AttemptCut:
-            self._end_badly(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
+            self._fail_turn(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
         except EngineError as error:
             await self._after_error(life, replica, turn, error)
         else:
@@ -234,11 +234,11 @@ class TurnServer:
                 await self._after_error(life, replica, turn, error)
                 return
             if kind:
-                self._end_badly(life, turn, kind)
+                self._fail_turn(life, turn, kind)
                 return
             if self._parses_calls:
-                result = await self._with_call(replica, turn, result)
-            started_s = self._forget(life, turn)
+                result = await self._with_tool_call(replica, turn, result)
+            started_s = self._untrack_turn(life, turn)
             if self._drafts is not None:
                 self._drafts.end(turn, result.token_ids)
             trajectory_id, number = turn.action.trajectory_id, turn.action.turn
@@ -264,9 +264,11 @@ class TurnServer:
         elif isinstance(error, RequestRefused):
             self._note(f"{replica.name}: turn of trajectory {trajectory_id}: {error}")
         kind = FailureKind.TIMEOUT if isinstance(error, EngineTimeout) else FailureKind.ENGINE_ERROR
-        self._end_badly(life, turn, FailureKind.ABORTED if has_advanced or is_cleared else kind)
+        self._fail_turn(life, turn, FailureKind.ABORTED if has_advanced or is_cleared else kind)
 
-    async def _with_call(self, replica: RealReplica, turn: Turn, result: GenerateResult) -> GenerateResult:
+    async def _with_tool_call(
+        self, replica: RealReplica, turn: Turn, result: GenerateResult
+    ) -> GenerateResult:
         """Add the tool call that the engine's parser finds to the result. A parser error does not fail the turn."""
         request = self._turns.parse_request(turn.action.trajectory_id, result)
         if request is None:
@@ -285,16 +287,16 @@ class TurnServer:
 
     async def _abort(self, life: Life, replica: RealReplica, turn: Turn) -> None:
         assert turn.task is not None
-        for patience_s in _ABORT_PATIENCE_S:
-            await _ask_to_abort(replica, turn)
-            await asyncio.wait({turn.task}, timeout=patience_s)
+        for wait_s in _ABORT_WAITS_S:
+            await _send_abort(replica, turn)
+            await asyncio.wait({turn.task}, timeout=wait_s)
             if turn.action_id not in life.turns:
                 return
         turn.task.cancel()
-        self._end_badly(life, turn, FailureKind.ABORTED)
+        self._fail_turn(life, turn, FailureKind.ABORTED)
 
-    def _end_badly(self, life: Life, turn: Turn, kind: FailureKind) -> None:
-        self._forget(life, turn)
+    def _fail_turn(self, life: Life, turn: Turn, kind: FailureKind) -> None:
+        self._untrack_turn(life, turn)
         self._report_failure(turn, kind)
         self._after_end(life)
 
@@ -315,7 +317,7 @@ class TurnServer:
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
 
-    def _forget(self, life: Life, turn: Turn) -> float | None:
+    def _untrack_turn(self, life: Life, turn: Turn) -> float | None:
         """Stop tracking an ended turn, and return the estimated time at which it left the engine's queue."""
         del life.turns[turn.action_id]
         del self._by_action[turn.action_id]
@@ -332,7 +334,7 @@ def _kept_part(turn: Turn) -> GenerateResult:
     return result.without_last_token() if result.finish_reason in ENDED else result
 
 
-async def _ask_to_abort(replica: RealReplica, turn: Turn) -> None:
+async def _send_abort(replica: RealReplica, turn: Turn) -> None:
     # The request also ends at its limit, or when the connection closes.
     with contextlib.suppress(EngineError):
         await replica.client.abort(turn.generation.request.request_id)

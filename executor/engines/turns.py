@@ -191,7 +191,7 @@ class Turn:
             spans.append(VersionSpan(version, start, len(result.token_ids)))
         return replace(result, version_spans=tuple(spans))
 
-    def _costs(self, result: GenerateResult) -> tuple[int, int]:
+    def _recompute_counts(self, result: GenerateResult) -> tuple[int, int]:
         """Return the number of tokens recomputed because of weight loads, and the number of such loads."""
         recomputed = [mark for mark in self.marks if mark.recomputed]
         tokens = sum(self.prompt_tokens + _tokens_at(result, mark.num_messages) for mark in recomputed)
@@ -206,7 +206,7 @@ class Turn:
             started_s = self.submitted_s + result.queue_s
         started_s = first_s if started_s is None else min(max(self.submitted_s, started_s), first_s)
         first_version, last_version, version_sum = _versions(result)
-        recomputed_tokens, num_preemptions = self._costs(result)
+        recomputed_tokens, num_preemptions = self._recompute_counts(result)
         return ev.TurnFinished(
             self.action_id,
             self.action.trajectory_id,
@@ -234,7 +234,7 @@ class Turn:
         if result.queue_s is not None:
             started_s = min(self.submitted_s + result.queue_s, first_s)
         first_version, last_version, version_sum = _versions(result)
-        recomputed_tokens, num_preemptions = self._costs(result)
+        recomputed_tokens, num_preemptions = self._recompute_counts(result)
         return ev.TurnFailed(
             self.action_id,
             self.action.trajectory_id,

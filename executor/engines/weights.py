@@ -57,7 +57,7 @@ class Packing:
 UNPACKED = Packing()
 
 
-async def _stay() -> None:
+async def _noop_leave() -> None:
     """Do nothing, for an update with no process group to leave."""
 
 
@@ -87,7 +87,7 @@ class BroadcastUpdate:
     packing: Packing = UNPACKED
     done: Callable[[], None] = lambda: None
     sender: int = 0
-    leave: Callable[[], Awaitable[None]] = _stay
+    leave: Callable[[], Awaitable[None]] = _noop_leave
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class JointUpdate:
     load: Callable[[EngineClient], Awaitable[DiskUpdate | None]]
     done: Callable[[], None]
     colocated: bool = False
-    leave: Callable[[], Awaitable[None]] = _stay
+    leave: Callable[[], Awaitable[None]] = _noop_leave
 
 
 @dataclass(frozen=True, slots=True)

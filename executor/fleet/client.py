@@ -189,8 +189,8 @@ class PoolClient:
             self._failed(reason)
             if self.attempt is not None:
                 self.attempt.abort(EngineLost(reason))
-        is_heard = self._is_leaving or (self.attempt is not None and not for_peer)
-        self._on_stop("" if is_heard else reason)
+        reason_is_known = self._is_leaving or (self.attempt is not None and not for_peer)
+        self._on_stop("" if reason_is_known else reason)
 
     async def gone(self) -> None:
         """Return the pipeline's GPUs after its processes have exited, raising UserError if they stay in use."""

@@ -51,7 +51,7 @@ class GpuBudget:
         gpu = max(self._resident, key=lambda each: sum(self._resident[each].values()))
         return self._described(gpu, self._resident[gpu])
 
-    def _beside(self, name: str, role: Role, program: str) -> tuple[float, str]:
+    def _others_resident_memory(self, name: str, role: Role, program: str) -> tuple[float, str]:
         """Return the most memory that others keep on any of this program's GPUs, in GiB and as text."""
         others = {
             gpu: {key: gib for key, gib in self._resident[gpu].items() if key != (name, program)}
@@ -67,7 +67,7 @@ class GpuBudget:
 
     def _check_trainer(self, name: str) -> None:
         needed_gib = self._pipelines[name][1].memory.total_gib
-        others_gib, others = self._beside(name, Role.ACTOR_TRAIN, "trainer")
+        others_gib, others = self._others_resident_memory(name, Role.ACTOR_TRAIN, "trainer")
         if needed_gib + others_gib > self._gpu.memory_gib:
             raise UserError(
                 f"fleet.pipelines.{name}.train: a trainer rank needs about {needed_gib:.1f} GiB, and {others}; "
@@ -77,7 +77,7 @@ class GpuBudget:
     def _engine_share(self, name: str) -> float:
         spec, plan = self._pipelines[name]
         rollout = plan.resolved.experiment.heterogeneous_rollout
-        others_gib, others = self._beside(name, Role.ACTOR_INFER, "engine")
+        others_gib, others = self._others_resident_memory(name, Role.ACTOR_INFER, "engine")
         share = share_beside_trainer(rollout.gpu_memory_utilization, self._gpu.memory_gib, others_gib)
         try:
             tokens = kv_capacity_tokens(self._gpu, plan.shape.priced, spec.rollout.tp, share)

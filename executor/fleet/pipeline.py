@@ -35,7 +35,7 @@ Including the wait for its GPUs, shutdown takes under a minute.
 """
 
 
-class _Lines(io.StringIO):
+class _LineForwarder(io.StringIO):
     """A text stream that forwards each non-blank write to a callback.
 
     It is not a TTY, so pipelines do not overwrite each other's status line.
@@ -93,7 +93,7 @@ class PipelineRunner(Supervisor):
         # Set it after `begin`, because the job ID must map to the fleet's folder, not this one.
         state.job_id = job_id
         trainer = partial(self._trainer_on_its_gpus, parts)
-        parts = replace(parts, trainer=trainer, world=partial(PooledWorld, client, _Lines(self._say)))
+        parts = replace(parts, trainer=trainer, world=partial(PooledWorld, client, _LineForwarder(self._say)))
         try:
             ending = await self.run(
                 lambda on_world: self._execute(host(), parts, on_world), self._launcher, state
@@ -123,7 +123,7 @@ class PipelineRunner(Supervisor):
         if not self._is_over:
             self._save_and_stop(reason)
 
-    def _take_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         """Install no signal handlers, because the fleet handles signals for all pipelines."""
 
     async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:

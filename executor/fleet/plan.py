@@ -178,7 +178,7 @@ def _check_pipeline(name: str, resolved: Resolved) -> None:
         )
 
 
-def _own_things(name: str, resolved: Resolved) -> dict[str, set[Any]]:
+def _exclusive_values(name: str, resolved: Resolved) -> dict[str, set[Any]]:
     """Return the pipeline's values that no other pipeline may share, such as ports, by config key."""
     config: ExecutorConfig = resolved.private["executor"]
     shared_load, evidence = settings_of(resolved), resolved.evidence_paths()
@@ -201,8 +201,8 @@ _COMMON: Final[dict[str, Callable[[Resolved], object]]] = {
 
 def _check_pair(pair: Mapping[str, Resolved]) -> None:
     (one, first), (other, second) = pair.items()
-    theirs = _own_things(other, second)
-    for key, values in _own_things(one, first).items():
+    theirs = _exclusive_values(other, second)
+    for key, values in _exclusive_values(one, first).items():
         if common := sorted(values & theirs[key]):
             more = f" and {len(common) - 1} more" if len(common) > 1 else ""
             raise UserError(
@@ -234,7 +234,7 @@ def make_fleet_plan(
     for name, pipeline in fleet.pipelines.items():
         with of_pipeline(name):
             alone = make_plan(pipeline.resolved, resumes and resumes / PIPELINES / name, on_paper=on_paper)
-            plans[name] = _placed(alone, pipeline.spec, cluster)
+            plans[name] = _place_on_pool(alone, pipeline.spec, cluster)
     on_gpus = [name for name, plan in plans.items() if plan.layout.on_gpus]
     if not on_gpus:
         return FleetPlan(fleet, plans, cluster, None)
@@ -248,7 +248,7 @@ def make_fleet_plan(
     return FleetPlan(fleet, sized, cluster, budget)
 
 
-def _placed(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> PipelinePlan:
+def _place_on_pool(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> PipelinePlan:
     """Map a standalone run plan onto its pool GPUs, which trainer and engines share as in colocation."""
     on_gpus, per_node, tp = alone.layout.on_gpus, cluster.gpus_per_node, spec.rollout.tp
     if alone.installed is not None:

@@ -44,9 +44,9 @@ _STORE_GROWTH: Final = 0.05
 """The GPU pool's record is rewritten every `STORE_EVERY_S`, or after this fraction of the elapsed time if
 that is longer.
 """
-_BEAT_S: Final = 1.0
+_HEARTBEAT_S: Final = 1.0
 _WORST_FIRST: Final = (Exit.FAILED, Exit.REFUSED, Exit.STOPPED, Exit.CUT_OFF, Exit.DONE)
-_ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
+_PHASE_AND_REASON: Final[dict[Exit, tuple[Phase, EndReason]]] = {
     Exit.DONE: ("done", EndReason.COMPLETED),
     Exit.STOPPED: ("stopped", EndReason.INTERRUPTED),
     Exit.CUT_OFF: ("stopped", EndReason.TIME_LIMIT),
@@ -112,7 +112,7 @@ class FleetRunner:
         around: Surroundings,
     ) -> None:
         self._plan, self._folder, self._around = plan, folder, around
-        self.pool = PoolDriver(plan.fleet, self._obey, self._give_up)
+        self.pool = PoolDriver(plan.fleet, self._dispatch_command, self._abort_fleet)
         self.pipelines = {
             name: PipelineRunner(
                 plan.pipelines[name],
@@ -120,7 +120,7 @@ class FleetRunner:
                 launchers[name],
                 self.pool,
                 around.say,
-                self._give_up,
+                self._abort_fleet,
                 around.time_left_s,
             )
             for name, own in folders.items()
@@ -140,7 +140,7 @@ class FleetRunner:
         loop.add_signal_handler(signal.SIGINT, self.interrupt)
         loop.add_signal_handler(signal.SIGTERM, self.interrupt)
         loop.add_signal_handler(signal.SIGUSR1, self.save_and_stop, EndReason.TIME_LIMIT)
-        beating = asyncio.create_task(self._beat())
+        beating = asyncio.create_task(self._heartbeat_loop())
         try:
             endings = await asyncio.gather(*map(self._run_pipeline, self.pipelines.values()))
         finally:
@@ -173,21 +173,21 @@ class FleetRunner:
         for runner in self.pipelines.values():
             runner.save_and_stop(reason)
 
-    def _obey(self, command: ev.Command) -> None:
+    def _dispatch_command(self, command: ev.Command) -> None:
         self.pipelines[command.pipeline_id].client.obey(command)
 
-    def _give_up(self, error: Exception) -> None:
+    def _abort_fleet(self, error: Exception) -> None:
         """Stop all pipelines because of a fatal error in the GPU pool."""
         self._error = self._error or error
         self._around.say(f"stopping all pipelines: {error}")
         if not self._is_interrupted:
             self.interrupt()
 
-    async def _beat(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         lease_s, was_stalled = self.pool.config.lease_s, False
         while True:
-            self._write()
-            await asyncio.sleep(min(_BEAT_S, lease_s / 3 or _BEAT_S))
+            self._write_status()
+            await asyncio.sleep(min(_HEARTBEAT_S, lease_s / 3 or _HEARTBEAT_S))
             liveness.still_working()
             self._store_if_due()
             for name, runner in self.pipelines.items() if lease_s else ():
@@ -200,7 +200,9 @@ class FleetRunner:
             is_stalled = self.pool.is_stalled()
             if is_stalled and was_stalled and not self._error:
                 waiting, kind = ", ".join(self.pool.view.pipelines), self.pool.config.allocator["kind"]
-                self._give_up(UserError(f"fleet.allocator: {kind} gives no GPU to {waiting}; choose another"))
+                self._abort_fleet(
+                    UserError(f"fleet.allocator: {kind} gives no GPU to {waiting}; choose another")
+                )
             was_stalled = is_stalled
 
     def _first_error(self) -> str:
@@ -210,7 +212,7 @@ class FleetRunner:
             return f"pipeline {first.name}: {first.reason}"
         return "" if self._error is None else str(self._error)
 
-    def _write(self) -> None:
+    def _write_status(self) -> None:
         state, runners = self.state, self.pipelines.values()
         if state.phase == "starting" and any(each.state.phase == "running" for each in runners):
             state.phase = "running"
@@ -226,10 +228,10 @@ class FleetRunner:
     def _end(self, endings: Mapping[str, Ending]) -> FleetEnding:
         statuses = [each.status for each in endings.values()]
         status = Exit.FAILED if self._error else min(statuses, key=_WORST_FIRST.index)
-        phase, reason = _ENDS.get(status, ("failed", EndReason.FAILED))
+        phase, reason = _PHASE_AND_REASON.get(status, ("failed", EndReason.FAILED))
         self.state.phase, self.state.exit_status = phase, int(status)
         self.pool.close()
-        self._write()
+        self._write_status()
         error = self.state.first_error
         return FleetEnding(status, error, endings, self._store(reason, error), self._record)
 

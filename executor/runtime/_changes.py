@@ -101,7 +101,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
             # Already reported: a row also contains its prompt and answer.
             if not (of_data and name == _DETAILS):
                 warnings.append(
-                    f"{name} changed after step {step}{_values(name, before.training, now.training)}"
+                    f"{name} changed after step {step}{_describe_value_change(name, before.training, now.training)}"
                 )
         warnings += [f"{each} changed after step {step}" for each in changed_files(folder.root)]
         warnings += _schedule_changes(plan, before.steps, step)
@@ -147,7 +147,7 @@ def check_resume(plan: RunPlan, root: Path) -> None:
         return
     if stored := _read(root).get("inputs"):
         with _start_model(plan) as model:
-            _check_model(stored["model"], _model(model), plan, root)
+            _check_model(stored["model"], _model_digests(model), plan, root)
     RunFolder.changed_tasks(
         root, *_fingerprints(plan), allow_change=plan.config.checkpoint.allow_changed_data
     )
@@ -156,7 +156,7 @@ def check_resume(plan: RunPlan, root: Path) -> None:
 def changed_since_finished(plan: RunPlan, root: Path) -> str:
     """Describe an input that differs between this job and the finished run in `root`, or return ""."""
     known = _read(root)
-    if other := _other_job(plan, known):
+    if other := _first_job_difference(plan, known):
         return other
     entry = _entry(plan)
     plan = with_held_out_of(plan, root)
@@ -188,7 +188,7 @@ def _start_model(plan: RunPlan) -> Iterator[Path]:
         yield start_folder(plan.model_path, plan.trainer.lora, Path(scratch) / "model")
 
 
-def _model(folder: Path) -> _Values:
+def _model_digests(folder: Path) -> _Values:
     return {_WEIGHTS: base_digest(folder) or None, **model_files(folder)}
 
 
@@ -207,7 +207,7 @@ def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inpu
         )
     if entry is not None and entry.kind not in BUILT_IN:
         training[f"the environment {entry.environment.__name__}"] = loaded_digest(entry.environment)
-    return _Inputs(_model(model), training, _settings(config, entry, _STEP_KEYS))
+    return _Inputs(_model_digests(model), training, _settings(config, entry, _STEP_KEYS))
 
 
 def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -> dict[str, Any]:
@@ -281,7 +281,7 @@ def _changed(before: _Values, now: _Values) -> list[str]:
     return [name for name, value in now.items() if differs(before.get(name, value), value)]
 
 
-def _values(name: str, before: _Values, now: _Values) -> str:
+def _describe_value_change(name: str, before: _Values, now: _Values) -> str:
     is_key = " " not in name
     return f", from {json.dumps(before[name])} to {json.dumps(now[name])}" if is_key else ""
 
@@ -338,7 +338,7 @@ def _changed_rewards(plan: RunPlan, known: _Values) -> str:
     return " and ".join(_changed(known.get("rewards") or {}, rewards.digests if rewards else {}))
 
 
-def _other_job(plan: RunPlan, known: _Values) -> str:
+def _first_job_difference(plan: RunPlan, known: _Values) -> str:
     """Describe the first difference from a finished run in rewards, data, steps or policies, or return ""."""
     resolved, recorded = plan.resolved, known.get("policies", {})
     if changed := _changed_rewards(plan, known):

@@ -22,9 +22,9 @@ Digests = dict[str, str | None]
 """Digests by display name, with None for a missing file."""
 
 _BLOCK_BYTES: Final = 2**20
-_MOST_BLOCKS: Final = 64
-_MOST_FILES: Final = 256
-_NO_INPUTS: Final = ("cwd_path", "interpreter_path")
+_MAX_BLOCKS: Final = 64
+_MAX_FILES: Final = 256
+_NON_INPUT_PATHS: Final = ("cwd_path", "interpreter_path")
 _SCRIPT: Final = re.compile(r"[\w./-]+\.(?:py|sh|[cm]?js|ts)\b")
 
 
@@ -95,18 +95,18 @@ def task_details(environment: Environment, tasks: Sequence[Task]) -> str:
 
 def _as_json(value: Any) -> bytes:
     try:
-        return json.dumps(value, sort_keys=True, default=_plain).encode()
+        return json.dumps(value, sort_keys=True, default=_to_jsonable).encode()
     except (TypeError, ValueError, RecursionError):  # User objects may have cycles or non-JSON keys.
         return type(value).__name__.encode()
 
 
-def _plain(value: Any) -> Any:
+def _to_jsonable(value: Any) -> Any:
     """Convert a value to a JSON-serializable form for hashing.
 
     Unknown types become their class name, because their text may contain a memory address.
     """
     if isinstance(value, _TaskFiles):
-        return [value.texts, value.folder and _content(value.folder)]
+        return [value.texts, value.folder and _content_digest(value.folder)]
     if dataclasses.is_dataclass(value):
         return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
     if isinstance(value, np.ndarray | np.generic):
@@ -125,20 +125,20 @@ def environment_files(environment: Environment, config: Any) -> Digests:
     """
     is_built_in = _is_built_in(environment)
     return {
-        f"the content of workload.environment.{name}": _content(Path(value))
+        f"the content of workload.environment.{name}": _content_digest(Path(value))
         for name in (each.name for each in dataclasses.fields(config))
         if name.endswith("_path") and (value := getattr(config, name))
-        if not (is_built_in and name in ("data_path", *_NO_INPUTS))
+        if not (is_built_in and name in ("data_path", *_NON_INPUT_PATHS))
     }
 
 
-def _content(path: Path) -> str | None:
+def _content_digest(path: Path) -> str | None:
     """Hash a file or a folder's first top-level files, sampling large files at evenly spaced blocks."""
     try:
         files = sorted(filter(Path.is_file, path.glob("[!.]*"))) if path.is_dir() else [path]
         if not all(map(Path.is_file, files)):
             return None
-        return _digest(block for file in files[:_MOST_FILES] for block in _blocks(file))
+        return _digest(block for file in files[:_MAX_FILES] for block in _blocks(file))
     except OSError:
         return None
 
@@ -147,7 +147,7 @@ def _blocks(path: Path) -> Iterator[bytes]:
     size = path.stat().st_size
     yield str(size).encode()
     with path.open("rb") as file:
-        for start in range(0, size, max(_BLOCK_BYTES, size // _MOST_BLOCKS)):
+        for start in range(0, size, max(_BLOCK_BYTES, size // _MAX_BLOCKS)):
             file.seek(start)
             yield file.read(_BLOCK_BYTES)
 
@@ -164,7 +164,7 @@ def environment_code(kind: str, config: Any) -> Digests:
     scripts = [folder / each for each in _SCRIPT.findall(config.command)]
     names += [f"{each}:" for each in re.findall(r"-m\s+([\w.]+)", config.command)]
     names += [f"{each}:" for each in scripts if each.suffix == ".py"]
-    others = {f"the code in {each.name}": _content(each) for each in scripts if each.suffix != ".py"}
+    others = {f"the code in {each.name}": _content_digest(each) for each in scripts if each.suffix != ".py"}
     return code_of(names, folder) | others
 
 

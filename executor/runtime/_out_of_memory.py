@@ -44,10 +44,10 @@ class MemoryFallback:
         for key, value in leanest_settings(before.resolved.experiment).items():
             if is_left_to_plan(lean.resolved.document, key):
                 with suppress(UserError):  # The backend lacks this setting, or host memory is too small.
-                    changed = self._with(lean, key, value)
-                    changes += [] if _runs_alike(changed, lean) else [f"{key}={shown(value)}"]
+                    changed = self._with_setting(lean, key, value)
+                    changes += [] if _same_trainer_and_layout(changed, lean) else [f"{key}={shown(value)}"]
                     lean = changed
-        if _runs_alike(lean, before):
+        if _same_trainer_and_layout(lean, before):
             raise self._no_leaner_plan(before)
         self.plan, resolved = lean, lean.resolved
         line = (
@@ -60,7 +60,7 @@ class MemoryFallback:
         )
         return line
 
-    def _with(self, plan: RunPlan, key: str, value: Any) -> RunPlan:
+    def _with_setting(self, plan: RunPlan, key: str, value: Any) -> RunPlan:
         """Return the plan with one config key changed, or raise UserError if that is infeasible."""
         document = plan.resolved.document.copy()
         document.replace(key, value, OUT_OF_MEMORY if is_left_to_plan(document, key) else SET)
@@ -83,7 +83,7 @@ class MemoryFallback:
         own: list[str] = []
         for key, value in leanest_settings(plan.resolved.experiment).items():
             with suppress(UserError):
-                if _peak_gib(self._with(plan, key, value)) < _peak_gib(plan):
+                if _peak_gib(self._with_setting(plan, key, value)) < _peak_gib(plan):
                     own.append(f"{key}={shown(value)}")
         sizes = (
             "train_gpus"
@@ -99,7 +99,7 @@ class MemoryFallback:
         )
 
 
-def _runs_alike(one: RunPlan, other: RunPlan) -> bool:
+def _same_trainer_and_layout(one: RunPlan, other: RunPlan) -> bool:
     return (one.trainer, one.layout) == (other.trainer, other.layout)
 
 

@@ -90,7 +90,7 @@ from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo
 from libra.system._usercode.reads import watching_reads
 
-_WITH_ITS_REPLICA = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
+_REPLICA_GONE_KINDS = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """The ways in which a weight load can end without counting as a failed weight sync: its replica was lost, or
 was stopped by a plan transition.
 """
@@ -207,11 +207,11 @@ class RealWorld:
             before_launch=weights.release,
         )
         self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
-        self.restarts = self._restarts_on(launcher)
-        self._loans = self._loans_on(launcher)
+        self.restarts = self._build_restarts(launcher)
+        self._loans = self._build_loans(launcher)
         self._history: PlanHistory | None = None
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards, folder.curve)
-        self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
+        self._evaluator = self._build_evaluator(held_out, tokens) if held_out else None
         self._best: BestModel | None = None
         if config.checkpoint.keep_best:
             self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
@@ -245,7 +245,7 @@ class RealWorld:
                     ready = group.create_task(self._trainer_ready())
                     group.create_task(self.engines.boot())
             except BaseExceptionGroup as group:
-                raise _for_a_person(group) from group
+                raise _first_user_error(group) from group
             probe = ready.result()
         if layout.pauses and layout.on_gpus and isinstance(self._engine_launcher, VllmLauncher):
             # With paused engines, the trainer keeps torch's cache, but a restarted engine needs its memory
@@ -350,7 +350,7 @@ class RealWorld:
             self.restarts.watch()
             self._history = self._plan_history()
             if self._loads is not None:
-                self.driver.spawn(self._share(self._loads), "load shared with other routers")
+                self.driver.spawn(self._share_load(self._loads), "load shared with other routers")
             try:
                 begins = self._plan.run_started(TaskSource.supply, version)
                 reason = await self.driver.run(self._ports(), begins, wind_down=self._wind_down)
@@ -456,13 +456,13 @@ class RealWorld:
         resolved, controller = self._plan.resolved, self.controller
         self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
         policies = resolved.policies_of(controller)
-        self._checkpoints.policy_state = lambda: save_states(policies, self._not_saved)
+        self._checkpoints.policy_state = lambda: save_states(policies, self._warn_state_not_saved)
         if controller.prompt_columns and not self._plan.config.playback:
             self._columns_of = task_columns(self._plan.environment.tasks, controller.prompt_columns)
         else:
             self._columns_of = resolved.prompt_columns(controller)
 
-    def _not_saved(self, error: PolicyError) -> None:
+    def _warn_state_not_saved(self, error: PolicyError) -> None:
         self.status.say(f"warning: the checkpoint of step {self.version} lacks a policy's state: {error}")
 
     def files_read(self) -> list[str]:
@@ -537,7 +537,7 @@ class RealWorld:
         is_restricted = sampling.temperature == 1 and self._plan.environment.turn_rules.allowed_characters
         return CopiedSamples(is_watching=is_known and not is_restricted)
 
-    def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
+    def _build_evaluator(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config
         rollout = experiment.heterogeneous_rollout
         player = EpisodePlayer(held_out, tokens, config, rollout.max_model_len, self._open_episodes)
@@ -585,7 +585,7 @@ class RealWorld:
         if self._best and self._evaluator and self._evaluator.is_due(version):
             await self._best.offer(version)
 
-    async def _may_begin(self, version: int) -> None:
+    async def _wait_for_forced_plan(self, version: int) -> None:
         """Delay the last train step until a forced GPU reconfiguration has been applied.
 
         Otherwise a short run could end before the reconfiguration that the user asked to see.
@@ -638,15 +638,17 @@ class RealWorld:
             self.clock,
             self.driver.emit,
             self.driver.spawn,
-            TrainerHooks(self._after_step, self._logged, self._trained, self._may_begin),
+            TrainerHooks(
+                self._after_step, self._on_step_logged, self._on_batch_trained, self._wait_for_forced_plan
+            ),
             self._publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
             before_step=self._before_step,
             temperature=plan.config.sampling.temperature,
-            turn=lambda: self._weights.turns.step(self._loads_begun),
+            turn=lambda: self._weights.turns.step(self._wait_for_loads_to_start),
             overlong=plan.config.overlong,
             resizer=self._resizer(),
-            settle=self._loads_begun,
+            settle=self._wait_for_loads_to_start,
             sorts_groups=plan.trainer.grpo.mini_batches == 1 and not experiment.stream_training,
         )
         applies = experiment.global_resource_planner.runtime_dynamic_reconfiguration_enabled
@@ -660,7 +662,7 @@ class RealWorld:
         """Return the handler of `ResizeTrainer` actions, or None under colocation."""
         return None if self._plan.layout.colocated else self._loans or self.restarts
 
-    def _loans_on(self, launcher: Launcher) -> Loans | None:
+    def _build_loans(self, launcher: Launcher) -> Loans | None:
         if not isinstance(self.engines, WarmEngines):
             return None
         return Loans(
@@ -696,7 +698,7 @@ class RealWorld:
         """
         return RealPlanner(self._plan.solve, self.clock, self.driver.emit, spawn)
 
-    def _restarts_on(self, launcher: Launcher) -> Restarts:
+    def _build_restarts(self, launcher: Launcher) -> Restarts:
         plan = self._plan
         return Restarts(
             self._trainer,
@@ -736,7 +738,7 @@ class RealWorld:
         replicas = self.controller.view.replicas.values()
         return bool(replicas) and all(each.status in GONE and not each.wanted for each in replicas)
 
-    async def _share(self, files: LoadFiles) -> None:
+    async def _share_load(self, files: LoadFiles) -> None:
         settings = settings_of(self._plan.resolved)
         assert settings is not None
         view, emit, say = self.controller.view, self.driver.emit, self.status.say
@@ -759,7 +761,7 @@ class RealWorld:
         else:
             self.driver.spawn(self._checkpoints.finish(), f"checkpoint of step {version}")
 
-    async def _loads_begun(self) -> None:
+    async def _wait_for_loads_to_start(self) -> None:
         await self.driver.caught_up()
         await asyncio.sleep(0)
 
@@ -774,7 +776,7 @@ class RealWorld:
         dtype = "fp8" if fp8_keys(plan.resolved.experiment) else dtype
         return GapWatch(dtype, lora=bool(plan.trainer.lora), experts=bool(plan.shape.num_experts))
 
-    def _logged(self, log: StepLog) -> None:
+    def _on_step_logged(self, log: StepLog) -> None:
         row = dataclasses.asdict(log) | self._tally.take() | self._acceptance.take(log.version)
         self._folder.log_step(row)
         self._log.add_step(row)
@@ -787,12 +789,12 @@ class RealWorld:
             )
         lora = self._plan.trainer.lora
         # A log-prob gap is expected.
-        is_apart = (lora and lora.dropout) or self._plan.config.sampling.is_truncated
-        if not is_apart and (warning := self._gap.warning(log.version, log.staleness_mean, log.figures)):
+        expects_gap = (lora and lora.dropout) or self._plan.config.sampling.is_truncated
+        if not expects_gap and (warning := self._gap.warning(log.version, log.staleness_mean, log.figures)):
             self.status.say(warning)
         release_free_pages()
 
-    def _trained(self, version: int, episodes: list[Episode]) -> None:
+    def _on_batch_trained(self, version: int, episodes: list[Episode]) -> None:
         self._log.add_batch(version, episodes)
         log, layout = self._last_log, self.controller.view.trainer.layout
         train_s = log.finished_s - log.started_s
@@ -818,20 +820,20 @@ class RealWorld:
             for action in step.actions:
                 if isinstance(action, SleepReplica | LoadWeights) and self.engines.is_held(action.replica_id):
                     self._evaluator.note_wanted()
-        if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:
+        if isinstance(event, ev.ActionFailed) and event.kind not in _REPLICA_GONE_KINDS:
             closed = self.controller.view.closed
             if isinstance(closed, LoadWeights | PublishWeights | WakeReplica):
                 self._sync_failed(event.message)
             elif isinstance(closed, SolvePlan):
                 self.status.say(f"no plan was found: {event.message}")
-        self._judge(step)
+        self._check_policy_health(step)
         if self._history is not None:
             self._history.on_step(step)
         if self._learn is not None:
             self._learn(step)
         self.status.on_step(step)
 
-    def _judge(self, step: Step) -> None:
+    def _check_policy_health(self, step: Step) -> None:
         """End the run if the policies abort, make no progress, or have state that cannot be saved."""
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self._is_hopeless = True
@@ -860,7 +862,7 @@ class RealWorld:
             self.status.say(f"weight sync failed; the engine keeps its previous version: {message}")
 
 
-def _for_a_person(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first_user_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the group's first `UserError`, or the whole group if it has none."""
     found: BaseException | None = group.subgroup(UserError)
     while isinstance(found, BaseExceptionGroup):

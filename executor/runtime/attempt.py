@@ -169,9 +169,9 @@ async def execute(
         await world.start(start_version)
         on_world(world)
         outcome = await _run(world, host, folder)
-        outcome = await _with_last_checkpoint(await _with_its_cause(outcome, trainer), checkpoints)
+        outcome = await _with_last_checkpoint(await _with_root_cause(outcome, trainer), checkpoints)
         with _progress.stage("driver", "stopping engines and trainer"):
-            await asyncio.gather(world.close(), _end(trainer))
+            await asyncio.gather(world.close(), _stop_trainer(trainer))
         for note in outcome.notes:
             say(note)
         return outcome
@@ -254,7 +254,7 @@ def _weights(
     )
 
 
-async def _with_its_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
+async def _with_root_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
     """Replace the outcome's error with `TrainerLost` if the trainer has died.
 
     The death may first surface as a failed weight sync.
@@ -279,7 +279,7 @@ async def _with_last_checkpoint(outcome: Outcome, checkpoints: Checkpoints) -> O
     return outcome
 
 
-async def _end(trainer: TrainerClient) -> None:
+async def _stop_trainer(trainer: TrainerClient) -> None:
     """Let the trainer's ranks exit cleanly if they are idle."""
     with contextlib.suppress(UserError, TimeoutError):
         await asyncio.wait_for(trainer.stop(), _STOP_S)

@@ -124,21 +124,21 @@ class ExecutorDriver:
                 cancelled.
         """
         self._inbox.appendleft(begins)
-        asked_again = (
+        may_be_stalled = (
             # Whether a metrics poll or an idle period has produced no events. Policies may wait for either.
             False
         )
         try:
             while self._end_reason is None:
                 try:
-                    asked_again = self._handle_burst(ports) or asked_again
+                    may_be_stalled = self._handle_burst(ports) or may_be_stalled
                 except Exception as error:  # A policy or port failed. End the record cleanly here.
                     self.fail(error)
-                self._check_end(max_run_s, asked_again)
+                self._check_end(max_run_s, may_be_stalled)
                 if self._end_reason is None and not self._inbox:
-                    asked_again = not await self._wait(max_run_s)
+                    may_be_stalled = not await self._wait(max_run_s)
                 else:
-                    asked_again = False
+                    may_be_stalled = False
                     await asyncio.sleep(0)  # Yield to ports and signal handlers even if events keep coming.
             try:
                 self._finish(self._end_reason)

@@ -14,9 +14,9 @@ from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason
 from libra.core.step import Step
 
-_JUDGED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
+_HANDLED_ELSEWHERE: Final = (DropReason.SKIPPED, DropReason.REQUEUED, DropReason.START_FAILED)
 _FAULTS: Final = (DropReason.TOO_MANY_FAILURES, DropReason.COLLECTION_TIMEOUT, DropReason.PROMPT_TOO_LONG)
-_LIMITS_WITHOUT_A_STEP: Final = 4
+_STEP_LIMIT_FACTOR: Final = 4
 """The number of drops allowed between train steps, as a multiple of the limit on consecutive drops. This
 second limit is needed because short trajectories may keep finishing while no whole group survives.
 """
@@ -44,12 +44,12 @@ class GivingUp:
         elif isinstance(step.event, ev.TrainStepFinished):
             self._since_step.clear()
         for action in step.actions:
-            if isinstance(action, DropTrajectory) and action.drop_reason not in _JUDGED_ELSEWHERE:
+            if isinstance(action, DropTrajectory) and action.drop_reason not in _HANDLED_ELSEWHERE:
                 self._since_finish[action.drop_reason, action.reason] += 1
                 self._since_step[action.drop_reason, action.reason] += action.drop_reason in _FAULTS
         if self._since_finish.total() >= self._limit:
             return self._explain(self._since_finish, "in a row were dropped and none finished")
-        if self._since_step.total() >= _LIMITS_WITHOUT_A_STEP * self._limit:
+        if self._since_step.total() >= _STEP_LIMIT_FACTOR * self._limit:
             return self._explain(self._since_step, "were dropped without a train step")
         return ""
 

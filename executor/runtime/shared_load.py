@@ -122,7 +122,9 @@ class LoadFiles:
                 self._write(counts)
                 self._said.pop("", None)
             except OSError as error:
-                self._say_once("", f"{self._path}: cannot be written ({error.strerror}); tried again", news)
+                self._report_once(
+                    "", f"{self._path}: cannot be written ({error.strerror}); tried again", news
+                )
             peers = self._read(news) if read else None
             return Reading(peers, tuple(news))
 
@@ -142,7 +144,7 @@ class LoadFiles:
 
     def _write(self, counts: Counts) -> None:
         self._beat += 1
-        told = {
+        payload = {
             "version": VERSION,
             "writer": self._writer,
             "rank": self._rank,
@@ -152,7 +154,7 @@ class LoadFiles:
             "beat": self._beat,
             "counts": {str(replica_id): list(pair) for replica_id, pair in sorted(counts.items())},
         }
-        atomic.write_file(self._path, json.dumps(told), partial=self._partial)
+        atomic.write_file(self._path, json.dumps(payload), partial=self._partial)
         self._written_ns = self._path.stat().st_mtime_ns
 
     def _read(self, news: list[str]) -> Counts:
@@ -162,11 +164,11 @@ class LoadFiles:
             self._seen = {name: seen for name, seen in self._seen.items() if name in names}
             self._said.pop("/", None)
         except OSError as error:
-            self._say_once("/", f"{self._folder}: cannot be read ({error.strerror}); tried again", news)
+            self._report_once("/", f"{self._folder}: cannot be read ({error.strerror}); tried again", news)
             names = []
         for name in names:
             if name != self._path.name:
-                self._look_at(name, now_s, news)
+                self._read_peer(name, now_s, news)
         resident: Counter[ReplicaId] = Counter()
         turns: Counter[ReplicaId] = Counter()
         for seen in self._seen.values():
@@ -176,16 +178,16 @@ class LoadFiles:
                     turns[replica_id] += num_turns
         return {replica_id: (resident[replica_id], turns[replica_id]) for replica_id in sorted(resident)}
 
-    def _look_at(self, name: str, now_s: float, news: list[str]) -> None:
+    def _read_peer(self, name: str, now_s: float, news: list[str]) -> None:
         try:
-            content, mtime_ns = _content(self._folder / name)
+            content, mtime_ns = _read_with_mtime(self._folder / name)
             told = parse(content, int(name.removeprefix("rank_").removesuffix(".json")))
         except FileNotFoundError:  # Its writer has just exited.
             self._seen.pop(name, None)
             return
         except (OSError, UnusableError) as error:
             why = str(error.strerror if isinstance(error, OSError) else error)
-            self._say_once(name, f"{self._folder / name}: {why}; its load is not counted", news)
+            self._report_once(name, f"{self._folder / name}: {why}; its load is not counted", news)
             return
         self._said.pop(name, None)
         seen = self._seen.get(name)
@@ -195,7 +197,7 @@ class LoadFiles:
         elif (told.writer, told.beat) != (seen.told.writer, seen.told.beat):
             self._seen[name] = _Seen(told, now_s)
 
-    def _say_once(self, about: str, line: str, news: list[str]) -> None:
+    def _report_once(self, about: str, line: str, news: list[str]) -> None:
         if self._said.get(about) != line:
             self._said[about] = line
             news.append(line)
@@ -210,11 +212,11 @@ def parse(content: bytes, rank: int) -> Told:
         raise UnusableError("is damaged (no JSON)") from error
     if not isinstance(fields, dict):
         raise UnusableError("is damaged (no mapping)")
-    told = cast("dict[str, Any]", fields)
-    if told.get("version") != VERSION:
-        raise UnusableError(f"has version {told.get('version')!r:.20}, this program reads {VERSION}")
-    writer, beat, counts = told.get("writer"), told.get("beat"), told.get("counts")
-    if told.get("rank") != rank or not isinstance(writer, str) or not isinstance(beat, int):
+    payload = cast("dict[str, Any]", fields)
+    if payload.get("version") != VERSION:
+        raise UnusableError(f"has version {payload.get('version')!r:.20}, this program reads {VERSION}")
+    writer, beat, counts = payload.get("writer"), payload.get("beat"), payload.get("counts")
+    if payload.get("rank") != rank or not isinstance(writer, str) or not isinstance(beat, int):
         raise UnusableError("is damaged (rank, writer or beat)")
     if not isinstance(counts, dict):
         raise UnusableError("is damaged (counts)")
@@ -234,7 +236,7 @@ def _pairs(counts: Mapping[str, Any]) -> Iterator[tuple[ReplicaId, tuple[int, in
 _NO_FILE: Final = "is damaged (no file, or too long)"
 
 
-def _without_waiting(path: str, flags: int) -> int:
+def _open_nonblocking(path: str, flags: int) -> int:
     """Open a regular file without blocking, as an `opener` for `open`.
 
     Directories are rejected here, because `open` would leak their descriptor.
@@ -246,9 +248,9 @@ def _without_waiting(path: str, flags: int) -> int:
     raise UnusableError(_NO_FILE)
 
 
-def _content(path: Path) -> tuple[bytes, int]:
+def _read_with_mtime(path: Path) -> tuple[bytes, int]:
     """Return a file's content and mtime in ns from one open, without blocking on a named pipe."""
-    with open(path, "rb", opener=_without_waiting) as file:
+    with open(path, "rb", opener=_open_nonblocking) as file:
         known = os.fstat(file.fileno())
         if known.st_size > MAX_BYTES:
             raise UnusableError(_NO_FILE)
@@ -331,14 +333,14 @@ class SharedLoad:
         done, _ = await asyncio.wait({work}, timeout=self._files.ttl_s)
         if not done:
             self._say("the directory of shared loads does not answer; other routers' loads are not counted")
-            self._tell({})
+            self._emit_peer_loads({})
         reading = await work
         for line in reading.news:
             self._say(line)
         if reading.peers is not None:
-            self._tell(reading.peers)
+            self._emit_peer_loads(reading.peers)
 
-    def _tell(self, peers: Counts) -> None:
+    def _emit_peer_loads(self, peers: Counts) -> None:
         if peers != self._told:
             self._told = peers
             pairs = peers.values()

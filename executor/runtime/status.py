@@ -24,7 +24,7 @@ from libra.record.derived._endings import CUT_OFF_REMEDY, limits_warning
 from libra.record.derived._learning import describe_step, duration, is_cut_off
 
 _PERIOD_S: Final = 1.0
-_PACED_STEPS: Final = 20
+_ETA_WINDOW_STEPS: Final = 20
 """The number of recent steps used to estimate the remaining time."""
 
 
@@ -52,7 +52,7 @@ class Status:
         has_fixed_lengths: bool = False,
     ) -> None:
         self._has_reference, self._has_fixed_lengths = has_reference, has_fixed_lengths
-        self._step_ends_s: deque[float] = deque(maxlen=_PACED_STEPS + 1)
+        self._step_ends_s: deque[float] = deque(maxlen=_ETA_WINDOW_STEPS + 1)
         self._num_cut_off = self._num_at_limits = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_line: Callable[[str], None] = lambda text: None
@@ -95,8 +95,8 @@ class Status:
         pace = (self._time_left(log.finished_s), f"{duration(self._step_s())}/step")
         stale = f"staleness {log.staleness_mean:.1f}" * (log.staleness_mean > 0)
         dropped = f"dropped {self._num_dropped:,}" * bool(self._num_dropped)
-        learnt = describe_step(row, *pace, stale, dropped, has_reference=self._has_reference)
-        self.show(f"{log.finished_s:7.1f} s | step {log.version}/{self._total_steps} | {learnt}")
+        metrics_text = describe_step(row, *pace, stale, dropped, has_reference=self._has_reference)
+        self.show(f"{log.finished_s:7.1f} s | step {log.version}/{self._total_steps} | {metrics_text}")
         if is_cut_off(row) and not self._has_fixed_lengths:
             self._num_cut_off += 1
             if self._num_cut_off in (1, 10, 100, 1000):
@@ -145,8 +145,8 @@ class Status:
             view.trainer.version, last.version if last else 0
         )  # The view is updated slightly later.
         step = f"step {version}/{self._total_steps}"
-        learnt = f" | reward {last.reward_mean:.3f}" if last else ""
-        learnt += f" | {left}" if (left := self._time_left(now_s)) else ""
+        metrics_text = f" | reward {last.reward_mean:.3f}" if last else ""
+        metrics_text += f" | {left}" if (left := self._time_left(now_s)) else ""
         places = (
             f"queue {view.count(Place.READY)}, tools {view.count(Place.IN_TOOL)}, "
             f"complete groups {len(view.complete_groups)}"
@@ -157,7 +157,7 @@ class Status:
             if r.wanted or r.status not in GONE  # Omit replicas that a plan has removed.
         )
         nodes = f" | nodes left out: {names}" if (names := ", ".join(self.left_out_nodes())) else ""
-        return f"{now_s:7.1f} s | {step}{learnt} | {rate:,.0f} tokens/s | {places}{nodes} | engines {loads}"
+        return f"{now_s:7.1f} s | {step}{metrics_text} | {rate:,.0f} tokens/s | {places}{nodes} | engines {loads}"
 
     def waiting_for(self) -> str:
         """Return a description of what the run is waiting for."""

@@ -44,7 +44,7 @@ Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]
 BEAT_S: Final = 2.0
 _REQUEUE_S: Final = 60.0
 """The allocation time reserved for closing the record, stopping all processes and requeuing."""
-_LEAST_REQUEUE_S: Final = 15.0
+_MIN_REQUEUE_S: Final = 15.0
 """The minimum time reserved for requeuing. If a short job's checkpoint margin is under two minutes, half of
 the margin is reserved, but never less than this.
 """
@@ -130,7 +130,7 @@ class Supervisor:
         """Print a problem and record it for `status`, unless the run is being interrupted."""
         if not self._interrupted:
             self._say(trouble)
-            self._keep(trouble)
+            self._record_incident(trouble)
 
     async def run(
         self,
@@ -158,7 +158,7 @@ class Supervisor:
 
     async def _run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
         ending = Ending(Exit.FAILED, "the driver broke; its traceback is in its log")
-        self._take_signals()
+        self._install_signal_handlers()
         beating = asyncio.create_task(self._beat())
         try:
             while (found := await self._try(attempt, launcher)) is None:
@@ -168,7 +168,7 @@ class Supervisor:
             beating.cancel()
             liveness.expect("the shutdown")
             if ending.status in (Exit.FAILED, Exit.REFUSED):
-                self._keep(ending.why)
+                self._record_incident(ending.why)
             elif ending.status is not Exit.CUT_OFF:
                 state.first_error = ""
             state.phase, state.exit_status = _PHASES.get(ending.status, "failed"), int(ending.status)
@@ -178,7 +178,7 @@ class Supervisor:
     async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:
         """Run one attempt, and return the run's exit status, or None to retry."""
         num_alive = len(launcher.nodes)
-        ending, error = await self._until_over(attempt)
+        ending, error = await self._await_attempt(attempt)
         outcome = ending.outcome
         if ending.status is Exit.DONE:
             return ending
@@ -190,7 +190,7 @@ class Supervisor:
             return Ending(Exit.CUT_OFF, "the job's time limit is near", outcome, wants_allocation=True)
         if isinstance(error, NodeLost) and len(launcher.nodes) == num_alive:
             return Ending(Exit.CUT_OFF, str(error), outcome, wants_allocation=True)
-        if len(launcher.nodes) < num_alive and _may_be_a_node(outcome):
+        if len(launcher.nodes) < num_alive and _may_be_node_failure(outcome):
             self.report(ending.why)
             return None  # Retries are bounded, because each has fewer nodes.
         if self._save_memory is not None and _ran_out_of_memory(error):
@@ -212,7 +212,7 @@ class Supervisor:
             return Ending(Exit.FAILED, str(error), ending.outcome, error=error)
         return None
 
-    async def _until_over(self, attempt: Attempt) -> tuple[Ending, BaseException | None]:
+    async def _await_attempt(self, attempt: Attempt) -> tuple[Ending, BaseException | None]:
         self.state.phase = "starting"
         liveness.expect("the start of engines and trainer", starting=True)
         self._attempt = asyncio.ensure_future(attempt(self._on_world))
@@ -231,20 +231,20 @@ class Supervisor:
                 raise
             return Ending(Exit.FAILED, _disk_full(self._root, error)), error
         finally:
-            self._look()
+            self._refresh_state()
             self._world = None
         return ending_of(outcome), outcome.error
 
     def _on_world(self, world: RealWorld) -> None:
         self._world = world
         self.state.phase = "running"
-        world.status.on_trouble = self._keep
+        world.status.on_trouble = self._record_incident
         if self._launch_s is None:
             self._launch_s, self._start_s = time.time() - self._began_at - world.start_s, world.start_s
 
     # Signals and stop requests
 
-    def _take_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, self._interrupt)
         loop.add_signal_handler(signal.SIGTERM, self._interrupt)
@@ -262,15 +262,17 @@ class Supervisor:
             self._say("finishing the current train step, then writing a checkpoint")
             self.state.phase = "saving"
             self._world.save_and_stop(reason)
-            self._world.driver.spawn(self._in_time(self._world, reason), "watch of the time limit")
+            self._world.driver.spawn(
+                self._stop_before_time_limit(self._world, reason), "watch of the time limit"
+            )
         elif self._asked is None and self._attempt is not None:
             self._attempt.cancel()  # Nothing has been trained yet.
         if self._asked is not EndReason.INTERRUPTED:  # A user's stop overrides the time limit's requeue.
             self._asked = reason
 
-    async def _in_time(self, world: RealWorld, reason: EndReason) -> None:
+    async def _stop_before_time_limit(self, world: RealWorld, reason: EndReason) -> None:
         """Stop the run shortly before the job's time limit, because Slurm does not requeue timed-out jobs."""
-        kept_s = min(_REQUEUE_S, max(_LEAST_REQUEUE_S, await asyncio.to_thread(self._time_left_s) / 2))
+        kept_s = min(_REQUEUE_S, max(_MIN_REQUEUE_S, await asyncio.to_thread(self._time_left_s) / 2))
         while (spare_s := await asyncio.to_thread(self._time_left_s) - kept_s) > 0:
             await asyncio.sleep(min(spare_s, _REQUEUE_S))
         self.report("no time is left for the train step and a checkpoint; raise slurm.checkpoint_margin_s")
@@ -291,14 +293,14 @@ class Supervisor:
             elif request == "now" and not self._interrupted:
                 self._interrupt()
 
-    def _keep(self, trouble: str) -> None:
-        self._look()
+    def _record_incident(self, trouble: str) -> None:
+        self._refresh_state()
         line = trouble.partition("\n")[0]
         if not is_warning(line):  # A warning would hide the error that follows it.
             self.state.first_error = self.state.first_error or line
         self.state.incidents.append(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
 
-    def _look(self) -> None:
+    def _refresh_state(self) -> None:
         state, world = self.state, self._world
         if world is None:
             return
@@ -327,7 +329,7 @@ class Supervisor:
             reporter.activity = f"{state.progress} | waiting for {state.waiting_for[-1]}"
 
     def _write(self) -> None:
-        self._look()
+        self._refresh_state()
         self._note_waits()
         now = self.state.heartbeat_at = time.time()
         self.state.gpu_hours += self._num_gpus * (now - self._charged_until) / 3600
@@ -350,6 +352,6 @@ def _ran_out_of_memory(error: BaseException | None) -> bool:
     return is_the_trainers and says_out_of_memory(str(error))
 
 
-def _may_be_a_node(outcome: Outcome | None) -> bool:
+def _may_be_node_failure(outcome: Outcome | None) -> bool:
     """Return whether a node failure could explain this outcome."""
     return outcome is None or outcome.reason is EndReason.STALLED or isinstance(outcome.error, UserError)

@@ -28,7 +28,7 @@ def freeze(plans: Sequence[RunPlan], root: Path) -> None:
     folder = submitted_folder(root)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    files = {*settings_read, *_own_code(plans)}
+    files = {*settings_read, *_user_code_files(plans)}
     for file in filter(
         Path.is_file, {*files, *map(Path.resolve, files)}
     ):  # A symlink may be read by its own path or by its target's.
@@ -37,7 +37,7 @@ def freeze(plans: Sequence[RunPlan], root: Path) -> None:
         shutil.copyfile(file, copy)
 
 
-def _own_code(plans: Sequence[RunPlan]) -> set[Path]:
+def _user_code_files(plans: Sequence[RunPlan]) -> set[Path]:
     """Return the code files that the configs refer to, and the user modules that they may import."""
     sources: list[str] = []
     for document in (plan.resolved.document for plan in plans):

@@ -30,7 +30,7 @@ def copies_first(root: Path | None) -> AbstractContextManager[None]:
 
 def needs_copy(plan: RunPlan, root: Path) -> bool:
     """Return whether the run's model is in a host-local Hub cache that other nodes may not see."""
-    return bool(plan.repo_id) and _is_private(plan.model_path, root)
+    return bool(plan.repo_id) and _is_host_local(plan.model_path, root)
 
 
 def with_shared_model(plan: _Plan, root: Path, say: Callable[[str], None]) -> _Plan:
@@ -45,16 +45,16 @@ def with_shared_model(plan: _Plan, root: Path, say: Callable[[str], None]) -> _P
         )
         copy = _copy(plan.model_path, plan.config.model_path, root, shard_names(plan.model_path))
         plan = replace(plan, model_path=copy)
-    priced = value_at(plan.resolved.document, "model_arch_config")
-    name = priced.get("base") if isinstance(priced, Mapping) else priced
+    arch_config = value_at(plan.resolved.document, "model_arch_config")
+    name = arch_config.get("base") if isinstance(arch_config, Mapping) else arch_config
     if isinstance(name, str) and is_hub_id(name, plan.resolved.document.folder_of(("model_arch_config",))):
         repo_id, _, revision = name.partition("@")
-        if (snapshot := cached_snapshot(repo_id, revision or None)) and _is_private(snapshot, root):
+        if (snapshot := cached_snapshot(repo_id, revision or None)) and _is_host_local(snapshot, root):
             _copy(snapshot, name, root, [])
     return plan
 
 
-def _is_private(snapshot: Path, root: Path) -> bool:
+def _is_host_local(snapshot: Path, root: Path) -> bool:
     return mount_of(snapshot).is_local and not snapshot.resolve().is_relative_to(root.resolve())
 
 

@@ -45,7 +45,7 @@ def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShap
             raise UserError(
                 f"lacks {name}, which the adapter in {folder} has; add it", key="trainer.lora.target_modules"
             )
-    if _is_another(stored.base, source):
+    if _is_different_base(stored.base, source):
         raise UserError(
             f"{folder}: is an adapter for {stored.base}, not for {model}; name that model, or correct "
             f"base_model_name_or_path in {ADAPTER_CONFIG} if the two are the same"
@@ -59,7 +59,7 @@ def _has_weights(folder: Path) -> bool:
     return any(folder.glob("model*.safetensors")) and not ModelSource(folder, folder.name).needs_download
 
 
-def _is_another(base: str, source: ModelSource) -> bool:
+def _is_different_base(base: str, source: ModelSource) -> bool:
     """Return whether the adapter's base model is known to differ from `source`, by weights or Hub id."""
     repo_id, _, revision = base.partition("@")
     on_hub = is_hub_id(base, Path())

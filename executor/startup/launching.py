@@ -76,8 +76,11 @@ def engine_launcher(plan: RunPlan, launcher: Launcher, folder: RunFolder) -> Eng
 def vllm_launcher(plan: RunPlan, installed: Installed, launcher: Launcher, logs: Path) -> VllmLauncher:
     """Return a launcher that starts the run's vLLM engines, which log to the folder `logs`."""
     config, rollout = plan.config, plan.resolved.experiment.heterogeneous_rollout
-    engines, is_open = plan.engines, value_at(plan.resolved.document, "executor.engines.omp_threads") is None
-    if is_open and max(rollout.tp_list()) == 1:
+    engines, threads_unset = (
+        plan.engines,
+        value_at(plan.resolved.document, "executor.engines.omp_threads") is None,
+    )
+    if threads_unset and max(rollout.tp_list()) == 1:
         engines = replace(engines, omp_threads=cpu_threads(plan))
     return VllmLauncher(
         launcher,

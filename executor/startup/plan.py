@@ -242,10 +242,10 @@ class RunPlan:
         here = [replica.tp for replica in self.replicas if replica.node_id == node_id]
         if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
             return here
-        room = self.layout.gpus_per_node - self.layout.train_gpus[node_id]
+        free_gpus = self.layout.gpus_per_node - self.layout.train_gpus[node_id]
         new = Counter(planner.force_rollout_tp_list) - Counter(replica.tp for replica in self.replicas)
         forced = [*here, *new.elements()]
-        return forced if planner.force_rollout_tp_list and sum(forced) <= room else [1] * room
+        return forced if planner.force_rollout_tp_list and sum(forced) <= free_gpus else [1] * free_gpus
 
     @property
     def split(self) -> StoredPlan:
@@ -258,7 +258,7 @@ class RunPlan:
 
         Both default to the configured values.
         """
-        own, experiment = _own_trainer(self.resolved), self.resolved.experiment
+        own, experiment = _configured_trainer(self.resolved), self.resolved.experiment
         return plan_trainer(own, experiment, self.shape, layout, num_gpus, self.gpu_gib)[0]
 
     def on_gpus_of(self, gpu_gib: float) -> "RunPlan":
@@ -276,7 +276,7 @@ class RunPlan:
             not experiment.global_resource_planner.changes_runs
         ):  # With an active planner, keep the current micro-batch size, which its plans already assume.
             micro_batch_tokens = experiment.trainer.micro_batch_tokens
-        own, numbers = _own_trainer(self.resolved), (*sizes, micro_batch_tokens)
+        own, numbers = _configured_trainer(self.resolved), (*sizes, micro_batch_tokens)
         trainer, memory_plan = plan_trainer(own, experiment, self.shape, numbers, gpu_gib=gpu_gib)
         smaller = replace(self, memory_plan=memory_plan, gpu_gib=gpu_gib)
         return smaller.with_split(trainer, [replica.tp for replica in self.replicas])
@@ -335,7 +335,7 @@ class RunPlan:
         if forced is None or StoredPlan(forced.train.numbers, forced.rollout_tp) == self.split:
             return None
         experiment, layout = self.resolved.experiment, self.layout
-        then = self.with_split(self.trainer_under(forced.train.numbers), forced.rollout_tp)
+        forced_run = self.with_split(self.trainer_under(forced.train.numbers), forced.rollout_tp)
         replicas = [(replica.replica_id, replica.tp, replica.node_id) for replica in self.replicas]
         now = adopt(current.train, ClusterConfig(len(layout.train_gpus), layout.gpus_per_node), replicas)
         try:
@@ -346,7 +346,7 @@ class RunPlan:
             raise UserError(
                 ("the forced plan cannot be applied: ", error), key="global_resource_planner"
             ) from None
-        return then
+        return forced_run
 
     @property
     def engines(self) -> EnginesConfig:
@@ -404,7 +404,7 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
         on_paper: Do a dry run that needs no weights, vLLM or data. The resulting plan cannot be run.
     """
     try:
-        return _plan_of(resolved, resumes, on_paper)
+        return _build_plan(resolved, resumes, on_paper)
     except UserError as error:
         explained = with_variables_named(error, resolved.document)
         if explained is error:
@@ -412,7 +412,7 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
         raise explained from None
 
 
-def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPlan:
+def _build_plan(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPlan:
     resolved = with_initial_split(resolved, resumes)
     config: ExecutorConfig = resolved.private["executor"]
     require_settings(resolved)
@@ -421,7 +421,7 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
     model_path = source.folder
     check_adapter(experiment.trainer.lora, source, shape)
     rollout = experiment.heterogeneous_rollout
-    trainer, memory_plan = plan_trainer(_own_trainer(resolved), experiment, shape)
+    trainer, memory_plan = plan_trainer(_configured_trainer(resolved), experiment, shape)
     evidence = resolved.evidence_paths()
     if evidence is not None:
         evidence.warm()
@@ -441,13 +441,13 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
     make_tasks = partial(tasks_on_paper, resolved) if on_paper else find_tasks(resolved)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
     layout = _layout(experiment, config, trainer, installed, rollout.tp_list(), memory_plan)
-    workload, made, kind, splits = make_tasks()
-    check_speculation(experiment, config, installed, (*config.sampling.stop, *made.turn_rules.stop))
+    workload, environment, kind, splits = make_tasks()
+    check_speculation(experiment, config, installed, (*config.sampling.stop, *environment.turn_rules.stop))
     plan = RunPlan(
         resolved=resolved,
         config=config,
         workload=workload,
-        environment=made,
+        environment=environment,
         environment_kind=kind,
         model_path=model_path,
         shape=shape,
@@ -553,7 +553,7 @@ def _layout(
     return layout.with_paused_cache(memory_plan.cache_bytes * (2 if config.engines.dtype == "float32" else 1))
 
 
-def _own_trainer(resolved: Resolved) -> TrainerConfig:
+def _configured_trainer(resolved: Resolved) -> TrainerConfig:
     """Return the `executor.trainer` config with absolute paths for custom advantage and loss files."""
     own: TrainerConfig = resolved.private["executor"].trainer
     names = {

@@ -66,8 +66,8 @@ class SimulatorProcess:
             check=False,
         )
         if done.returncode:
-            said = done.stderr.strip().splitlines() or [f"status {done.returncode}"]
-            raise UserError(f"python -m sim evaluate: {said[-1].removeprefix('error: ')}")
+            stderr_lines = done.stderr.strip().splitlines() or [f"status {done.returncode}"]
+            raise UserError(f"python -m sim evaluate: {stderr_lines[-1].removeprefix('error: ')}")
         return [inf if seconds is None else seconds for seconds in json.loads(done.stdout)["step_s"]]
 
 
@@ -157,7 +157,7 @@ def real_solver(
     """
     planner = resolved.experiment.global_resource_planner
     if planner.changes_runs:
-        _check_prices(resolved, shape, installed)
+        _check_cost_model(resolved, shape, installed)
     if not planner.enabled:
         return None
     check_plan_exists(resolved, layout)
@@ -165,7 +165,7 @@ def real_solver(
     return solver_of(resolved, abilities, SimulatorProcess(resolved.tree()))
 
 
-def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
+def _check_cost_model(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
     """Raise UserError if the cost model is configured for a different device type or model.
 
     Costs are looked up by catalogue names that nothing else in a training job depends on.
@@ -252,14 +252,12 @@ def _plans_note(resolved: Resolved) -> str:
         return ""
     if swaps_trainer(resolved):
         replicas = "changes replicas, and " if planner.runtime_manage_rollout_processes else ""
-        return (
-            f"{replicas}restarts the trainer from a checkpoint to change its layout{_first_split(resolved)}"
-        )
+        return f"{replicas}restarts the trainer from a checkpoint to change its layout{_initial_split_note(resolved)}"
     does = "changes replicas" if planner.runtime_dynamic_reconfiguration_enabled else "only records plans"
-    return f"{does}; the trainer keeps its layout{_first_split(resolved)}"
+    return f"{does}; the trainer keeps its layout{_initial_split_note(resolved)}"
 
 
-def _first_split(resolved: Resolved) -> str:
+def _initial_split_note(resolved: Resolved) -> str:
     experiment, origin = resolved.experiment, origin_at(resolved.document, _STRATEGY)
     if origin == PLANNED_BEFORE:
         return ", and the first split is not planned again"

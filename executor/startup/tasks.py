@@ -16,7 +16,7 @@ from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
 from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 
-_FILTERED_SHARE: Final = 0.9
+_FILTERED_FRACTION: Final = 0.9
 """The fraction of groups that dynamic sampling may drop before a replayed workload starts repeating."""
 
 
@@ -37,7 +37,7 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
     config: ExecutorConfig = resolved.private["executor"]
     workload = resolved.experiment.workload
     if config.playback:
-        return lambda: _played(resolved)
+        return lambda: _playback_tasks(resolved)
     assert isinstance(workload, EnvironmentWorkload)
     entry = find_environment(workload.environment, resolved.document)
 
@@ -54,7 +54,7 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
     return load
 
 
-def _played(resolved: Resolved) -> Tasks:
+def _playback_tasks(resolved: Resolved) -> Tasks:
     experiment = resolved.experiment
     n_samples = experiment.n_samples
     filters = bool(getattr(resolved.policies["training"].config, "dynamic_sampling", False))
@@ -62,7 +62,7 @@ def _played(resolved: Resolved) -> Tasks:
     wanted = (steps * experiment.batch_size + experiment.max_concurrent_rollouts) / n_samples
     playback = Playback(
         workload_of(experiment, resolved.workload_folder),
-        round(wanted / (1 - _FILTERED_SHARE * filters)),
+        round(wanted / (1 - _FILTERED_FRACTION * filters)),
         n_samples=n_samples,
         max_model_len=experiment.heterogeneous_rollout.max_model_len,
         exact_rewards=filters,

@@ -180,7 +180,7 @@ class FakeEngine:
                     async for item in self._steps(sequence, loop):
                         yield item
                 finally:
-                    self._remember(sequence.context)
+                    self._cache_prefix(sequence.context)
         except asyncio.CancelledError:
             if self._slots.locked() and not sequence.spans:
                 self.num_waiting = max(0, self.num_waiting - 1)
@@ -196,7 +196,7 @@ class FakeEngine:
         due_s = loop.time() + (sequence.num_prompt - sequence.cached_tokens) / config.prefill_tokens_per_s
         unsent: list[int] = []
         while True:
-            due_s = await self._until(sequence, due_s, loop)
+            due_s = await self._wait_until_due(sequence, due_s, loop)
             if sequence.aborted:
                 yield unsent, "abort"
                 return
@@ -211,7 +211,7 @@ class FakeEngine:
                 return
             unsent = []
 
-    async def _until(self, sequence: Stream, due_s: float, loop: asyncio.AbstractEventLoop) -> float:
+    async def _wait_until_due(self, sequence: Stream, due_s: float, loop: asyncio.AbstractEventLoop) -> float:
         """Wait until the stream's next chunk is due, and return that time, shifted by any pauses."""
         while not sequence.aborted:
             hold = self.hold_after_tokens
@@ -274,7 +274,7 @@ class FakeEngine:
         self.prefix_queries, self.prefix_hits = queries, hits
         return found
 
-    def _remember(self, context: Sequence[int]) -> None:
+    def _cache_prefix(self, context: Sequence[int]) -> None:
         self._blocks.update(self._hashes(context[:-1]))
 
 

@@ -24,7 +24,7 @@ from executor.testing.fake_engine import FakeConfig, FakeEngine, Faults, Stream,
 
 _SHUTDOWN_S: Final = 1e-3
 """The grace period for in-flight requests at shutdown. It is nonzero because aiohttp treats 0 as no limit."""
-_ACCEPT_TURNS: Final = 2
+_ACCEPT_LOOP_ITERATIONS: Final = 2
 """The event loop iterations until aiohttp sees an accepted connection: one creates the transport, and one
 announces it.
 """
@@ -44,7 +44,7 @@ async def listening(app: web.Application, host: str, port: int) -> AsyncIterator
             yield f"http://{host}:{listener.getsockname()[1]}"
             # asyncio leaks a connection if the server closes between accepting it and creating its transport.
             asyncio.get_running_loop().remove_reader(listener)
-            for _ in range(_ACCEPT_TURNS):
+            for _ in range(_ACCEPT_LOOP_ITERATIONS):
                 await asyncio.sleep(0)
         finally:
             await runner.cleanup()
@@ -91,7 +91,7 @@ class FakeServer:
         await self.stop()
 
     def _app(self) -> web.Application:
-        app = web.Application(middlewares=[self._fault], client_max_size=2**26)
+        app = web.Application(middlewares=[self._inject_faults], client_max_size=2**26)
         post, get = app.router.add_post, app.router.add_get
         get("/health", self._health)
         get("/openapi.json", self._openapi)
@@ -120,7 +120,7 @@ class FakeServer:
     # Fault injection and server information
 
     @web.middleware
-    async def _fault(self, request: web.Request, handler: Any) -> web.StreamResponse:
+    async def _inject_faults(self, request: web.Request, handler: Any) -> web.StreamResponse:
         if self.faults.hang or request.path in self.faults.stuck:
             await asyncio.Event().wait()
         if request.path in self.faults.slow:

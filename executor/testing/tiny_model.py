@@ -40,7 +40,7 @@ _FIXED: dict[str, object] = {
     "dtype": "float32",
     "torch_dtype": "float32",
 }
-_FIXED_MIXTURE: dict[str, object] = {
+_FIXED_MOE: dict[str, object] = {
     "norm_topk_prob": True,
     "decoder_sparse_step": 1,
     "mlp_only_layers": [],
@@ -129,7 +129,7 @@ def make_tiny_model(
         "initializer_range": initializer_range,
     }
     if num_experts:
-        config |= _FIXED_MIXTURE | {
+        config |= _FIXED_MOE | {
             "num_experts": num_experts,
             "num_experts_per_tok": experts_per_token,
             "moe_intermediate_size": intermediate_size // 2,
@@ -142,14 +142,14 @@ def make_tiny_model(
 
 
 def _check_folder(out: Path) -> None:
-    if not out.exists() or (out.is_dir() and (not any(out.iterdir()) or _is_ours(out))):
+    if not out.exists() or (out.is_dir() and (not any(out.iterdir()) or _is_tiny_model(out))):
         return
     raise UserError(
         f"tiny model: {out} contains files that this command did not write; name a new folder, or remove it"
     )
 
 
-def _is_ours(out: Path) -> bool:
+def _is_tiny_model(out: Path) -> bool:
     """Return whether this module wrote the checkpoint, judging by the weight file's metadata.
 
     Other files cannot show this, because a trained model copies them from its initial model.
@@ -204,11 +204,11 @@ def _write_weights(out: Path, config: dict[str, object], seed: int, scale: float
         for name, shape in shape_from(config, out).weight_shapes()
     }
     if num_words:
-        _favour(tensors, [_EOS_ID, *range(MIN_VOCAB_SIZE, MIN_VOCAB_SIZE + num_words)], scale)
+        _bias_towards(tensors, [_EOS_ID, *range(MIN_VOCAB_SIZE, MIN_VOCAB_SIZE + num_words)], scale)
     save_file(tensors, out / "model.safetensors", metadata={"format": "pt", "made_by": _MADE_BY})
 
 
-def _favour(tensors: dict[str, np.ndarray], token_ids: list[int], scale: float) -> None:
+def _bias_towards(tensors: dict[str, np.ndarray], token_ids: list[int], scale: float) -> None:
     """Bias the model's output towards `token_ids`.
 
     Qwen3 has no output bias, so the first hidden dimension is made a constant that only the output layer

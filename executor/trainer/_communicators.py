@@ -61,13 +61,13 @@ class GlooCommunicator:
     def broadcast(self, tensor: Tensor, src: int) -> None:
         """Broadcast a tensor, blocking until this rank is done. Raise RuntimeError if aborted."""
         if self._groups[0].size() > 2:
-            self._pass_along(tensor.view(-1).view(torch.uint8), src)
+            self._chain_broadcast(tensor.view(-1).view(torch.uint8), src)
             return
         options = _DISTRIBUTED.BroadcastOptions()
         options.rootRank, options.rootTensor = src, 0
         self._wait(self._groups[0].broadcast([tensor], options))
 
-    def _pass_along(self, data: Tensor, src: int) -> None:
+    def _chain_broadcast(self, data: Tensor, src: int) -> None:
         """Broadcast by relaying chunks along a chain of ranks, like NCCL, so each link carries them once.
 
         Gloo's own broadcast is a tree, whose root sends the data once per level. Each hop is an all-to-all,

@@ -10,11 +10,11 @@ import torch
 import torch.distributed as dist
 
 _FIRST_BYTES: Final = 2**20
-_MOST_BYTES: Final = {"cuda": 2**28, "cpu": 2**26}
-_LONG_ENOUGH_S: Final = 0.25
+_MAX_BYTES: Final = {"cuda": 2**28, "cpu": 2**26}
+_TARGET_DURATION_S: Final = 0.25
 """The duration at which transfers stop growing, so that a slow link cannot exhaust the check's time limit."""
 _REPEATS: Final = 3
-_MOST_ROUNDS: Final = 7
+_MAX_ROUNDS: Final = 7
 """Enough rounds to time every pair of up to eight nodes. In larger clusters, each node is paired with seven
 others.
 """
@@ -25,7 +25,7 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
 
     Each result has `source` and `target` node indices and `bytes_per_s`.
     """
-    rank, buffer = dist.get_rank(), torch.zeros(_MOST_BYTES[device], dtype=torch.uint8, device=device)
+    rank, buffer = dist.get_rank(), torch.zeros(_MAX_BYTES[device], dtype=torch.uint8, device=device)
     (node,) = (number for number, ranks in enumerate(ranks_by_node) if rank in ranks)
     own, found = ranks_by_node[node], list[dict[str, Any]]()
     if len(own) > 1:
@@ -60,11 +60,11 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
 
 def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
     """Yield the rounds of a round-robin tournament, as lists of disjoint node pairs."""
-    seats = list(range(num_nodes + num_nodes % 2))
-    for _ in range(min(_MOST_ROUNDS, len(seats) - 1)):
-        pairs = zip(seats[: len(seats) // 2], reversed(seats), strict=False)
+    slots = list(range(num_nodes + num_nodes % 2))
+    for _ in range(min(_MAX_ROUNDS, len(slots) - 1)):
+        pairs = zip(slots[: len(slots) // 2], reversed(slots), strict=False)
         yield [pair for pair in pairs if num_nodes not in pair]
-        seats.insert(1, seats.pop())
+        slots.insert(1, slots.pop())
 
 
 class _Link:
@@ -87,7 +87,7 @@ class _Link:
         """Run transfers of increasing size, and return the size in bytes to benchmark."""
         size = _FIRST_BYTES
         self._seconds(size)  # The first transfer sets up the connection.
-        while self._seconds(size) < _LONG_ENOUGH_S and size < self._buffer.nbytes:
+        while self._seconds(size) < _TARGET_DURATION_S and size < self._buffer.nbytes:
             size *= 4
         return size
 

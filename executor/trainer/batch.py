@@ -380,8 +380,8 @@ def _pad(
     weights: NDArray[np.float64] | None,
 ) -> MicroBatch:
     # Padding rows copy the shortest sample with weight 0. Real tokens avoid division by zero.
-    stand_in = min(range(len(samples)), key=lambda i: len(samples[i].tokens))
-    chosen = [samples[i if i >= 0 else stand_in] for i in rows]
+    shortest = min(range(len(samples)), key=lambda i: len(samples[i].tokens))
+    chosen = [samples[i if i >= 0 else shortest] for i in rows]
     length = length or max(len(s.tokens) for s in chosen)
     shape = (len(rows), length)
     tokens, mask = np.zeros(shape, np.int64), np.zeros(shape, np.bool_)

@@ -20,7 +20,7 @@ FORMAT_VERSION: Final = 3
 """The format version of Megatron checkpoints."""
 _FSDP_FORMAT: Final = 4
 MODEL_FILES: Final = "model"
-_FACTS: Final = "trainer.json"
+_METADATA_FILE: Final = "trainer.json"
 
 
 def write_facts(
@@ -46,14 +46,14 @@ def write_facts(
     }
     facts |= {"format_version": _FSDP_FORMAT, "fsdp": fsdp} if fsdp else {}
     facts |= {"base": base} if base else {}
-    (folder / _FACTS).write_text(
+    (folder / _METADATA_FILE).write_text(
         json.dumps({"format_version": FORMAT_VERSION, **facts}) + "\n", encoding="utf-8"
     )
 
 
 def read_facts(folder: str | Path) -> dict[str, Any]:
     """Read a checkpoint's `trainer.json`, raising UserError if it is corrupt or its format too new."""
-    path = Path(folder) / _FACTS
+    path = Path(folder) / _METADATA_FILE
     try:
         facts = json.loads(path.read_bytes())
         if (found := facts.get("format_version", 1)) > _FSDP_FORMAT:

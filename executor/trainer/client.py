@@ -26,7 +26,7 @@ from libra.core.errors import UserError
 __all__ = ["StepResult", "TrainerClient", "TrainerLost"]
 
 _POLL_S = 0.25
-_BEAT_S = 2.0
+_HEARTBEAT_INTERVAL_S = 2.0
 _DEATH_WAIT_S = 5.0
 _T = TypeVar("_T")
 
@@ -102,7 +102,7 @@ class TrainerClient:
         try:
             while True:
                 await unless_silent(self._unless_dead(self._healthy()), self._silence_s)
-                await self._unless_dead(asyncio.sleep(_BEAT_S))
+                await self._unless_dead(asyncio.sleep(_HEARTBEAT_INTERVAL_S))
         except TimeoutError:
             raise TrainerLost(
                 f"no heartbeat for {self._silence_s:g} s; see {self.logs}", key="trainer"
@@ -311,9 +311,11 @@ class TrainerClient:
         task, death = asyncio.ensure_future(work), asyncio.ensure_future(self._died())
         try:
             await asyncio.wait({task, death}, return_when=asyncio.FIRST_COMPLETED)
-            if _broke(task):  # The connection breaks shortly before the process exit is detected.
+            if _may_be_rank_failure(
+                task
+            ):  # The connection breaks shortly before the process exit is detected.
                 await asyncio.wait({death}, timeout=_DEATH_WAIT_S)
-            if death.done() and (_broke(task) or not task.done()):
+            if death.done() and (_may_be_rank_failure(task) or not task.done()):
                 raise TrainerLost(death.result())
             return task.result()
         finally:
@@ -327,6 +329,6 @@ def weights_folder(folder: str | Path, version: int) -> Path:
     return Path(folder).resolve() / f"v{version:06d}"
 
 
-def _broke(task: asyncio.Future[Any]) -> bool:
+def _may_be_rank_failure(task: asyncio.Future[Any]) -> bool:
     """Return whether a request failed in a way that a dying rank could cause."""
     return task.done() and isinstance(task.exception(), aiohttp.ClientError | _CommandFailed)

@@ -53,13 +53,15 @@ class Packer:
             Sample indices by rank and micro-batch, longest first. A micro-batch may be empty.
         """
         sizes = [self._rounded(length) for length in lengths]
-        return self._dealt(sizes, [size * (1 + size / self.attention_tokens) for size in sizes])
+        return self._assign_micro_batches(
+            sizes, [size * (1 + size / self.attention_tokens) for size in sizes]
+        )
 
-    def _dealt(self, sizes: Sequence[int], costs: Sequence[float]) -> list[list[list[int]]]:
+    def _assign_micro_batches(self, sizes: Sequence[int], costs: Sequence[float]) -> list[list[list[int]]]:
         order = sorted(range(len(sizes)), key=lambda i: (-sizes[i], i))
         shares = _balanced(order, costs, self.dp_size)
         if self.pads_rows:
-            cut = [_in_rows(share, sizes, self.budget_tokens) for share in shares]
+            cut = [_bin_with_padding(share, sizes, self.budget_tokens) for share in shares]
             return [each + [[] for _ in range(max(1, *map(len, cut)) - len(each))] for each in cut]
         tightest = [_first_fit(share, sizes, self.budget_tokens) for share in shares]
         # A pipeline needs a micro-batch for each stage to keep them all busy.
@@ -112,7 +114,7 @@ class Packer:
         return [
             self._packed(
                 columns,
-                [_Run(int(starts[i]), lengths[i]) for i in rows],
+                [_Span(int(starts[i]), lengths[i]) for i in rows],
                 cp_rank,
                 [samples[i].routed_experts for i in rows] if self.routing_replay else (),
             )
@@ -121,9 +123,9 @@ class Packer:
 
     def _shared_runs(
         self, samples: Sequence[Sample], starts: NDArray[Any], dp_rank: int
-    ) -> list[list["_Run"]]:
+    ) -> list[list["_Span"]]:
         """Return the token spans of a rank's micro-batches: each shared prompt, then its continuations."""
-        families = _families(samples)
+        families = _cluster_by_prompt(samples)
         rows = [row for _, members in families for row in members]
         groups = [
             (prompt - prompt % self._rounded(1), [self._rounded(len(samples[row].tokens)) for row in members])
@@ -133,15 +135,15 @@ class Packer:
             groups, self.budget_tokens, self.dp_size, self.pp_size, self.attention_tokens, self.cp_size
         )
         costs = [bundle.work(self.attention_tokens) for bundle in bundles]
-        micro_batches: list[list[_Run]] = []
-        for chosen in self._dealt([bundle.held_tokens for bundle in bundles], costs)[dp_rank]:
-            runs: list[_Run] = []
+        micro_batches: list[list[_Span]] = []
+        for chosen in self._assign_micro_batches([bundle.held_tokens for bundle in bundles], costs)[dp_rank]:
+            runs: list[_Span] = []
             for bundle in (bundles[i] for i in chosen):
                 prompt, members, at = bundle.prompt_tokens, [rows[i] for i in bundle.members], len(runs)
-                runs += [_Run(int(starts[members[0]]), prompt)] if prompt else []
+                runs += [_Span(int(starts[members[0]]), prompt)] if prompt else []
                 for row in members:
                     rest = len(samples[row].tokens) - prompt
-                    runs.append(_Run(int(starts[row]) + prompt, rest, at if prompt else None))
+                    runs.append(_Span(int(starts[row]) + prompt, rest, at if prompt else None))
             micro_batches.append(runs)
         return micro_batches
 
@@ -154,7 +156,7 @@ class Packer:
         count, length = padded.tokens.shape
         scored = np.ones_like(padded.mask) if whole else padded.mask
         arrays = (padded.tokens, scored, padded.rollout_logprobs, padded.advantages, padded.weights)
-        spans = [_Run(row * length, length) for row in range(count)]
+        spans = [_Span(row * length, length) for row in range(count)]
         return self._packed(_Columns(*(array.ravel() for array in arrays)), spans, cp_rank)
 
     def _rounded(self, length: int) -> int:
@@ -163,7 +165,7 @@ class Packer:
     def _packed(
         self,
         columns: "_Columns",
-        spans: list["_Run"],
+        spans: list["_Span"],
         cp_rank: int,
         routes: Sequence[NDArray[Any] | None] = (),
     ) -> "Packed":
@@ -271,7 +273,7 @@ class _Columns:
     weights: NDArray[Any]
 
 
-class _Run(NamedTuple):
+class _Span(NamedTuple):
     """A token span in the concatenated samples. `prompt` indexes the span that it continues, if any."""
 
     start: int
@@ -279,7 +281,7 @@ class _Run(NamedTuple):
     prompt: int | None = None
 
 
-def _families(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]:
+def _cluster_by_prompt(samples: Sequence[Sample]) -> list[tuple[int, list[int]]]:
     """Cluster each group's samples by common prompt, and return (prompt length, sample indices) pairs.
 
     A prompt ends before the first input whose next token is trained on. A sample with a different prompt
@@ -343,7 +345,7 @@ def _first_fit(order: Sequence[int], sizes: Sequence[int], capacity: int) -> lis
     return bins
 
 
-def _in_rows(order: Sequence[int], sizes: Sequence[int], capacity: int) -> list[list[int]]:
+def _bin_with_padding(order: Sequence[int], sizes: Sequence[int], capacity: int) -> list[list[int]]:
     """Group items, given longest first, into bins that fit `capacity` when padded to their longest item.
 
     No item is shorter than half its padded length.

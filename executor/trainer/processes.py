@@ -20,7 +20,9 @@ from libra.system._usercode.shadowing import module_command
 NUM_PORTS: Final = 2
 """The number of ports needed on rank 0's node, for the rendezvous and the HTTP server."""
 
-_ECHO = re.compile(r"Connection (closed|reset)|Broken pipe|remote process exited|ended with status 0:")
+_SECONDARY_FAILURE = re.compile(
+    r"Connection (closed|reset)|Broken pipe|remote process exited|ended with status 0:"
+)
 """Matches the last log line of a rank that exited only because another rank did."""
 _CAUSE_WAIT_S: Final = 3.0
 _CUDA_QUEUES: Final = "CUDA_DEVICE_MAX_CONNECTIONS"
@@ -96,7 +98,7 @@ class TrainerProcesses:
         spec.write(path)
         argv = [*module_command(python, "executor.trainer.worker"), str(path)]
         places = [(node, local_rank) for node, count in nodes.items() for local_rank in range(count)]
-        made, role = cls(spec, master), "joiner" if joiner else "trainer"
+        trainer, role = cls(spec, master), "joiner" if joiner else "trainer"
         try:
             for rank, (node, local_rank) in enumerate(places):
                 own = ((gpus or {}).get(node) or tuple(range(nodes[node]))) if on_gpus else ()
@@ -108,11 +110,13 @@ class TrainerProcesses:
                 if on_gpus and not config.fsdp:
                     env[_CUDA_QUEUES] = os.environ.get(_CUDA_QUEUES, "1")
                 log_path = folder / f"trainer_rank{rank}.log"
-                made.ranks.append(await node.start(Program(f"{role} rank {rank}", argv, log_path, env, own)))
+                trainer.ranks.append(
+                    await node.start(Program(f"{role} rank {rank}", argv, log_path, env, own))
+                )
         except BaseException:
-            await made.stop(0.0)
+            await trainer.stop(0.0)
             raise
-        return made
+        return trainer
 
     @property
     def base_url(self) -> str:
@@ -133,7 +137,7 @@ class TrainerProcesses:
         waits = {asyncio.create_task(process.wait()): process for process in self.ranks}
         ended: list[str] = []
         try:
-            while waits and all(map(_ECHO.search, ended)):
+            while waits and all(map(_SECONDARY_FAILURE.search, ended)):
                 limit_s = _CAUSE_WAIT_S if ended else None
                 done, _ = await asyncio.wait(waits, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
@@ -142,7 +146,7 @@ class TrainerProcesses:
         finally:
             for task in waits:
                 task.cancel()
-        return next((words for words in ended if not _ECHO.search(words)), ended[0])
+        return next((words for words in ended if not _SECONDARY_FAILURE.search(words)), ended[0])
 
     async def stop(self, grace_s: float = 10.0) -> None:
         """Terminate all ranks and release their ports."""

@@ -112,7 +112,7 @@ class Driver:
             while self._timers and self._timers[0][0] <= self._now_s:
                 self._inbox.append(ev.TimerFired(*heapq.heappop(self._timers)[1:]))
             for message in messages:
-                self._take(worker, message)
+                self._handle_message(worker, message)
             self._emit()
             self._journal.flush()
         except Exception as error:
@@ -145,7 +145,7 @@ class Driver:
             held = f"{count(Place.READY)} turns for {self._timeout_s:g} s"
             raise PolicyError(f"the policy has held {held} while {len(self._serving)} servers were idle")
 
-    def _take(self, worker: str, message: Message | Poll) -> None:
+    def _handle_message(self, worker: str, message: Message | Poll) -> None:
         match message:
             case Answered():
                 self._placed(self._samples[message.key], message.next_server)
@@ -238,11 +238,11 @@ class Driver:
         if any(each.place is not Place.FINISHED for each in members):
             return []
         return [
-            ev.TrajectoryScored(each.trajectory_id, self._forget(each.trajectory_id).reward)
+            ev.TrajectoryScored(each.trajectory_id, self._pop_sample(each.trajectory_id).reward)
             for each in members
         ]
 
-    def _forget(self, trajectory_id: int) -> _Sample:
+    def _pop_sample(self, trajectory_id: int) -> _Sample:
         return self._samples.pop(self._by_id.pop(trajectory_id).key)
 
     def _note_version(self, version: Any) -> None:
@@ -312,7 +312,7 @@ class Driver:
             case act.SetTimer():
                 heapq.heappush(self._timers, (action.at_s, action_id, action.key))
             case act.DropTrajectory() if policy == Recovery.__name__:  # The trajectory has failed in verl.
-                self._inbox += self._scores(self._forget(action.trajectory_id).group_id)
+                self._inbox += self._scores(self._pop_sample(action.trajectory_id).group_id)
             case act.AbortTurn() | act.EvictTrajectory():
                 pass  # An abort may lose the race with its turn's completion, and here it always does.
             case _:

@@ -237,7 +237,7 @@ def start_driver(config: Any, client: Any) -> Any:
     settings, driver = config.libra, None
     try:
         balancer = client._load_balancer if settings.routes else None
-        driver = _beside_command(DriverActor, settings).remote(Path(settings.journal), balancer)
+        driver = _remote_on_launch_node(DriverActor, settings).remote(Path(settings.journal), balancer)
         calls = [driver.exchange.remote("", [])]
         calls += [balancer.__ray_call__.remote(_pin_servers)] if balancer else []
         ray.get(calls, timeout=_START_TIMEOUT_S)
@@ -261,13 +261,13 @@ def _give_up(driver: Any, settings: Any, reason: str) -> None:
     """Warn and kill a failed or hung driver, so that the other workers fall back to verl too."""
     say(f"WARNING: {fallback_warning(reason, routes=settings.routes)}")
     with suppress(Exception):  # The job must continue, whatever state Ray is in.
-        _beside_command(mark_fallback, settings).remote(
+        _remote_on_launch_node(mark_fallback, settings).remote(
             Path(settings.journal), reason, routes=settings.routes
         )
         ray.kill(driver)
 
 
-def _beside_command(code: Any, settings: Any) -> Any:
+def _remote_on_launch_node(code: Any, settings: Any) -> Any:
     """Apply `ray.remote`, pinned to the node that launched verl, so the record needs no shared disk."""
     nodes = [each for each in ray.nodes() if each["Alive"] and each["NodeManagerHostname"] == settings.host]
     strategy = NodeAffinitySchedulingStrategy(nodes[0]["NodeID"], soft=False) if nodes else "DEFAULT"

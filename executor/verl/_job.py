@@ -40,7 +40,10 @@ _ROUTING_ONLY: Final = {
 }
 """Overrides that limit the controller to routing, since verl trains, starts all samples at once and never retries."""
 _SHARED_FILES: Final = ("cmlfq_warm_start_tree", "cmlfq_tree_path", "cmlfq_shared_load_dir")
-_UNPRICED: Final = {"name": "verl, not priced", "heterogeneous_rollout": {"instances": [{"tp": 1}]}}
+_CONFIG_WITHOUT_COST_MODEL: Final = {
+    "name": "verl, not priced",
+    "heterogeneous_rollout": {"instances": [{"tp": 1}]},
+}
 """The fallback config for a job that the cost model cannot describe. Recording alone needs no cost model."""
 
 
@@ -139,19 +142,19 @@ def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED
     hosted = replace(hosted, model=_model(settings, hosted))
     unpriced = ""
     try:
-        document = _with_policy(_engines(hosted, costs), settings)
+        document = _with_policy(_with_engines(hosted, costs), settings)
     except Exception as error:
         if routes:
             raise
         document = _with_policy(
-            Document(deepcopy(_UNPRICED)), settings
+            Document(deepcopy(_CONFIG_WITHOUT_COST_MODEL)), settings
         )  # This still rejects an invalid `config`.
         hosted, unpriced = replace(hosted, is_priced=False), str(error) or repr(error)
     out = Path(settings.out).absolute()
     return Job(out, document, hosted.stored(), settings.timeout_s, hosted.has_counters, routes, unpriced)
 
 
-def _engines(hosted: HostedJob, costs: Document) -> Document:
+def _with_engines(hosted: HostedJob, costs: Document) -> Document:
     """Add the verl job's rollout engine settings to the user's cost config, and return it."""
     if hosted.hardware is None:
         problem = "is required, because this machine has no GPU to look at"

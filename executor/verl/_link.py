@@ -15,7 +15,7 @@ Key: TypeAlias = tuple[str, int]
 _HELD_POLL_S: Final = 0.02
 _IDLE_POLL_S: Final = 0.5
 """The polling interval when no turn is waiting. The driver needs calls to fire timers and process engine metrics."""
-_NUM_WAITS: Final = 60
+_NUM_TIMEOUT_SLICES: Final = 60
 """The number of slices in a timeout, so that a blocked event loop in the worker uses up only one."""
 
 
@@ -137,15 +137,15 @@ class Link:
     async def _exchange_once(self) -> bool:
         messages, self._outbox = self._outbox, []
         self._has_mail.clear()
-        reply = await self._in_time(asyncio.ensure_future(self._exchange(messages)))
+        reply = await self._await_with_timeout(asyncio.ensure_future(self._exchange(messages)))
         for key, route in reply or ():
             self._deliver(key, route)
         return reply is not None
 
-    async def _in_time(self, call: asyncio.Future[Reply]) -> Reply:
+    async def _await_with_timeout(self, call: asyncio.Future[Reply]) -> Reply:
         try:
-            for _ in range(_NUM_WAITS):
-                await asyncio.wait([call], timeout=self._timeout_s / _NUM_WAITS)
+            for _ in range(_NUM_TIMEOUT_SLICES):
+                await asyncio.wait([call], timeout=self._timeout_s / _NUM_TIMEOUT_SLICES)
                 if call.done():
                     return call.result()
             raise TimeoutError

@@ -17,19 +17,19 @@ _SECRET_TEXT: Final = re.compile(
 def without_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the config with every possible secret replaced by `REMOVED`."""
     known = known_secrets()
-    return {key: _cleaned(value, str(key), known) for key, value in config.items()}
+    return {key: _redacted(value, str(key), known) for key, value in config.items()}
 
 
-def _cleaned(value: Any, path: str, known: Collection[str]) -> Any:
+def _redacted(value: Any, path: str, known: Collection[str]) -> Any:
     """Recursively redact possible secrets in the config value at `path`.
 
     Args:
         known: Secret values from the environment, which interpolation may have put under any key.
     """
     if isinstance(value, Mapping):
-        return {key: _cleaned(each, f"{path}.{key}", known) for key, each in value.items()}
+        return {key: _redacted(each, f"{path}.{key}", known) for key, each in value.items()}
     if isinstance(value, list | tuple):
-        return [_cleaned(each, path, known) for each in value]
+        return [_redacted(each, path, known) for each in value]
     if value is None or isinstance(value, bool):
         return value
     if any(map(SECRET_NAME.search, path.split("."))):

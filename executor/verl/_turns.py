@@ -84,9 +84,9 @@ class Turn:
             `(output tokens, cached tokens, weight version)`, and whether the turn continues.
         """
         chunk = route.max_tokens if route else 0
-        if self.output is None and not (chunk and self._may_be_cut()):
+        if self.output is None and not (chunk and self._can_be_chunked()):
             self.output = await send(route, self.context, dict(self._sampling))
-            return _answer(self.output, len(self.output.token_ids)), False
+            return _response_counts(self.output, len(self.output.token_ids)), False
         done = len(self.output.token_ids) if self.output else 0
         left = self._engines.max_tokens(len(self.context) - done, self._sampling) - done
         limit = min(left, chunk or left)
@@ -96,9 +96,9 @@ class Turn:
         if reason in ENDED:
             part.stop_reason = "completed"
         self._keep(part, count)
-        return _answer(part, count), reason == PAUSED
+        return _response_counts(part, count), reason == PAUSED
 
-    def _may_be_cut(self) -> bool:
+    def _can_be_chunked(self) -> bool:
         if reasons := [*self._keeps_whole, *inexact_settings(self._sampling)]:
             say_once(f"turns with {', '.join(reasons)} stay whole, because chunks would change their results")
         return not reasons
@@ -130,7 +130,7 @@ def _finish_reason(part: Any, limit: int, rules: Continuation) -> str:
     return "stop" if any(stop in text for stop in rules.stop) else "length"
 
 
-def _answer(part: Any, count: int) -> tuple[int, int, int]:
+def _response_counts(part: Any, count: int) -> tuple[int, int, int]:
     """Return a response's output token count, cached token count and weight version."""
     return count, part.extra_fields.get("num_cached_tokens") or 0, part.extra_fields.get("global_steps") or 0
 
@@ -160,7 +160,7 @@ class Sample:
         try:
             await self._routed(turn, send)
         except BaseException:
-            self._leave(Answered(self._key, "failed"))
+            self._stop_tracking(Answered(self._key, "failed"))
             raise
         finally:
             self._is_generating = False
@@ -179,16 +179,16 @@ class Sample:
             if not goes_on:
                 break
         if not turn.output.token_ids:  # It was aborted immediately, and a workload cannot have an empty turn.
-            self._leave(Answered(self._key, "failed"))
+            self._stop_tracking(Answered(self._key, "failed"))
         elif self._is_followed:
             self._link.tell(report)
 
     def end(self, reward: float | None = None) -> None:
         """Report to the driver that the trajectory's agent loop has ended. Later calls do nothing."""
         ended = Ended(self._key, math.nan if reward is None else float(reward))
-        self._leave(Answered(self._key, "failed") if self._is_generating else ended)
+        self._stop_tracking(Answered(self._key, "failed") if self._is_generating else ended)
 
-    def _leave(self, message: Answered | Ended) -> None:
+    def _stop_tracking(self, message: Answered | Ended) -> None:
         if self._is_followed:
             self._is_followed = False
             self._link.tell(message)

@@ -49,9 +49,9 @@ class WatchedSample:
         """
         assert self._prompt_tokens is not None
         if self._answer is None:
-            self._tell(Called(self._key, self._prompt_tokens, server))
+            self._report(Called(self._key, self._prompt_tokens, server))
         else:
-            self._tell(self._answer._replace(outcome="paused", next_server=server))
+            self._report(self._answer._replace(outcome="paused", next_server=server))
         self._answer = Answered(self._key, "failed")
 
     def answered(self, output: Any) -> None:
@@ -65,22 +65,22 @@ class WatchedSample:
         """Report the end of the current LLM call, whether it succeeded or failed."""
         answer, self._answer, self._prompt_tokens = self._answer, None, None
         if answer is not None and answer.output_tokens:
-            self._tell(answer)
+            self._report(answer)
         elif answer is not None:
             # The call failed or was aborted immediately, and a workload cannot have an empty turn.
-            self._leave(Answered(self._key, "failed"))
+            self._stop_tracking(Answered(self._key, "failed"))
 
     def end(self, reward: float | None = None) -> None:
         """Report to the driver that the trajectory's agent loop has ended. Later calls do nothing."""
         ended = Ended(self._key, math.nan if reward is None else float(reward))
-        self._leave(ended if self._answer is None else Answered(self._key, "failed"))
+        self._stop_tracking(ended if self._answer is None else Answered(self._key, "failed"))
 
-    def _tell(self, message: Called | Answered | Ended) -> None:
+    def _report(self, message: Called | Answered | Ended) -> None:
         if self._is_followed:
             self.link.tell(message)
 
-    def _leave(self, message: Answered | Ended) -> None:
-        self._tell(message)
+    def _stop_tracking(self, message: Answered | Ended) -> None:
+        self._report(message)
         self._is_followed = False
 
 
@@ -115,7 +115,7 @@ def watching(own: type[Any], base: type[Any]) -> type[Any]:
 
     class Turns(*parents):
         async def generate(self, *arguments: Any, **named: Any) -> Any:
-            sample = _followed(named)
+            sample = _begin_tracked_turn(named)
             token = _CALLING.set(sample)
             try:
                 return await super().generate(*arguments, **named)
@@ -128,7 +128,7 @@ def watching(own: type[Any], base: type[Any]) -> type[Any]:
     return Turns
 
 
-def _followed(arguments: dict[str, Any]) -> WatchedSample | None:
+def _begin_tracked_turn(arguments: dict[str, Any]) -> WatchedSample | None:
     """Begin a turn of the current sample, and return the sample if the turn is recorded, else None."""
     if (sample := WATCHED.get()) is None:
         return None

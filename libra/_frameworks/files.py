@@ -12,8 +12,8 @@ from libra.config.document import Document, parse_file
 from libra.core.errors import UserError
 
 MAX_SCRIPT_BYTES: Final = 1_000_000
-_MOST_FOLDERS: Final = 3000
-_MOST_LEVELS: Final = 4
+_MAX_FOLDERS: Final = 3000
+_MAX_DEPTH: Final = 4
 
 
 def encoding_of(start: bytes) -> str:
@@ -75,7 +75,7 @@ def roots_of(folders: Iterable[Path]) -> Iterator[Path]:
                 break
 
 
-def _tails(name: str) -> list[str]:
+def _relative_candidates(name: str) -> list[str]:
     """Return candidate relative paths, dropping a runtime prefix like `$(pwd)`, `<path>` or `/root/slime`."""
     parts = name.split("/")
     known_from = max((i + 1 for i, part in enumerate(parts) if set(part) & set("$`)>~")), default=0)
@@ -89,7 +89,10 @@ def locate(name: str, folders: Iterable[Path]) -> Path | None:
     if name.startswith("/") and is_file(Path(name)):
         return Path(name)
     roots = [root for folder in folders for root in (folder, *folder.resolve().parents)]
-    return next(filter(is_file, (root / tail for tail in _tails(name) for root in (*roots, Path()))), None)
+    return next(
+        filter(is_file, (root / tail for tail in _relative_candidates(name) for root in (*roots, Path()))),
+        None,
+    )
 
 
 def search(name: str, folders: Sequence[Path]) -> Path | None:
@@ -103,7 +106,7 @@ def search(name: str, folders: Sequence[Path]) -> Path | None:
         return None
     below = [top]
     for folder in below:
-        if len(below) < _MOST_FOLDERS and len(folder.parts) < len(top.parts) + _MOST_LEVELS:
+        if len(below) < _MAX_FOLDERS and len(folder.parts) < len(top.parts) + _MAX_DEPTH:
             names = next(os.walk(folder), ("", [], []))[1]
             below += [folder / each for each in sorted(names) if not re.search(r"^[._]|venv$", each)]
 
@@ -111,7 +114,7 @@ def search(name: str, folders: Sequence[Path]) -> Path | None:
         shared = max(len(Path(os.path.commonpath([path, each.resolve()])).parts) for each in folders)
         return -shared, len(path.parts)
 
-    for tail in _tails(name):
+    for tail in _relative_candidates(name):
         if found := [path.resolve() for folder in below if is_file(path := folder / tail)]:
             least = min(map(distance, found))
             nearest = [path for path in found if distance(path) == least]

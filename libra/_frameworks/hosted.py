@@ -16,8 +16,12 @@ from libra.system.attempts import HOST_JOB_FILE
 
 POLL_S: Final = 1.0
 """The interval at which Libra's router in a verl job polls engine metrics."""
-_WHOLE: Final = ("hardware_config", "model_arch_config")
-_NOT_TAKEN: Final = ("workload.", "heterogeneous_rollout.scheduling.", "cost.rollout.step_time_factors")
+_UNFLATTENED_KEYS: Final = ("hardware_config", "model_arch_config")
+_EXCLUDED_PREFIXES: Final = (
+    "workload.",
+    "heterogeneous_rollout.scheduling.",
+    "cost.rollout.step_time_factors",
+)
 _VERSION_KEY: Final = "schema_version"
 _VERSION: Final = 2
 """The schema version of `job.json`. Version 1 has no version key, and stores a few experiment settings by
@@ -87,9 +91,9 @@ def by_key_path(tree: dict[str, Any]) -> dict[str, Any]:
 
     Workload and routing settings are dropped, because the job has its own.
     """
-    settings = {".".join(path): value for path, value in leaves(tree) if path[0] not in _WHOLE}
-    settings |= {key: tree[key] for key in _WHOLE} | {"name": "verl"}
-    return {key: value for key, value in settings.items() if not key.startswith(_NOT_TAKEN)}
+    settings = {".".join(path): value for path, value in leaves(tree) if path[0] not in _UNFLATTENED_KEYS}
+    settings |= {key: tree[key] for key in _UNFLATTENED_KEYS} | {"name": "verl"}
+    return {key: value for key, value in settings.items() if not key.startswith(_EXCLUDED_PREFIXES)}
 
 
 def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:

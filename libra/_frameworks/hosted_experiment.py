@@ -14,7 +14,7 @@ from libra.core.errors import UserError
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder
 
-_USUAL: Final = ("validation", "checkpoints", "kernel, sharding")
+_COMMON_UNMODELLED: Final = ("validation", "checkpoints", "kernel, sharding")
 """Unmodelled features that nearly every job uses, so they get a note instead of a warning."""
 
 
@@ -75,7 +75,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     hosted, record = played
     job = hosted.job()
     notes = list(job.assumptions)
-    if usual := [each for each in _unpriced(hosted) if each.startswith(_USUAL)]:
+    if usual := [each for each in _unmodelled_features(hosted) if each.startswith(_COMMON_UNMODELLED)]:
         notes.append(f"not priced: {'; '.join(usual)}")
     if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
         notes.append("the critic and the reward model are priced with the policy's shape")
@@ -95,7 +95,7 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     if (played := played_job(resolved)) is None:
         return []
     job = played[0].job()
-    unusual = [each for each in _unpriced(played[0]) if not each.startswith(_USUAL)]
+    unusual = [each for each in _unmodelled_features(played[0]) if not each.startswith(_COMMON_UNMODELLED)]
     if job.drafts_by_mtp and not resolved.experiment.model.has_mtp_head:
         unusual.append("speculative decoding (the model's shape has no MTP head)")
     warnings = [f"the recorded job has what is not priced: {'; '.join(unusual)}"] if unusual else []
@@ -107,7 +107,7 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     return warnings
 
 
-def _unpriced(hosted: HostedJob) -> list[str]:
+def _unmodelled_features(hosted: HostedJob) -> list[str]:
     settings = hosted.settings()
     verl.read(settings)  # Only the settings that the parser leaves unread can be unmodelled.
     return settings.matching(verl.NOT_MODELLED)

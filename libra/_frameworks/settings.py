@@ -26,7 +26,7 @@ _RESOLVERS: Final[dict[str, Callable[[float, float], float]]] = {
     "div": lambda a, b: a / b if b else math.nan,
     "max": max,
 }
-_OFF: Final = ("", "null", "none", "false", "0", "0.0", "-1", "disabled", "{}", "[]")
+_DISABLED_VALUES: Final = ("", "null", "none", "false", "0", "0.0", "-1", "disabled", "{}", "[]")
 
 Changes = dict[str, str | None]
 """Config edits by key. None removes the key, and "" sets a flag that takes no value."""
@@ -120,19 +120,19 @@ class Settings:
     def peek(self, key: str) -> str:
         """Return a key's value, or "" if absent or null, tolerating unresolved references."""
         self.asked.add(key)
-        return self._shown(key) if key in self else ""
+        return self._lenient_value(key) if key in self else ""
 
     def setting(self, key: str) -> str:
         """Return a key's value like `peek`, falling back to the framework release's default if known."""
         self.asked.add(key)
-        return self._shown(key) if key in self or key in self.release.base else ""
+        return self._lenient_value(key) if key in self or key in self.release.base else ""
 
     def is_on(self, key: str) -> bool:
         """Return whether a key is set to a value that enables something, or is a bare flag."""
         is_bare_flag = key in self and key[0] == "-" and not self.entries[key].value.text
-        return is_bare_flag or (key in self and self._shown(key).lower() not in _OFF)
+        return is_bare_flag or (key in self and self._lenient_value(key).lower() not in _DISABLED_VALUES)
 
-    def _shown(self, key: str) -> str:
+    def _lenient_value(self, key: str) -> str:
         try:
             text = self._resolved(key, 0)
         except UserError:
@@ -230,7 +230,7 @@ class Settings:
             A string "topic (key)" for each topic that matches.
         """
         shown = {
-            key: f"{key}={self._shown(key)}"
+            key: f"{key}={self._lenient_value(key)}"
             for key in self.entries
             if key not in self.used and self.is_on(key)
         }

@@ -30,8 +30,8 @@ _MAX_STEPS: Final = 100_000
 _EXPANSION: Final = re.compile(
     r"\$\{?([#!](?=[\w@*]))?(\w+|[@*#?$!-])(?:\[(.*?)\])?(:?[-=+?]|##?|%%?|//?|\^\^?|,,?|:)?", re.S
 )
-_NOT_FOLLOWED: Final = re.compile(r"\$\{?([?$!-]\}?$|!\w+\[?[@*]|BASH_REMATCH|PIPESTATUS|RANDOM\b)")
-_ANY_WORDS: Final = re.compile(_MARKER.pattern + r"|.*(\*|\{.*,.*\}).*")
+_UNSUPPORTED_EXPANSION: Final = re.compile(r"\$\{?([?$!-]\}?$|!\w+\[?[@*]|BASH_REMATCH|PIPESTATUS|RANDOM\b)")
+_UNKNOWN_WORD_COUNT: Final = re.compile(_MARKER.pattern + r"|.*(\*|\{.*,.*\}).*")
 _SPECIAL: Final = ("string", "raw_string", "ansi_c_string", "concatenation", "expansion", "simple_expansion")
 _COMPUTED: Final = (
     "command_substitution",
@@ -102,7 +102,7 @@ class Code:
     def __init__(self, text: str, path: Path, *, is_main: bool = False, place: str = "") -> None:
         self.path, self.is_main, self.inline_at = path, is_main, place
         self.source = text.encode("utf-8", "surrogateescape")
-        masked, self.mended_lines = _with_continuations_mended(_masked(self.source))
+        masked, self.mended_lines = _repair_continuations(_masked(self.source))
         self.root = Parser(Language(tree_sitter_bash.language())).parse(masked).root_node
 
     def between(self, start: int, end: int) -> str:
@@ -143,9 +143,9 @@ def _masked(source: bytes) -> bytes:
     return re.sub(rb"\$\d(\w?)", lambda match: b"$a" + b":" * len(match[1]), bytes(masked)) + b"\n"
 
 
-def _with_continuations_mended(source: bytes) -> tuple[bytes, list[int]]:
+def _repair_continuations(source: bytes) -> tuple[bytes, list[int]]:
     """Repair line continuations broken by comments or trailing spaces, and list the repaired lines."""
-    lines, mended, is_continued = source.split(b"\n"), list[int](), False
+    lines, repaired, is_continued = source.split(b"\n"), list[int](), False
     is_code = [bool(line.strip()) and not line.lstrip().startswith(b"#") for line in lines]
     for i, line in enumerate(lines):
         broken = re.search(rb"\\[ \t]+(#.*)?$", line) if is_code[i] else None
@@ -153,9 +153,9 @@ def _with_continuations_mended(source: bytes) -> tuple[bytes, list[int]]:
             following = next((lines[j] for j in range(i + 1, min(i + 50, len(lines))) if is_code[j]), b"")
             if re.match(rb'\s*(\+*\w+\.[\w.]+=|--\w|"?\$\{\w+\[@)', following):
                 lines[i] = line[: broken.start() if broken else 0].ljust(len(line) - 1) + b"\\"
-                mended.append(i + 1)
+                repaired.append(i + 1)
         is_continued = lines[i].endswith(b"\\") and not lines[i].lstrip().startswith(b"#")
-    return b"\n".join(lines), mended
+    return b"\n".join(lines), repaired
 
 
 def edited(text: str, edits: Sequence[tuple[Span, str]]) -> str:
@@ -277,7 +277,7 @@ class Expander:
             r'("?)\$(?:\{(\w+)\[@\]\}|@|\{@\})\1', code.between(first.start_byte, group[-1].end_byte)
         )
         # The array's elements keep their source locations.
-        if whole and (whole[1] or not self._own_separators()):
+        if whole and (whole[1] or not self._custom_ifs_chars()):
             elements = self.lookup(whole[2] or "@") or []
             self.count_step(first, len(elements))
             if whole[1]:
@@ -299,7 +299,7 @@ class Expander:
         span = (first.start_byte, group[-1].end_byte) if code.is_main and len(texts) == 1 else None
         return [Word(text, code.place(first), span) for text in texts]
 
-    def _own_separators(self) -> set[str]:
+    def _custom_ifs_chars(self) -> set[str]:
         """Return the characters of the current and default IFS, or an empty set if IFS is unchanged."""
         own = words[0].text if (words := self.variables.get("IFS")) else _BLANKS
         return set() if own == _BLANKS else set(own + _BLANKS)
@@ -328,7 +328,7 @@ class Expander:
                 f"{self.code.place(node)}: a value exceeds {_MAX_CHARACTERS:,} characters; shorten it"
             )
         loose = "".join(each for each, is_protected in pieces if not is_protected or "*" in text)
-        if text.startswith(("$", "`")) and loose != _BLANKS and self._own_separators().intersection(loose):
+        if text.startswith(("$", "`")) and loose != _BLANKS and self._custom_ifs_chars().intersection(loose):
             return [(self.unknown(node, reason="depends on a changed IFS"), True)]
         return lead + pieces
 
@@ -343,11 +343,11 @@ class Expander:
 
     def _parameter(self, node: Node, text: str, quoted: bool) -> list[_Piece]:
         match = _EXPANSION.match(text)
-        if match is None or _NOT_FOLLOWED.match(text):
+        if match is None or _UNSUPPORTED_EXPANSION.match(text):
             return [(self.unknown(node, reason="is not understood"), True)]
         prefix, name, index, op = match.groups("")
         is_counted = prefix or index not in ("", "@", "*")
-        if is_counted and any(_ANY_WORDS.fullmatch(each.text) for each in self.lookup(name) or ()):
+        if is_counted and any(_UNKNOWN_WORD_COUNT.fullmatch(each.text) for each in self.lookup(name) or ()):
             return [(self.unknown(node), True)]
         if prefix == "!":
             name = "".join(each.text for each in (self.lookup(name) or [])[:1]) or name
@@ -371,7 +371,7 @@ class Expander:
         if values is None or (is_absent and op[-1:] == "?"):
             return [] if is_list else [(self.unknown(node, name), True)]
         if op and op[-1] not in "-=?":
-            values = self._edited(node, values, op, "".join(each for each, _ in operand()), is_list)
+            values = self._apply_operator(node, values, op, "".join(each for each, _ in operand()), is_list)
         gap: _Piece = (" ", quoted and "*" in (name, index))
         return [piece for each in values for piece in (gap, (each, quoted))][1:]
 
@@ -386,7 +386,9 @@ class Expander:
             return [number]
         return [texts[int(number)]] if -len(texts) <= int(number) < len(texts) else None
 
-    def _edited(self, node: Node, values: list[str], op: str, operand: str, is_list: bool) -> list[str]:
+    def _apply_operator(
+        self, node: Node, values: list[str], op: str, operand: str, is_list: bool
+    ) -> list[str]:
         """Apply a parameter expansion: slicing, case change, replacement, or prefix or suffix removal."""
         unknown = [self.unknown(node, reason="is not understood")]
         if op == ":":

@@ -24,7 +24,7 @@ from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
 
-_LEAST_GAIN: Final = 0.05
+_MIN_GAIN: Final = 0.05
 """The fraction of step time that data-parallel attention must save to be chosen, because its cost model rests
 on fewer measurements than plain TP's.
 """
@@ -35,7 +35,7 @@ Layouts = Mapping[int, list[ReplicaCost]]
 
 def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
     """Return the candidate TP and DP-attention layouts per replica size, or {} if the job fixes them."""
-    if not _is_open(resolved, problem):
+    if not _may_choose_dp(resolved, problem):
         return {}
     sizes = {cost.tp for cost in problem.replicas}
     # Plain TP may not divide the attention heads at every multi-node size.
@@ -54,7 +54,7 @@ def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySiz
         alone = replace(problem, model=_model_with(resolved, [cost]), replicas=(cost,))
         count = max(1.0, share * problem.num_gpus / cost.tp)
         step_s = StepModel(alone, sizes).prediction(0.0, np.array([count])).step_s
-        return step_s * (1 - _LEAST_GAIN) if cost.attention_ranks == 1 else step_s
+        return step_s * (1 - _MIN_GAIN) if cost.attention_ranks == 1 else step_s
 
     best = {cost.tp: cost for cost in problem.replicas}
     best |= {size: min(costs, key=seconds) for size, costs in layouts.items()}
@@ -66,7 +66,7 @@ def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySiz
     )
 
 
-def _is_open(resolved: Resolved, problem: Problem) -> bool:
+def _may_choose_dp(resolved: Resolved, problem: Problem) -> bool:
     """Return whether the planner may choose data-parallel attention for this job.
 
     The job must serve an MoE model on GPUs, leave its replica sizes unspecified and have no incompatible

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from libra.core.errors import UserError
 from libra.cost.hardware import DTYPE_BYTES, Model
 
-_MOST_NAMED = 10
+_MAX_SUGGESTIONS = 10
 
 
 def require_dp(model: Model, tp: int, dp: int, gpus_per_node: int) -> None:
@@ -25,7 +25,7 @@ def require_dp(model: Model, tp: int, dp: int, gpus_per_node: int) -> None:
     )
     raise UserError(
         f"tp {tp} x dp {dp} = {tp * dp} GPUs do not divide the {held} of {model.name}; at tp {tp}, use a dp of "
-        f"{', '.join(['1', *ranks[:_MOST_NAMED]])}"
+        f"{', '.join(['1', *ranks[:_MAX_SUGGESTIONS]])}"
     )
 
 

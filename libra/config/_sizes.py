@@ -32,12 +32,12 @@ _CHECKED_LATER: Final = frozenset(
 """The keys and sections to skip, because they have their own tighter limits or contain user-defined values."""
 _OTHER_OPTIONS: Final = ("--out", "--json", "--write", "--history", "--date", "--wait", "--now", "--deadline")
 """The CLI options whose value may be a long number that is not a size, such as a timestamp as a folder name."""
-_READ_AN_EXPERIMENT: Final = ("run", "sweep", "search", "plan", "fleet", "check", "submit", "preview")
+_EXPERIMENT_COMMANDS: Final = ("run", "sweep", "search", "plan", "fleet", "check", "submit", "preview")
 
 
 def check_sizes(document: Document) -> None:
     """Raise `UserError` for the first integer in the config that exceeds its key's limit."""
-    for path, name, value in _whole_numbers(document.tree, (), ""):
+    for path, name, value in _integers(document.tree, (), ""):
         if value > (limit := _LIMITS.get(name, _LARGEST)) and not _NOT_A_SIZE.search(name):
             key = ".".join(map(str, path))
             raise UserError(
@@ -45,19 +45,19 @@ def check_sizes(document: Document) -> None:
             )
 
 
-def _whole_numbers(value: Any, path: KeyPath, name: str) -> Iterator[tuple[KeyPath, str, int]]:
+def _integers(value: Any, path: KeyPath, name: str) -> Iterator[tuple[KeyPath, str, int]]:
     """Yield `(key path, key name, value)` for each integer, skipping the settings of user-defined classes."""
     if type(value) is int:
         yield path, name, value
     elif isinstance(value, list):
         for index, item in enumerate(cast(list[Any], value)):
-            yield from _whole_numbers(item, (*path, index), name)
+            yield from _integers(item, (*path, index), name)
     elif isinstance(value, dict):
         section = cast(Tree, value)
         if ":" not in str(section.get("kind") or section.get("scheduler_type")):
             for key, item in section.items():
                 if key not in _CHECKED_LATER:
-                    yield from _whole_numbers(item, (*path, key), str(key))
+                    yield from _integers(item, (*path, key), str(key))
 
 
 def check_command(words: Sequence[str]) -> None:
@@ -80,7 +80,7 @@ def check_command(words: Sequence[str]) -> None:
             raise UserError(f"{flag} {key} {value}: write it as key.path=value, without spaces")
     document = Document()
     with suppress(UserError, OSError):
-        if len(words) > 1 and words[0] in _READ_AN_EXPERIMENT and _is_experiment(Path(words[1])):
+        if len(words) > 1 and words[0] in _EXPERIMENT_COMMANDS and _is_experiment(Path(words[1])):
             document = load_document(Path(words[1]))
     try:
         apply_sets(document, [text for flag, text in options if flag == "--set"])

@@ -21,7 +21,7 @@ from libra.workloads.table import Floats, WorkloadSource
 DEFAULT_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
 _PREBUILT_PRESETS: Final = {"r2e_gym": "terminal_agent_prebuilt"}
 """The workload presets for task kinds with prebuilt images, whose sandboxes start in seconds."""
-_LEAST_COMPUTED: Final = 0.05
+_MIN_TRAINED_FRACTION: Final = 0.05
 """The lower bound on the fraction of tokens trained on. A train step has a fixed cost even if all its groups
 are skipped.
 """
@@ -131,7 +131,7 @@ def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> f
     # Under dynamic sampling, no group with equal rewards reaches the trainer.
     if not resolved.experiment.cost.train.skip_equal_rewards or filters_groups(resolved.experiment):
         return 1.0
-    return max(_LEAST_COMPUTED, computed_share(source or opened_workload(resolved), MAX_HISTORY))
+    return max(_MIN_TRAINED_FRACTION, computed_share(source or opened_workload(resolved), MAX_HISTORY))
 
 
 def with_mean_skipping(resolved: Resolved, source: WorkloadSource | None = None) -> Resolved:

@@ -146,18 +146,18 @@ def parse_file(path: Path) -> Document:
     except bounded_yaml.LimitError as error:
         raise UserError(bounded_yaml.explain(error, path)) from None
     except yaml.YAMLError as error:
-        raise UserError(f"{path}: not YAML ({_first_line(error)}){_other_kind(path)}") from error
+        raise UserError(f"{path}: not YAML ({_first_line(error)}){_wrong_file_hint(path)}") from error
     if node is None:
         raise UserError(f"{path}: the file is empty")
     if not isinstance(node, yaml.MappingNode):
-        raise UserError(f"{path}: an experiment is a mapping of keys to values{_other_kind(path)}")
+        raise UserError(f"{path}: an experiment is a mapping of keys to values{_wrong_file_hint(path)}")
     document = Document()
     document.tree = _Builder(path, document.origins).build(node, ())
     relocate(document.tree, text, path)
     return document
 
 
-def _other_kind(path: Path) -> str:
+def _wrong_file_hint(path: Path) -> str:
     """Return an error hint if a data table or policy file was passed instead of an experiment."""
     if path.suffix.lower() in _TABLE_SUFFIXES:
         return f"; name a table in an experiment, as in `workload: {path}`"

@@ -239,12 +239,14 @@ def resolve_pipeline(
     section, pool, place = config.fleet.pipelines[name], config.fleet.pool, _place(name)
     experiment, own = experiment_document(document, place, section.experiment)
     try:
-        _refuse_dp(experiment)
-        rollout_tp = section.rollout_tp or _only_tp(experiment)
+        _reject_dp(experiment)
+        rollout_tp = section.rollout_tp or _uniform_tp(experiment)
         share = GpuShare(_gpu_ids(section.train, "train", pool), _gpu_ids(section.rollout, "rollout", pool))
         _register(name, section, share, pool, {"actor_infer": rollout_tp, "actor_train": 1})
         fleet_seed = int(stream(config.seed, f"pipeline.{name}").integers(2**31))
-        _Fitting(experiment, own, document, place).fit(share, rollout_tp, pool.gpus_per_node, fleet_seed)
+        _ExperimentAdapter(experiment, own, document, place).fit(
+            share, rollout_tp, pool.gpus_per_node, fleet_seed
+        )
         resolved = job_of(experiment, blocks, stored=stored).resolved
         _check_shared(resolved)
         train_tp = resolved.experiment.train_layout().tp if share.train else 1
@@ -316,7 +318,7 @@ def engines_of(experiment: Document) -> list[int]:
     return validate(HeterogeneousRolloutConfig, rollout, experiment, place).tp_list()
 
 
-def _refuse_dp(experiment: Document) -> None:
+def _reject_dp(experiment: Document) -> None:
     """Reject rollout instances with `dp` above 1, because a fleet rewrites all replicas as plain TP."""
     instances = value_at(experiment, _INSTANCES)
     entries = cast(list[Any], instances) if isinstance(instances, list) else []
@@ -358,14 +360,14 @@ def _register(
     return register(name, tp_configs, mappings, pool, weight=section.weight, costs=costs)
 
 
-def _only_tp(experiment: Document) -> int:
+def _uniform_tp(experiment: Document) -> int:
     """Return the GPU count shared by all rollout engines, raising `UserError` if they differ."""
-    degrees = sorted(set(engines_of(experiment)))
-    if len(degrees) == 1:
-        return degrees[0]
+    tp_sizes = sorted(set(engines_of(experiment)))
+    if len(tp_sizes) == 1:
+        return tp_sizes[0]
     raise UserError(
         f"{experiment.origin(tuple(_INSTANCES.split('.')))}: {_INSTANCES}: has engines of "
-        f"{', '.join(map(str, degrees))} GPUs, but a fleet pipeline needs one size; set rollout_tp"
+        f"{', '.join(map(str, tp_sizes))} GPUs, but a fleet pipeline needs one size; set rollout_tp"
     )
 
 
@@ -398,7 +400,7 @@ def _check_streaming(resolved: Resolved, spec: PipelineSpec) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Fitting:
+class _ExperimentAdapter:
     """Writes a pipeline's GPU counts, name and seed into its experiment config.
 
     Attributes:
@@ -598,7 +600,7 @@ def resolve_fleet(
         check_sizes(document)
     tree = dict(document.tree)
     private = take_private(tree, own_blocks or {}, document)
-    _refuse_experiment_keys(document)
+    _reject_experiment_keys(document)
     config = validate(FleetDocument, tree, document)
     if config.fleet.dual is not None:
         given = os.environ if variables is None else variables  # noqa: TID251 - read here and nowhere else
@@ -610,11 +612,11 @@ def resolve_fleet(
         name: resolve_pipeline(name, config, document, blocks or {}, stored(config.name, name))
         for name in config.fleet.pipelines
     }
-    _check_together(config, pipelines, document)
+    _check_across_pipelines(config, pipelines, document)
     return ResolvedFleet(config, pipelines, private, document)
 
 
-def _refuse_experiment_keys(document: Document) -> None:
+def _reject_experiment_keys(document: Document) -> None:
     """Reject an experiment key at the top level of a fleet file, and report where it belongs."""
     fleet = document.section(("fleet",)).tree
     misplaced = {each.name for each in fields(ExperimentConfig)} - {
@@ -643,7 +645,7 @@ def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:
     return {"kind": kind, **to_plain(validate(ALLOCATORS[kind].config, own, document, place))}
 
 
-def _check_together(
+def _check_across_pipelines(
     config: FleetDocument, pipelines: Mapping[str, ResolvedPipeline], document: Document
 ) -> None:
     """Check the constraints across pipelines: a single GPU type and a valid topology."""

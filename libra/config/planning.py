@@ -40,7 +40,7 @@ def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, nu
     """
     experiment, router = resolved.experiment, resolved.policies["routing"].config
     problem = planning_problem(experiment, router, abilities, num_gpus)
-    return replace(problem, trainer=_own_trainer(resolved), kept_share=kept_share(resolved))
+    return replace(problem, trainer=_user_trainer_config(resolved), kept_share=kept_share(resolved))
 
 
 def solver_of(
@@ -86,28 +86,30 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
         f"{section}.fixed_train_gpus": 0,  # Ignored under `grp`, but it would apply under `configured`.
     }
     document = resolved.document.copy()
-    apply_overrides(document, _without_own_trainer(settings, resolved), PLANNED)
+    apply_overrides(document, _without_user_trainer_keys(settings, resolved), PLANNED)
     blocks: dict[str, type[Any]] = {name: type(block) for name, block in resolved.private.items()}
     return resolve(document, blocks)
 
 
-def _without_own_trainer(settings: dict[str, Any], resolved: Resolved) -> dict[str, Any]:
+def _without_user_trainer_keys(settings: dict[str, Any], resolved: Resolved) -> dict[str, Any]:
     """Remove the trainer keys that the user set from a plan's settings.
 
     The plan already respects those values, and skipping them preserves their recorded source.
     """
-    own = {f"trainer.{field.name}" for field in fields(TrainerLayoutConfig) if _is_own(field.name, resolved)}
+    own = {
+        f"trainer.{field.name}" for field in fields(TrainerLayoutConfig) if _is_user_set(field.name, resolved)
+    }
     return {key: value for key, value in settings.items() if key not in own}
 
 
-def _own_trainer(resolved: Resolved) -> TrainerLayoutConfig:
+def _user_trainer_config(resolved: Resolved) -> TrainerLayoutConfig:
     """Return the `trainer` section with planner-chosen values reset, so that the next plan may change them."""
     trainer, unset = resolved.experiment.trainer, TrainerLayoutConfig()
-    planned = [field.name for field in fields(trainer) if not _is_own(field.name, resolved)]
+    planned = [field.name for field in fields(trainer) if not _is_user_set(field.name, resolved)]
     return replace(trainer, **{name: getattr(unset, name) for name in planned})
 
 
-def _is_own(name: str, resolved: Resolved) -> bool:
+def _is_user_set(name: str, resolved: Resolved) -> bool:
     """Return whether the user set this trainer setting, rather than leaving it to the planner."""
     trainer = resolved.experiment.trainer
     is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)

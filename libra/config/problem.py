@@ -78,7 +78,9 @@ def planning_problem(
         longest_sequence_tokens=rollout.max_model_len,
         abilities=replace(abilities, transformer_engine=splits),
         routing=_routing(rollout.scheduling, router),
-        constraints=replace(limits, mixes=_mixes(router, [cost.tp for cost in replicas], rollout.enabled)),
+        constraints=replace(
+            limits, mixes=_allowed_tp_combinations(router, [cost.tp for cost in replicas], rollout.enabled)
+        ),
         whole_node_gpus=experiment.cluster.gpus_per_node,
         stream_training=experiment.stream_training,
         group_size=experiment.n_samples,
@@ -104,7 +106,9 @@ def with_replicas(
     Raises:
         UserError: If the router accepts none of them.
     """
-    mixes = _mixes(router, [cost.tp for cost in replicas], experiment.heterogeneous_rollout.enabled)
+    mixes = _allowed_tp_combinations(
+        router, [cost.tp for cost in replicas], experiment.heterogeneous_rollout.enabled
+    )
     return replace(problem, replicas=replicas, constraints=replace(problem.constraints, mixes=mixes))
 
 
@@ -137,7 +141,9 @@ def _routing(scheduling: dict[str, Any], router: Any) -> Routing:
     return ROUTING.get(str(kind), "by_size")
 
 
-def _mixes(router: Any, degrees: Sequence[int], may_differ: bool) -> tuple[tuple[int, ...], ...]:
+def _allowed_tp_combinations(
+    router: Any, degrees: Sequence[int], may_differ: bool
+) -> tuple[tuple[int, ...], ...]:
     """Return the combinations of TP sizes that the rollout and router configs allow, or () if all are allowed."""
     check = getattr(router, "check_replicas", None)
     mixes = [mix for size in range(1, len(degrees) + 1) for mix in combinations(sorted(degrees), size)]

@@ -124,7 +124,9 @@ class Resolved:
         """Return the roles whose policy code no longer matches the hash in `recorded`."""
         entries: dict[str, PolicyEntry] = {role: chosen.entry for role, chosen in self.policies.items()}
         return [
-            role for role, known in recorded.items() if role not in entries or _differs(entries[role], known)
+            role
+            for role, known in recorded.items()
+            if role not in entries or _policy_code_changed(entries[role], known)
         ]
 
     def build_policies(self, given: Mapping[str, object] | None = None) -> list[Policy]:
@@ -139,23 +141,23 @@ class Resolved:
             UserError: If a policy needs an unavailable dependency.
         """
         experiment = self.experiment
-        priced: dict[str, object] = {
+        cost_models: dict[str, object] = {
             "costs": experiment.rollout_costs(),
             "kv_copies": experiment.migration_cost(),
         }
         if "planning" in self.policies:
             planning: dict[str, Any] = {
-                "costs": priced["costs"],
+                "costs": cost_models["costs"],
                 "transitions": experiment.transition_cost(),
                 "train_layout": experiment.train_layout(),
                 "problem": planning_problem(experiment, self.policies["routing"].config),
             }
-            priced |= planning
+            cost_models |= planning
             if self.asks_for("splitter"):
                 shared = {field.name for field in dataclasses.fields(ReplanConfig)} & SHARED_SETTINGS
                 config = ReplanConfig(**{name: getattr(experiment, name) for name in shared})
-                priced["splitter"] = Splitter(config, **planning)
-        known = {"evidence": (), **priced, **(given or {})}
+                cost_models["splitter"] = Splitter(config, **planning)
+        known = {"evidence": (), **cost_models, **(given or {})}
         built = {role: self._build(role, chosen, known) for role, chosen in self.policies.items()}
         if isinstance(admission := built.get("admission"), KvAware):
             built["routing"] = admission.gate(built["routing"])
@@ -326,7 +328,7 @@ def _source_hash(entry: PolicyEntry) -> str:
     return hashlib.sha256(source_of(entry).encode()).hexdigest()
 
 
-def _differs(entry: PolicyEntry, recorded: str) -> bool:
+def _policy_code_changed(entry: PolicyEntry, recorded: str) -> bool:
     """Return whether a policy's code differs from the recorded hash.
 
     A matching source hash is also accepted, because the first release used it for user-defined policies too.

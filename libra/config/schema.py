@@ -259,7 +259,7 @@ class HeterogeneousRolloutConfig:
         at_least(self, 2, "max_model_len")
         if not self.instances:
             raise ValueError("instances must name at least one replica")
-        self._check_ranks()
+        self._check_dp_layouts()
         if not self.enabled and len({instance.num_gpus for instance in self.instances}) > 1:
             raise ValueError(
                 "enabled is false, and instances differ in tp; give one TP size, or set it to true"
@@ -274,7 +274,7 @@ class HeterogeneousRolloutConfig:
                 f"sets priorities (scheduler_type: {able}, or package.module:Class)"
             )
 
-    def _check_ranks(self) -> None:
+    def _check_dp_layouts(self) -> None:
         first: dict[int, InstanceConfig] = {}
         for each in self.instances:
             if (other := first.setdefault(each.num_gpus, each)).dp != each.dp:
@@ -403,7 +403,7 @@ class ExperimentConfig:
         self._check_gpus()
         self._check_streaming()
         self.start_ahead.check_room(self.max_concurrent_rollouts)
-        self._check_catalogue()
+        self._check_model_fits()
         self.global_resource_planner.check_replicas(self.heterogeneous_rollout.tp_list())
         if self.train_gpus == 0:
             self.global_resource_planner.check_rollout_only()
@@ -441,7 +441,7 @@ class ExperimentConfig:
         rollout = self.heterogeneous_rollout
         if not rollout.attention_dp:
             return
-        self._check_names()
+        self._check_gpu_and_model_known()
         for each in rollout.instances:
             try:
                 require_dp(self.model, each.tp, each.dp, self.cluster.gpus_per_node)
@@ -557,17 +557,17 @@ class ExperimentConfig:
                     "replica sleeps; use more replicas and data-parallel ranks, or set stream_training to false"
                 )
 
-    def _check_names(self) -> None:
+    def _check_gpu_and_model_known(self) -> None:
         for key, find in (("hardware_config", find_gpu), ("model_arch_config", find_model)):
             try:
                 find(getattr(self, key))
             except UserError as error:
                 raise ValueError(f"{key}: {error}") from None
 
-    def _check_catalogue(self) -> None:
+    def _check_model_fits(self) -> None:
         """Check that the GPU and model are known, and that the model fits at every replica's TP size."""
         rollout = self.heterogeneous_rollout
-        self._check_names()
+        self._check_gpu_and_model_known()
         _ = self.model  # Called first, so that a bad LoRA target is reported under its own key.
         if (speculation := rollout.engine.speculation).enabled and speculation.is_trained:
             try:
@@ -672,11 +672,15 @@ class ExperimentConfig:
         """
         if not self.colocate:
             return None
-        memory, min_tp, dedicated = self.memory_plan(), self._shared_sizes[0], bool(self.dedicated_replicas)
+        memory, min_tp, dedicated = (
+            self.memory_plan(),
+            self._colocated_replica_sizes[0],
+            bool(self.dedicated_replicas),
+        )
         return ColocationCost(self.transition_cost(), memory.layout, min_tp, dedicated, memory.pauses)
 
     @property
-    def _shared_sizes(self) -> tuple[int, ...]:
+    def _colocated_replica_sizes(self) -> tuple[int, ...]:
         """The distinct GPU counts of the replicas that are colocated with the trainer, ascending."""
         dedicated = self.dedicated_replicas
         sizes = self.heterogeneous_rollout.tp_list()
@@ -724,7 +728,7 @@ class ExperimentConfig:
         engines = None
         if self.colocate:
             per_gpu = self.max_concurrent_rollouts / sum(self.heterogeneous_rollout.tp_list())
-            engines = SharedEngines(self.engine_memory, self._shared_sizes, per_gpu)
+            engines = SharedEngines(self.engine_memory, self._colocated_replica_sizes, per_gpu)
         degrees = choose_degrees(trainer, model, pool, place, engines.memory if engines else None)
         return plan_memory(trainer, degrees, Sizing(model, pool, self.batch_size, engines))
 

@@ -49,7 +49,7 @@ _BOUNDS: Final = {"greater_than_equal": "must be at least {ge:g}", "greater_than
 
 _SINGLE_VALUES: Final = ("int_type", "float_type", "bool_type")
 _UNKNOWN: Final = "unexpected_keyword_argument"
-_MOST_ERRORS: Final = 10
+_MAX_ERRORS: Final = 10
 _EXAMPLES: Final[dict[str | int, str]] = {
     "name": "first_try",
     "workload": "{kind: preset, preset: dapo_math}",
@@ -129,18 +129,18 @@ def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, pl
     For a union type, pydantic reports the same key once per member.
     """
     found: dict[KeyPath, UserError] = {}
-    meant: set[str] = set()
+    suggested: set[str] = set()
     for error in sorted(errors, key=lambda each: each["type"] != _UNKNOWN):
-        container, path = _walk(target, tuple(error["loc"][1:]))
+        container, path = _resolve_error_location(target, tuple(error["loc"][1:]))
         is_reported = any(path[: len(known)] == known[: len(path)] for known in found)
         # A misspelled key often also causes a "required" error for the intended key. Report only the typo.
-        if is_reported or (error["type"] == "missing" and path[-1] in meant):
+        if is_reported or (error["type"] == "missing" and path[-1] in suggested):
             continue
         if error["type"] == _UNKNOWN:
-            meant.add(_meant((*place, *path), _field_names(container)))
+            suggested.add(_suggested_key((*place, *path), _field_names(container)))
         found[path] = _explain_one(container, error, document, (*place, *path))
-    more = [UserError(f"{len(found) - _MOST_ERRORS:,} more")] if len(found) > _MOST_ERRORS else []
-    return all_of([*list(found.values())[:_MOST_ERRORS], *more])
+    more = [UserError(f"{len(found) - _MAX_ERRORS:,} more")] if len(found) > _MAX_ERRORS else []
+    return all_of([*list(found.values())[:_MAX_ERRORS], *more])
 
 
 def _explain_one(container: Any, first: ErrorDetails, document: Document, path: KeyPath) -> UserError:
@@ -159,12 +159,12 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
     message = _MESSAGES.get(first["type"], first["msg"][:1].lower() + first["msg"][1:])
     if first["type"] in _BOUNDS:
         message = _BOUNDS[first["type"]].format(**first.get("ctx", {}))
-    given = f", not {_short(first['input'])}"
+    given = f", not {_abbreviate(first['input'])}"
     if first["type"] == "missing":
         given = f", for example {path[-1]}: {_EXAMPLES[path[-1]]}" if path[-1] in _EXAMPLES else ""
     is_switch = first["type"] == "dataclass_type" and isinstance(first["input"], bool)
     if is_switch and "enabled" in _field_names(_child(container, path[-1])):
-        return at(f"{message}{given}", fix=f"set {_dotted(path)}.enabled to {_short(first['input'])}")
+        return at(f"{message}{given}", fix=f"set {_dotted(path)}.enabled to {_abbreviate(first['input'])}")
     if first["type"] in _SINGLE_VALUES and isinstance(first["input"], list):
         return at(
             f"{message}{given}", fix="to compare values, give each an arm of its own, or use sweep.axes"
@@ -208,7 +208,7 @@ def hint_for(path: KeyPath, known: Sequence[str]) -> str:
     Unlike `nearest_hint`, this also recognizes a training setting that has another framework's name or is in
     the wrong section.
     """
-    return _hint(str(path[-1]), _meant(path, known), known)
+    return _hint(str(path[-1]), _suggested_key(path, known), known)
 
 
 def _hint(key: str, meant: str, known: Sequence[str]) -> str:
@@ -220,7 +220,7 @@ def _nearest(key: str, known: Sequence[str], cutoff: float = 0.6) -> str:
     return next(iter(close or difflib.get_close_matches(key, known, n=1, cutoff=cutoff)), "")
 
 
-def _meant(path: KeyPath, known: Sequence[str]) -> str:
+def _suggested_key(path: KeyPath, known: Sequence[str]) -> str:
     key = str(path[-1])
     is_training = path[0] in ("trainer", "executor") or (len(path) == 1 and "heterogeneous_rollout" in known)
     if _nearest(key, known, cutoff=0.85) or not is_training:
@@ -241,7 +241,7 @@ def _keys_of(section: type[Any], path: str) -> Iterator[str]:
 
 def _field_names(container: Any) -> list[str]:
     section = next(
-        filter(dataclasses.is_dataclass, (*_members(container), container)), None
+        filter(dataclasses.is_dataclass, (*_union_members(container), container)), None
     )  # The type may be optional.
     return [field.name for field in dataclasses.fields(section)] if section else []
 
@@ -250,17 +250,17 @@ _UNION_LABELS = frozenset({"int", "float", "str", "bool", "none"})
 """The labels that pydantic inserts into an error's path for the members of a union of plain types."""
 
 
-def _walk(target: Any, loc: KeyPath) -> tuple[Any, KeyPath]:
+def _resolve_error_location(target: Any, loc: KeyPath) -> tuple[Any, KeyPath]:
     """Resolve a pydantic error location against the type `target`.
 
     Returns:
         The type that contains the last key of `loc`, and `loc` without pydantic's union tags.
     """
     shown: list[str | int] = []
-    current = _plain(target)
+    current = _strip_annotated(target)
     container = current
     for key in loc:
-        members = _members(current)
+        members = _union_members(current)
         if members and isinstance(key, str):
             tagged = [m for m in members if _tag_matches(m, key)]
             if tagged and key not in shown:
@@ -275,15 +275,15 @@ def _walk(target: Any, loc: KeyPath) -> tuple[Any, KeyPath]:
     return container, tuple(shown)
 
 
-def _plain(target: Any) -> Any:
+def _strip_annotated(target: Any) -> Any:
     while get_origin(target) is Annotated:
         target = get_args(target)[0]
     return target
 
 
-def _members(target: Any) -> tuple[Any, ...]:
+def _union_members(target: Any) -> tuple[Any, ...]:
     if get_origin(target) in (Union, types.UnionType):
-        return tuple(_plain(m) for m in get_args(target))
+        return tuple(_strip_annotated(m) for m in get_args(target))
     return ()
 
 
@@ -295,16 +295,16 @@ def _tag_matches(member: Any, tag: str) -> bool:
 
 
 def _child(target: Any, key: str | int) -> Any:
-    members = [m for m in _members(target) if m is not type(None)]
+    members = [m for m in _union_members(target) if m is not type(None)]
     if len(members) == 1:
         target = members[0]
     if dataclasses.is_dataclass(target) and isinstance(key, str):
-        return _plain(get_type_hints(target, include_extras=True).get(key))
+        return _strip_annotated(get_type_hints(target, include_extras=True).get(key))
     arguments = get_args(target)
     if get_origin(target) in (tuple, list) and arguments:
-        return _plain(arguments[0])
+        return _strip_annotated(arguments[0])
     if get_origin(target) is dict and len(arguments) == 2:
-        return _plain(arguments[1])
+        return _strip_annotated(arguments[1])
     return None
 
 
@@ -312,7 +312,7 @@ def _dotted(path: KeyPath) -> str:
     return ".".join(str(part) for part in path)
 
 
-def _short(value: Any) -> str:
+def _abbreviate(value: Any) -> str:
     text = json.dumps(value, default=str)
     return text if len(text) <= 40 else text[:37] + "..."
 

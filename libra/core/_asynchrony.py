@@ -8,7 +8,7 @@ AHEAD: Final = "max_batches_ahead"
 AGE: Final = "max_head_offpolicyness"
 NO_AGE_LIMIT: Final = 1_000_000
 """The staleness bound that means "unlimited", since policies require an integer."""
-_ROUNDING: Final = 1e-9
+_ROUNDING_TOLERANCE: Final = 1e-9
 
 
 def batches_ahead(config: Any) -> float:
@@ -31,7 +31,7 @@ def groups_ahead(batches: float, groups_per_step: int) -> int:
 
     Floating-point error is tolerated, so 0.29 of 100 groups gives 29.
     """
-    return floor(batches * groups_per_step + _ROUNDING)
+    return floor(batches * groups_per_step + _ROUNDING_TOLERANCE)
 
 
 def describe_limits(ahead: float, age: int) -> str:

@@ -13,7 +13,7 @@ ENDED: Final = ("stop", "length")
 PAUSED: Final = "paused"
 """The finish reason for a request that ended normally but left its turn unfinished."""
 
-_EXACT: Final = frozenset(
+_SPLIT_SAFE_SETTINGS: Final = frozenset(
     (
         *("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "logit_bias", "allowed_token_ids"),
         *("max_tokens", "stop", "stop_token_ids", "ignore_eos", "include_stop_str_in_output"),
@@ -23,9 +23,9 @@ _EXACT: Final = frozenset(
 """Sampling settings that allow a turn to be split into several requests, because they treat prompt and output
 alike or `Continuation` handles them.
 """
-_NEUTRAL: Final = {"n": 1, "presence_penalty": 0, "frequency_penalty": 0, "min_tokens": 0}
-_PART_OF_A_CHARACTER: Final = "\ufffd"
-_SPARE_TOKENS: Final = 64
+_NEUTRAL_VALUES: Final = {"n": 1, "presence_penalty": 0, "frequency_penalty": 0, "min_tokens": 0}
+_REPLACEMENT_CHAR: Final = "\ufffd"
+_MARGIN_TOKENS: Final = 64
 """A margin in the search for stop strings, for tokens that have no text or whose text the engine withholds."""
 
 
@@ -36,11 +36,11 @@ def inexact_settings(sampling: Mapping[str, Any]) -> list[str]:
     `bad_words`, structured outputs and thinking budgets see only the current request's output. A seed
     restarts its random stream with each request, which matters unless sampling is greedy.
     """
-    exact = _EXACT | {"seed"} if sampling.get("temperature") == 0 else _EXACT
+    exact = _SPLIT_SAFE_SETTINGS | {"seed"} if sampling.get("temperature") == 0 else _SPLIT_SAFE_SETTINGS
     return [
         name
         for name, value in sampling.items()
-        if name not in exact and value not in (None, [], (), {}, _NEUTRAL.get(name))
+        if name not in exact and value not in (None, [], (), {}, _NEUTRAL_VALUES.get(name))
     ]
 
 
@@ -70,7 +70,7 @@ class Continuation:
         """
         if not (self.num_generated and self.stop):
             return 0
-        return 4 * max(map(len, self.stop)) + _SPARE_TOKENS  # A character has up to four bytes.
+        return 4 * max(map(len, self.stop)) + _MARGIN_TOKENS  # A character has up to four bytes.
 
     def ending(self, token_ids: Sequence[int], finish_reason: str, max_tokens: float) -> tuple[int, str]:
         """Return how many of the request's output tokens to keep, and the turn's finish reason.
@@ -86,7 +86,7 @@ class Continuation:
             return 0, finish_reason
         if token_ids[-1] in self.stop_token_ids:
             return count, "stop"
-        if finish_reason == "stop" and self._is_stop(token_ids) and not self._quotes_stop(token_ids):
+        if finish_reason == "stop" and self._is_genuine_stop(token_ids) and not self._quotes_stop(token_ids):
             return count, "stop"
         if count >= max_tokens:
             return count, "length"
@@ -99,10 +99,10 @@ class Continuation:
         """
         if not self.reach_tokens:
             return 0
-        cut = len(self._text(()).rstrip(_PART_OF_A_CHARACTER))
+        cut = len(self._text(()).rstrip(_REPLACEMENT_CHAR))
         for count in range(1, min(len(token_ids), self.reach_tokens) + 1):
             text = self._text(token_ids[:count])
-            if text.endswith(_PART_OF_A_CHARACTER):  # The engine also waits for the rest of the character.
+            if text.endswith(_REPLACEMENT_CHAR):  # The engine also waits for the rest of the character.
                 continue
             if self._has_stop_after(cut, text):
                 return count
@@ -110,14 +110,14 @@ class Continuation:
                 return 0
         return None if len(token_ids) < self.reach_tokens else 0
 
-    def _is_stop(self, token_ids: Sequence[int]) -> bool:
+    def _is_genuine_stop(self, token_ids: Sequence[int]) -> bool:
         """Return whether the stop that the engine reported is genuine.
 
         If a request resumes in the middle of a character, vLLM matches stop strings in the whole prompt.
         """
-        if not (self.reach_tokens and self._text(()).endswith(_PART_OF_A_CHARACTER)):
+        if not (self.reach_tokens and self._text(()).endswith(_REPLACEMENT_CHAR)):
             return True
-        return self._has_stop_after(len(self._text(()).rstrip(_PART_OF_A_CHARACTER)), self._text(token_ids))
+        return self._has_stop_after(len(self._text(()).rstrip(_REPLACEMENT_CHAR)), self._text(token_ids))
 
     def _has_stop_after(self, cut: int, text: str) -> bool:
         """Return whether a stop string ends after index `cut` of `text`.

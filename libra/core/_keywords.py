@@ -22,14 +22,14 @@ def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
     The function's own errors are reworded to mention Python arguments instead of CLI flags.
     """
     known = signature(function).parameters
-    placed = [name for name, each in known.items() if each.kind is not each.KEYWORD_ONLY]
+    positional = [name for name, each in known.items() if each.kind is not each.KEYWORD_ONLY]
 
     @wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> R:
-        if len(args) > len(placed):
+        if len(args) > len(positional):
             raise UnknownArgument(
-                f"{function.__name__}() takes only {' and '.join(placed)} by position, but got {len(args)} "
-                f"arguments; {_fix_for_extras(list(known), placed)}"
+                f"{function.__name__}() takes only {' and '.join(positional)} by position, but got {len(args)} "
+                f"arguments; {_fix_for_extras(list(known), positional)}"
             )
         for name in (each for each in kwargs if each not in known):
             similar = get_close_matches(name, list(known), n=1)

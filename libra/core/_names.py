@@ -5,13 +5,13 @@ from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from typing import Final
 
-_MOST_LISTED: Final = 16
+_MAX_LISTED: Final = 16
 _NUM_NEAREST: Final = 3
 
 
 def alternatives(given: str, known: Collection[str], title: str = "known") -> str:
     """Return a hint for an unknown name: all known names if there are few, else the three closest."""
-    if len(known) <= _MOST_LISTED:
+    if len(known) <= _MAX_LISTED:
         return f"{title}: {', '.join(known) or 'none'}"
     return nearest_names(given, known)
 

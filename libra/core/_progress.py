@@ -22,10 +22,10 @@ of a small dataset's prompts reaches this with probability 2e-9.
 _MIN_DISCARDED_GROUPS: Final = 1_000
 _MIN_FUTILE_EVENTS: Final = 2_000
 _MAX_IDLE_S: Final = 1_800.0
-_PROGRESS: Final = frozenset(
+_PROGRESS_EVENTS: Final = frozenset(
     {ev.TurnFinished, ev.ToolReturned, ev.TrajectoryFinished, ev.TrainStepFinished, ev.WeightsLoaded}
 )
-_FUTILE: Final = frozenset(
+_NO_PROGRESS_EVENTS: Final = frozenset(
     {
         ev.ActionFailed,
         ev.GradientsAccumulated,
@@ -75,16 +75,16 @@ class ProgressWatch:
         The message includes the responsible policy and a fix.
         """
         event = step.event
-        if type(event) in _PROGRESS or (type(event) is ev.TurnFailed and event.output_tokens):
+        if type(event) in _PROGRESS_EVENTS or (type(event) is ev.TurnFailed and event.output_tokens):
             self._num_futile = self._num_unstarted = 0
             self._busy_s, self._suspect = step.now_s, None
         elif type(event) is ev.TrajectoryArrived:
             self._count_arrival(event)
-        elif fault := self._repeats_itself(step):
+        elif fault := self._check_repeated_actions(step):
             return fault
-        if self._controller.follow_up is not None and (fault := self._keeps_nothing(step)):
+        if self._controller.follow_up is not None and (fault := self._check_discarded_groups(step)):
             return fault
-        return self._starts_nothing(step) if self._num_unstarted >= _MIN_UNSTARTED_GROUPS else ""
+        return self._check_unstarted_groups(step) if self._num_unstarted >= _MIN_UNSTARTED_GROUPS else ""
 
     def _count_arrival(self, event: ev.TrajectoryArrived) -> None:
         num_started = self._view.num_groups_started
@@ -94,12 +94,12 @@ class ProgressWatch:
         self._num_unstarted += not event.sample_index
         self._prompts.add(event.prompt_id)
 
-    def _starts_nothing(self, step: Step) -> str:
+    def _check_unstarted_groups(self, step: Step) -> str:
         """Return an error message if a policy keeps fetching prompts without starting any, else "".
 
         Work in flight excuses this as long as time advances, since it may change the policy's decision.
         """
-        if not (name := _author(step, FetchPrompts) or _author(step, RequeueGroup)):
+        if not (name := _issuing_policy(step, FetchPrompts) or _issuing_policy(step, RequeueGroup)):
             return ""
         is_stuck = self._controller.is_idle(or_fetching=True) or step.now_s == self._fetched_s
         self._fetched_s = step.now_s
@@ -112,21 +112,21 @@ class ProgressWatch:
             "start some"
         )
 
-    def _keeps_nothing(self, step: Step) -> str:
+    def _check_discarded_groups(self, step: Step) -> str:
         """Return an error message if too many started groups in a row were discarded, else ""."""
-        view, name = self._view, _author(step, DropTrajectory)
+        view, name = self._view, _issuing_policy(step, DropTrajectory)
         drop = next(each for each in reversed(step.actions) if isinstance(each, DropTrajectory))
         self._dropper = f"policy {name} leaves them out as {drop.drop_reason.value} ({drop.reason})"
         kept = view.count(Place.TRAINED), len(view.complete_groups)
         if kept > self._kept or view.trainer.stepping:
             self._kept, self._discarded_before = kept, view.num_groups_discarded
         count = view.num_groups_discarded - self._discarded_before
-        could_go_on = self._is_endless or _author(step, RequeueGroup)
-        if not could_go_on or count <= max(self._max_discarded, 20 * len(view.groups)):
+        is_unbounded = self._is_endless or _issuing_policy(step, RequeueGroup)
+        if not is_unbounded or count <= max(self._max_discarded, 20 * len(view.groups)):
             return ""
         return f"{count:,} groups in a row were started and none was kept: {self._dropper}; let it keep some"
 
-    def _repeats_itself(self, step: Step) -> str:
+    def _check_repeated_actions(self, step: Step) -> str:
         """Return an error message after too many fruitless actions or idle timer firings, else ""."""
         for name, action in zip(step.policies, step.actions, strict=True):
             # Do not blame a router, which only resubmits after an abort.
@@ -138,7 +138,9 @@ class ProgressWatch:
         if self._is_endless and step.now_s - self._busy_s > _MAX_IDLE_S:
             return f"nothing was in flight for {_MAX_IDLE_S:g} s: {self._blame()}"
         is_empty_fetch = type(event) is ev.PromptsFetched and not event.num_trajectories
-        if not (type(event) in _FUTILE or is_empty_fetch or (is_idle and type(event) is ev.TimerFired)):
+        if not (
+            type(event) in _NO_PROGRESS_EVENTS or is_empty_fetch or (is_idle and type(event) is ev.TimerFired)
+        ):
             return ""
         self._num_futile += 1
         if self._num_futile <= _MIN_FUTILE_EVENTS + 10 * len(self._view.trajectories):
@@ -159,7 +161,7 @@ class ProgressWatch:
                 )
 
 
-def _author(step: Step, kind: type[Action]) -> str:
+def _issuing_policy(step: Step, kind: type[Action]) -> str:
     """Return the name of the last policy that issued an action of this type in `step`, or ""."""
     names = [name for name, action in zip(step.policies, step.actions, strict=True) if type(action) is kind]
     return names[-1] if names else ""

@@ -6,9 +6,9 @@ from types import FrameType, TracebackType
 from typing import Final
 
 _PACKAGES: Final = frozenset({"libra", "sim", "executor", *sys.stdlib_module_names})
-_HEAD: Final = "Traceback (most recent call last):"
-_CAUSED: Final = "The above exception was the direct cause of the following exception:"
-_MEANWHILE: Final = "During handling of the above exception, another exception occurred:"
+_TRACEBACK_HEADER: Final = "Traceback (most recent call last):"
+_CAUSE_MESSAGE: Final = "The above exception was the direct cause of the following exception:"
+_CONTEXT_MESSAGE: Final = "During handling of the above exception, another exception occurred:"
 
 
 class ShownBriefly(Exception):
@@ -37,7 +37,7 @@ def _package_of(frame: FrameType) -> str:
     return str(name).partition(".")[0]
 
 
-def _earlier_errors(last: ShownBriefly) -> list[str]:
+def _format_chained_errors(last: ShownBriefly) -> list[str]:
     """Format the exceptions chained to `last`, oldest first, with only the user's frames."""
     lines: list[str] = []
     seen: list[BaseException] = [last]
@@ -48,8 +48,8 @@ def _earlier_errors(last: ShownBriefly) -> list[str]:
         is_shown = earlier is last.__cause__ and last._is_caused_by_users_code  # pyright: ignore[reportPrivateUsage]
         if not (is_reworded or is_shown):
             text = "".join(traceback.format_exception_only(earlier)).rstrip()
-            link = _CAUSED if earlier is error.__cause__ else _MEANWHILE
-            lines = [*([_HEAD, *frames] if frames else []), text, "", link, "", *lines]
+            link = _CAUSE_MESSAGE if earlier is error.__cause__ else _CONTEXT_MESSAGE
+            lines = [*([_TRACEBACK_HEADER, *frames] if frames else []), text, "", link, "", *lines]
     return lines
 
 
@@ -64,7 +64,7 @@ def _show_uncaught(kind: type[BaseException], error: BaseException, trace: Trace
     """
     if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
         explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]
-        lines = [*_earlier_errors(error), _HEAD, *calls, *explanation]
+        lines = [*_format_chained_errors(error), _TRACEBACK_HEADER, *calls, *explanation]
         sys.stderr.write("\n".join(lines) + "\n")
     else:
         sys.__excepthook__(kind, error, trace)

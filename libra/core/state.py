@@ -210,7 +210,7 @@ class ClusterState:
             self._turns = {}
             for replica in self.replicas.values():
                 if replica.status is ReplicaStatus.READY:
-                    index_of(self._turns, replica.tp).set(replica.replica_id, _turns_on(replica))
+                    index_of(self._turns, replica.tp).set(replica.replica_id, _total_turns(replica))
         return least_of(self._turns, tp)
 
     # Updates, used by `reduce` and `apply`
@@ -252,20 +252,20 @@ class ClusterState:
         if old is not None:
             old.num_resident -= 1
             if old.status is ReplicaStatus.READY:
-                self._resident[old.tp].set(old.replica_id, _resident_on(old))
+                self._resident[old.tp].set(old.replica_id, _total_resident(old))
         if replica is None:
             trajectory.replica_id = NO_REPLICA
         else:
             trajectory.replica_id = replica.replica_id
             replica.num_resident += 1
             if replica.status is ReplicaStatus.READY:
-                self._resident[replica.tp].set(replica.replica_id, _resident_on(replica))
+                self._resident[replica.tp].set(replica.replica_id, _total_resident(replica))
 
     def add_turns(self, replica: Replica, change: int) -> None:
         """Add `change` to a replica's count of turns in flight."""
         replica.num_turns += change
         if self._turns is not None and replica.status is ReplicaStatus.READY:
-            self._turns[replica.tp].set(replica.replica_id, _turns_on(replica))
+            self._turns[replica.tp].set(replica.replica_id, _total_turns(replica))
 
     def add_replica(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> Replica:
         """Register a new replica as `STOPPED`, with any load that other routers have reported for it.
@@ -285,11 +285,11 @@ class ClusterState:
         This takes time linear in the number of replicas.
         """
         loads = list(zip(resident, turns, strict=True))
-        told = self.peer_loads = dict(zip(replica_ids, loads, strict=True))
+        reported = self.peer_loads = dict(zip(replica_ids, loads, strict=True))
         if loads and min(map(min, loads)) < 0:
             raise InvariantViolation(7, f"other routers have {loads} on replicas {list(replica_ids)}")
         for replica in self.replicas.values():
-            loads_here = told.get(replica.replica_id, (0, 0))
+            loads_here = reported.get(replica.replica_id, (0, 0))
             if loads_here != (replica.peer_resident, replica.peer_turns):
                 replica.peer_resident, replica.peer_turns = loads_here
                 self.set_status(replica, replica.status)
@@ -309,9 +309,9 @@ class ClusterState:
         self._by_status.clear()
         self._oldest_ready = None
         if status is ReplicaStatus.READY:
-            index_of(self._resident, replica.tp).set(replica.replica_id, _resident_on(replica))
+            index_of(self._resident, replica.tp).set(replica.replica_id, _total_resident(replica))
             if self._turns is not None:
-                index_of(self._turns, replica.tp).set(replica.replica_id, _turns_on(replica))
+                index_of(self._turns, replica.tp).set(replica.replica_id, _total_turns(replica))
             return
         for indexes in (self._resident, self._turns or {}):
             if replica.tp in indexes:
@@ -365,9 +365,9 @@ class ClusterState:
         for trajectory in self.trajectories.values():
             live[trajectory.place] += 1
             is_moving = trajectory.trajectory_id in migrating
-            _demand(trajectory.migrating == is_moving, 7, "a trajectory's migration is off")
+            _check_invariant(trajectory.migrating == is_moving, 7, "a trajectory's migration is off")
             settled = trajectory.version_min == trajectory.version_min_settled
-            _demand(
+            _check_invariant(
                 settled or trajectory.place is Place.GENERATING, 5, "a trajectory's oldest version is off"
             )
             if trajectory.replica_id != NO_REPLICA and trajectory.place in _ACTIVE:
@@ -375,41 +375,49 @@ class ClusterState:
             if trajectory.place is Place.GENERATING:
                 generating[trajectory.replica_id] = generating.get(trajectory.replica_id, 0) + 1
         gone = self.counts[Place.TRAINED] + self.counts[Place.DROPPED] + self.counts[Place.SKIPPED]
-        _demand(len(self.trajectories) + gone == self.num_arrived, 1, "arrived != live + trained + dropped")
+        _check_invariant(
+            len(self.trajectories) + gone == self.num_arrived, 1, "arrived != live + trained + dropped"
+        )
         for place in LIVE_PLACES:
-            _demand(live[place] == self.counts[place], 2, f"count of {place} is off")
-        _demand(len(self.backlog) == live[Place.BACKLOG], 2, "backlog is off")
+            _check_invariant(live[place] == self.counts[place], 2, f"count of {place} is off")
+        _check_invariant(len(self.backlog) == live[Place.BACKLOG], 2, "backlog is off")
         in_tool = {each.trajectory_id for each in self.trajectories.values() if each.place is Place.IN_TOOL}
-        _demand(self.slots.scoring <= in_tool, 2, "rewards in flight are off")
-        _demand(all(each in self.backlog for each in self.prepared), 12, "prepared environments are off")
+        _check_invariant(self.slots.scoring <= in_tool, 2, "rewards in flight are off")
+        _check_invariant(
+            all(each in self.backlog for each in self.prepared), 12, "prepared environments are off"
+        )
         for replica in self.replicas.values():
-            _demand(replica.num_resident == resident.get(replica.replica_id, 0), 7, "residents are off")
-            _demand(replica.num_turns == generating.get(replica.replica_id, 0), 7, "turns are off")
+            _check_invariant(
+                replica.num_resident == resident.get(replica.replica_id, 0), 7, "residents are off"
+            )
+            _check_invariant(replica.num_turns == generating.get(replica.replica_id, 0), 7, "turns are off")
             incoming = [action for action in moving if action.target == replica.replica_id]
-            _demand(replica.num_incoming == len(incoming), 7, "incoming migrations are off")
+            _check_invariant(replica.num_incoming == len(incoming), 7, "incoming migrations are off")
             peers = replica.peer_resident, replica.peer_turns
-            _demand(peers == self.peer_loads.get(replica.replica_id, (0, 0)), 7, "peers' loads are off")
+            _check_invariant(
+                peers == self.peer_loads.get(replica.replica_id, (0, 0)), 7, "peers' loads are off"
+            )
             is_ready = replica.status is ReplicaStatus.READY
             for indexes, load in (
-                (self._resident, _resident_on(replica)),
-                (self._turns, _turns_on(replica)),
+                (self._resident, _total_resident(replica)),
+                (self._turns, _total_turns(replica)),
             ):
                 if indexes is not None:
                     index = indexes.get(replica.tp)
                     indexed = None if index is None else index.load_of(replica.replica_id)
-                    _demand(indexed == (load if is_ready else None), 7, "a load index is off")
+                    _check_invariant(indexed == (load if is_ready else None), 7, "a load index is off")
         for status, listed in self._by_status.items():
             found = tuple([each for each in self.replicas.values() if each.status is status])
-            _demand(listed == found, 7, f"the list of {status} replicas is off")
+            _check_invariant(listed == found, 7, f"the list of {status} replicas is off")
         versions = [each.weight_version for each in self.replicas_in(ReplicaStatus.READY)]
         oldest = min([*versions, self.trainer.published_version])
-        _demand(self.serving_version == oldest, 5, "the serving version is off")
+        _check_invariant(self.serving_version == oldest, 5, "the serving version is off")
         self.gpus.recount(self.replicas.values(), self._trainer_gpus())
         for group in self.groups.values():
             version = group.version_min
             group.update_version()
-            _demand(group.version_min == version, 5, "a group's oldest version is off")
-            _demand(
+            _check_invariant(group.version_min == version, 5, "a group's oldest version is off")
+            _check_invariant(
                 (group.group_id in self.complete_groups) <= group.is_complete, 1, "incomplete group is listed"
             )
 
@@ -427,16 +435,16 @@ class ClusterState:
         return has
 
 
-def _demand(holds: bool, number: int, message: str) -> None:
+def _check_invariant(holds: bool, number: int, message: str) -> None:
     if not holds:
         raise InvariantViolation(number, message)
 
 
-def _resident_on(replica: Replica) -> int:
+def _total_resident(replica: Replica) -> int:
     """Return the number of trajectories assigned to the replica by all routers."""
     return replica.num_resident + replica.peer_resident
 
 
-def _turns_on(replica: Replica) -> int:
+def _total_turns(replica: Replica) -> int:
     """Return the number of turns in flight on the replica from all routers."""
     return replica.num_turns + replica.peer_turns

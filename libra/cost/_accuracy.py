@@ -16,13 +16,13 @@ from libra.cost.serving.step_time import ReplicaCost
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
 """The evidence for a cost: calibrated on a real engine, checked against published data, or neither."""
 
-_MEASURED: Final = 3.0
-_BESIDE_A_MEASUREMENT: Final = 15.0
+_MEASURED_PERCENT: Final = 3.0
+_ADJACENT_TP_PERCENT: Final = 15.0
 """The minimum error, in percent, if the model was measured only at half or twice the TP size. The only such
 held-out extrapolation, from TP 4 to 8, had a median error of 10 %.
 """
-_UNCHECKED: Final = 30.0
-_ACROSS_NODES: Final = 75.0
+_UNCHECKED_PERCENT: Final = 30.0
+_MULTI_NODE_PERCENT: Final = 75.0
 """The error, in percent, for a multi-node engine. Its steps were never measured, and whole RL steps with such
 engines were up to 76 % off.
 """
@@ -73,11 +73,11 @@ _MEASUREMENTS: Final = (
     _Measurement("B200", "any moe", 396, (4, 8), 22.0),
     _Measurement("B200", "any moe", 671, (4,), 22.0),
 )
-_WITH_RANKS: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0, "GB200": 22.0}
+_DP_ATTENTION_PERCENT: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0, "GB200": 22.0}
 """The error, in percent, with data-parallel attention, by GPU. The measured error is smaller, but covers only
 decode steps.
 """
-_BILLIONS_WITH_RANKS: Final = 671
+_DP_ATTENTION_BILLIONS: Final = 671
 STEP_PERCENT: Final = 27.0
 """The percentage error of whole training steps on H100 and GB200, including the data used to fit profiles."""
 
@@ -116,30 +116,30 @@ def cost_error(
 def _replica_error(gpu: Gpu, model: Model, cost: ReplicaCost, *, fitted: bool) -> tuple[float, Basis, str]:
     """Return a replica's percentage error, the evidence for it, and what was never measured."""
     if cost.method == "measured":
-        return _MEASURED, "measured", ""
+        return _MEASURED_PERCENT, "measured", ""
     if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
-        return _ACROSS_NODES, "unchecked", "an engine across nodes"
+        return _MULTI_NODE_PERCENT, "unchecked", "an engine across nodes"
     if cost.method != "analytic" or not fitted:
-        return _UNCHECKED, "unchecked", "this source of costs"
+        return _UNCHECKED_PERCENT, "unchecked", "this source of costs"
     twin = catalogue_twin(gpu)
     name = twin.name if twin else ""
     billions = model.num_params / 1e9
     size = f"a model of {billions:.0f}B" if billions > 2 else f"a model of {billions:.2g}B"
     if cost.attention_ranks > 1:
-        if name in _WITH_RANKS and _is_similar(model, _BILLIONS_WITH_RANKS):
-            return _WITH_RANKS[name], "checked", ""
-        return _UNCHECKED, "unchecked", f"{size} with data-parallel attention on {gpu.name}"
+        if name in _DP_ATTENTION_PERCENT and _is_similar(model, _DP_ATTENTION_BILLIONS):
+            return _DP_ATTENTION_PERCENT[name], "checked", ""
+        return _UNCHECKED_PERCENT, "unchecked", f"{size} with data-parallel attention on {gpu.name}"
     on_gpu = [each for each in _MEASUREMENTS if each.gpu == name]
     if not on_gpu:
-        return _UNCHECKED, "unchecked", gpu.name
+        return _UNCHECKED_PERCENT, "unchecked", gpu.name
     of_kind = [each for each in on_gpu if each.kind in _kinds_of(model)]
     if not of_kind:
-        return _UNCHECKED, "unchecked", f"this kind of model on {gpu.name}"
+        return _UNCHECKED_PERCENT, "unchecked", f"this kind of model on {gpu.name}"
     similar = [each for each in of_kind if _is_similar(model, each.billions)]
     if same := [each.percent for each in similar if cost.tp in each.tp_sizes]:
         return min(same), "checked", ""
-    beside = [each.percent for each in similar if {cost.tp / 2, cost.tp * 2} & set(each.tp_sizes)]
-    percent = max(min(beside), _BESIDE_A_MEASUREMENT) if beside else _UNCHECKED
+    adjacent = [each.percent for each in similar if {cost.tp / 2, cost.tp * 2} & set(each.tp_sizes)]
+    percent = max(min(adjacent), _ADJACENT_TP_PERCENT) if adjacent else _UNCHECKED_PERCENT
     return percent, "unchecked", f"{size} at TP {cost.tp} on {gpu.name}"
 
 

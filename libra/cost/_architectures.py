@@ -9,7 +9,7 @@ from typing import Final
 
 from libra.cost.hardware import Gpu, find_gpu, gpu_names
 
-_ALIKE: Final = 1.2
+_MAX_SPEC_RATIO: Final = 1.2
 """A GPU without `base` matches a catalogue entry if bandwidths and peak FLOP/s are within this factor."""
 
 
@@ -19,7 +19,7 @@ def reference_of(gpu: Gpu) -> Gpu | None:
     listed = [find_gpu(name) for name in ([gpu.base] if gpu.base else gpu_names())]
     candidates = [each for each in listed if gpu.architecture in ("", each.architecture)]
     closest = min(candidates, key=lambda each: _distance(each, gpu), default=None)
-    if closest is None or (not gpu.base and _distance(closest, gpu) > math.log(_ALIKE)):
+    if closest is None or (not gpu.base and _distance(closest, gpu) > math.log(_MAX_SPEC_RATIO)):
         return None
     return closest
 

@@ -45,7 +45,7 @@ _ASSUMED_LENGTH: Final = 0.5
 """The assumed length of a trajectory, as a fraction of the maximum context."""
 _GROWTH: Final = (1.25, 1.5, 1.75, 2.0)
 """The factors by which the micro-batch may grow in one iteration of the search."""
-_LEAST_GAIN: Final = 0.005
+_MIN_GAIN: Final = 0.005
 """The minimum fraction of the step time that a larger micro-batch must save, since it takes more memory."""
 _COSTS: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 
@@ -115,7 +115,7 @@ class MemoryPlan:
         return self.cache_bytes is not None
 
 
-class _NoRoomToPause(UserError):
+class _PauseDoesNotFit(UserError):
     """An error raised if engines are configured to pause, but do not fit in memory with the trainer."""
 
 
@@ -153,9 +153,9 @@ def choose_degrees(
     leanest = config if engines is None else with_offloaded_optimizer(config)
     if config.memory_plan_version == 1:
         return degrees_of(nearest_layout(leanest, model, pool, place))
-    reference = _without_switches(config)
+    reference = _without_memory_savings(config)
     reference = reference if engines is None else with_offloaded_optimizer(reference)
-    room_gib = max(0.0, _room_gib(pool.gpu, engines.sleeping_gib if engines else 0.0))
+    room_gib = max(0.0, _trainer_budget_gib(pool.gpu, engines.sleeping_gib if engines else 0.0))
     within_margin = replace(pool, gpu=replace(pool.gpu, memory_gib=room_gib))
 
     def nearest(settings: TrainerLayoutConfig) -> Degrees:
@@ -181,7 +181,7 @@ def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> M
     has_choices = config.plan_memory or config.recompute == "auto"
     if config.memory_plan_version == 1 or not has_choices:
         return _fastest(config, degrees, job)
-    return _following(_reference_plan(config, degrees, job), config, degrees, job)
+    return _plan_from_reference(_reference_plan(config, degrees, job), config, degrees, job)
 
 
 @lru_cache(maxsize=4096)
@@ -195,7 +195,7 @@ def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> Memo
 # -- keys that save memory ------------------------------------------------------------------------------------
 
 
-def _without_switches(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
+def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
     """Return the config without the options that always save memory, whatever the plan chooses."""
     optimizer = replace(config.optimizer, use_precision_aware_optimizer=False)
     if optimizer.optimizer_cpu_offload:
@@ -212,7 +212,7 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
     """
     # Version 1 is the plain search, which may use all available memory.
     reference = replace(
-        _without_switches(config),
+        _without_memory_savings(config),
         plan_memory=True,
         memory_plan_version=1,
         micro_batch_tokens=0,
@@ -232,7 +232,7 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
     while True:
         try:
             plan = _fastest(reference, degrees, _with_engine_memory(job, memory))
-        except _NoRoomToPause:
+        except _PauseDoesNotFit:
             return None
         layout, before = fit_recompute(job.pool.gpu, job.model, plan.layout), (reference, memory)
         if config.micro_batch_tokens > layout.micro_batch_tokens:
@@ -252,7 +252,7 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
             return replace(plan, layout=layout)
 
 
-def _following(
+def _plan_from_reference(
     reference: MemoryPlan | None, config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
 ) -> MemoryPlan:
     """Return the job's memory plan, copying each unset choice from the `reference` plan.
@@ -281,7 +281,7 @@ def _following(
         fixed = replace(fixed, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
     plan = None
     if job.engines.memory.mode == "auto" and reference.pauses:
-        with suppress(_NoRoomToPause):  # The job's own `gpu_memory_utilization` leaves too small a cache.
+        with suppress(_PauseDoesNotFit):  # The job's own `gpu_memory_utilization` leaves too small a cache.
             plan = _fastest(
                 fixed, degrees, _with_engine_memory(job, replace(job.engines.memory, mode="pause"))
             )
@@ -310,7 +310,7 @@ def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
         counts = sorted({int(count * factor) for factor in _GROWTH} - {count})
         larger = [replace(best, micro_batch_tokens=each * longest) for each in counts]
         seconds = {each: _train_s(each, job, gpu) for each in larger if _fits(each, job, gpu)}
-        if not seconds or min(seconds.values()) > (1 - _LEAST_GAIN) * _train_s(best, job, gpu):
+        if not seconds or min(seconds.values()) > (1 - _MIN_GAIN) * _train_s(best, job, gpu):
             return best
         best = min(seconds, key=seconds.__getitem__)
 
@@ -349,7 +349,7 @@ def _colocated(
     asked = config.optimizer.optimizer_cpu_offload
     offloaded = with_offloaded_optimizer(config)
     resident = replace(config, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
-    leanest = _sleeping(offloaded, degrees, job, engines)
+    leanest = _sleep_plan(offloaded, degrees, job, engines)
     if asked is None:
         settings = [offloaded, resident] if config.plan_memory else [offloaded]
     else:
@@ -358,10 +358,10 @@ def _colocated(
     plans = _fitting_plans(settings, degrees, job, engines, leanest)
     warning = ""
     if not plans and asked is False:
-        warning = _offloads_anyway(resident, degrees, job)
+        warning = _forced_offload_warning(resident, degrees, job)
         plans = _fitting_plans([offloaded], degrees, job, engines, leanest)
     if not plans and engines.memory.mode == "pause":
-        raise _no_room_to_pause(leanest, job, engines)
+        raise _pause_does_not_fit_error(leanest, job, engines)
     best = min(plans, key=lambda plan: _step_s(plan, job, engines), default=leanest)
     return replace(best, warning=warning)
 
@@ -374,50 +374,50 @@ def _fitting_plans(
     leanest: MemoryPlan,
 ) -> list[MemoryPlan]:
     """Return the plans that fit in memory, for each trainer config and allowed engine mode (sleep, pause)."""
-    mode, gpu = engines.memory.mode, _beside_engine(job.pool.gpu, engines.memory.sleeping_gib)
+    mode, gpu = engines.memory.mode, _gpu_left_by_engine(job.pool.gpu, engines.memory.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
-        sleeping = [_sleeping(each, degrees, job, engines) for each in settings]
+        sleeping = [_sleep_plan(each, degrees, job, engines) for each in settings]
         plans += [
             each for each in sleeping if _fits(each.layout, job, gpu) and _has_cache(each, job, engines)
         ]
     if mode == "pause" or (mode == "auto" and settings[0].plan_memory and _has_known_cache(job)):
         cache_bytes = _paused_cache_bytes(leanest, job, engines)
-        paused = [_pausing(each, degrees, job, engines, cache_bytes) for each in settings]
+        paused = [_pause_plan(each, degrees, job, engines, cache_bytes) for each in settings]
         plans += [each for each in paused if each is not None]
     return plans
 
 
-def _room_gib(gpu: Gpu, engine_gib: float) -> float:
+def _trainer_budget_gib(gpu: Gpu, engine_gib: float) -> float:
     """Return the memory available to a trainer while an engine keeps `engine_gib` on the same GPU."""
     return min(AUTO_MEMORY_SHARE * gpu.memory_gib, _SHARE_WITH_ENGINE * gpu.memory_gib - engine_gib)
 
 
-def _beside_engine(gpu: Gpu, engine_gib: float) -> Gpu:
+def _gpu_left_by_engine(gpu: Gpu, engine_gib: float) -> Gpu:
     """Return a copy of `gpu` with its memory reduced to account for a colocated engine.
 
     After the usual safety margin, exactly the memory available to the trainer remains.
     """
-    room_gib = _room_gib(gpu, engine_gib)
+    room_gib = _trainer_budget_gib(gpu, engine_gib)
     return replace(gpu, memory_gib=min(gpu.memory_gib, room_gib / AUTO_MEMORY_SHARE))
 
 
-def _sleeping(
+def _sleep_plan(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
 ) -> MemoryPlan:
     """Return the plan in which the engines sleep during a train step."""
-    gpu = _beside_engine(job.pool.gpu, engines.memory.sleeping_gib)
+    gpu = _gpu_left_by_engine(job.pool.gpu, engines.memory.sleeping_gib)
     return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, job, gpu)))
 
 
-def _pausing(
+def _pause_plan(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
 ) -> MemoryPlan | None:
     """Return the plan in which paused engines keep their memory, or None if the trainer cannot fit too."""
     engine_gib = _engine_gib(job, engines, cache_bytes)
-    if _room_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _sequence_bytes(job, engines):
+    if _trainer_budget_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _min_cache_bytes(job, engines):
         return None
-    smaller = _beside_engine(job.pool.gpu, engine_gib)
+    smaller = _gpu_left_by_engine(job.pool.gpu, engine_gib)
     layout = _with_micro_batch(config, degrees, job, smaller)
     if not _fits(layout, job, smaller):
         return None
@@ -436,7 +436,7 @@ def _engine_gib(job: Sizing, engines: SharedEngines, cache_bytes: float) -> floa
     return (weight_bytes + cache_bytes) / GIB + job.pool.gpu.engine_workspace_gib
 
 
-def _sequence_bytes(job: Sizing, engines: SharedEngines) -> int:
+def _min_cache_bytes(job: Sizing, engines: SharedEngines) -> int:
     """Return the smallest KV cache that vLLM accepts: one maximum-length sequence plus a reserved block."""
     return _cache_bytes_for(job, engines, trajectories_per_gpu=0.0)
 
@@ -463,12 +463,14 @@ def _given_cache_bytes(job: Sizing, engines: SharedEngines) -> int | None:
 def _free_cache_bytes(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
     """Return the per-GPU KV cache bytes available to an engine while this plan's trainer is idle."""
     gpu_gib = job.pool.gpu.memory_gib
-    share = share_beside_trainer(engines.memory.utilization, gpu_gib, _turns(plan, job, engines).resident_gib)
+    share = share_beside_trainer(
+        engines.memory.utilization, gpu_gib, _colocation_cost(plan, job, engines).resident_gib
+    )
     return int((share * gpu_gib - _engine_gib(job, engines, 0)) * GIB)
 
 
 def _has_cache(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> bool:
-    needed = _given_cache_bytes(job, engines) or _sequence_bytes(job, engines)
+    needed = _given_cache_bytes(job, engines) or _min_cache_bytes(job, engines)
     return _free_cache_bytes(plan, job, engines) >= needed
 
 
@@ -481,15 +483,15 @@ def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines
     return _given_cache_bytes(job, engines) or min(usable, _free_cache_bytes(leanest, job, engines))
 
 
-def _turns(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationCost:
+def _colocation_cost(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationCost:
     sync = SyncCost(job.pool.gpu, job.model, SyncCostConfig(mode="direct"), job.pool.gpus_per_node)
     return ColocationCost(TransitionCost(sync), plan.layout, min(engines.sizes), pauses=plan.pauses)
 
 
 def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
     """Return the plan-dependent part of a colocated step's time: training, GPU handover and decoding."""
-    turns, size = _turns(plan, job, engines), min(engines.sizes)
-    handover_s = turns.sleep_s(size) + turns.offload_s() + turns.wake_s(size)
+    colocation, size = _colocation_cost(plan, job, engines), min(engines.sizes)
+    handover_s = colocation.sleep_s(size) + colocation.offload_s() + colocation.wake_s(size)
     return _train_s(plan.layout, job, job.pool.gpu) + handover_s + _decode_s(plan, job, engines)
 
 
@@ -508,7 +510,7 @@ def _decode_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
     return waves * tokens * job.model.served_bytes(min(engines.sizes)) / job.pool.gpu.memory_bytes_per_s
 
 
-def _offloads_anyway(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> str:
+def _forced_offload_warning(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> str:
     gpu = job.pool.gpu
     memory = _memory(layout_with(resident, degrees, job.pool.longest_sequence_tokens), job)
     return (
@@ -519,10 +521,10 @@ def _offloads_anyway(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizin
     )
 
 
-def _no_room_to_pause(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> _NoRoomToPause:
+def _pause_does_not_fit_error(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> _PauseDoesNotFit:
     gpu = job.pool.gpu
-    cache_bytes = max(_paused_cache_bytes(leanest, job, engines), _sequence_bytes(job, engines))
-    return _NoRoomToPause(
+    cache_bytes = max(_paused_cache_bytes(leanest, job, engines), _min_cache_bytes(job, engines))
+    return _PauseDoesNotFit(
         f"pause, but an engine keeps {_engine_gib(job, engines, cache_bytes):.1f} GiB, of which "
         f"{cache_bytes / GIB:.1f} are KV cache, and a trainer rank needs "
         f"{_memory(leanest.layout, job).total_gib:.1f} beside it, of each {gpu.name}'s {gpu.memory_gib:g}",

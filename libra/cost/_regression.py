@@ -14,9 +14,9 @@ Floats: TypeAlias = npt.NDArray[np.float64]
 
 _NOISE: Final = 0.1
 """The assumed relative error of one measured duration."""
-_LEAST_SHARE: Final = 1e-3
+_MIN_PRIOR_FRACTION: Final = 1e-3
 """The minimum fraction of the total time that a term has in the prior, so that the fit can increase it."""
-_LEAST_S: Final = 1e-6
+_MIN_DURATION_S: Final = 1e-6
 _BLOCK: Final = 96
 """The number of time intervals decorrelated together. Larger matrices make BLAS start threads, which is slow
 on a busy host.
@@ -37,7 +37,7 @@ def near_prior(features: Floats, seconds: Floats, prior: Floats, noise_s: float)
     outlier or a poor prior from dominating. A term that is 0 in every row is scaled with the others.
     """
     sizes = np.abs(features).sum(axis=0)
-    least = _LEAST_SHARE * float(sizes @ prior) / np.where(sizes > 0, sizes, np.inf)
+    least = _MIN_PRIOR_FRACTION * float(sizes @ prior) / np.where(sizes > 0, sizes, np.inf)
     prior = np.maximum(prior, least)
 
     def residuals(logs: Floats) -> Floats:
@@ -54,7 +54,7 @@ def overhead_and_factor(work_s: Floats, seconds: Floats, assumed_s: float) -> Fl
     The modeled work is derived, while the overhead is only assumed, so the fit lowers the overhead first if
     steps are faster than predicted.
     """
-    seconds = np.maximum(seconds, _LEAST_S)
+    seconds = np.maximum(seconds, _MIN_DURATION_S)
     features, noise_s = np.column_stack([np.ones(len(work_s)), work_s]), _NOISE * float(np.median(seconds))
     prior = np.array([min(assumed_s, max(float(np.median(seconds - work_s)), noise_s)), 1.0])
     errors_s = features @ near_prior(features, seconds, prior, noise_s) - seconds

@@ -123,7 +123,7 @@ class Fabric:
 
     def broadcast_s(self, num_bytes: float, group: Group) -> float:
         """Return the time to broadcast `num_bytes`. The ranks of a node split its network traffic."""
-        if self._nothing(num_bytes, group):
+        if self._is_noop(num_bytes, group):
             return 0.0
         inside = num_bytes if group.per_node > 1 else 0.0
         between = num_bytes / group.per_node if group.num_nodes > 1 else 0.0
@@ -131,7 +131,7 @@ class Fabric:
 
     def all_to_all_s(self, num_bytes: float, group: Group) -> float:
         """Return the time of an all-to-all in which each rank splits `num_bytes` evenly among all ranks."""
-        if self._nothing(num_bytes, group):
+        if self._is_noop(num_bytes, group):
             return 0.0
         inside = num_bytes * (group.per_node - 1) / group.size
         between = num_bytes * (group.size - group.per_node) / group.size
@@ -140,12 +140,12 @@ class Fabric:
     def point_to_point_s(self, num_bytes: float, *, same_node: bool) -> float:
         """Return the time to send `num_bytes` from one rank to another."""
         pair = Group(2, 2 if same_node else 1)
-        if self._nothing(num_bytes, pair):
+        if self._is_noop(num_bytes, pair):
             return 0.0
         return self._copy_s(*((num_bytes, 0.0, 1, 0) if same_node else (0.0, num_bytes, 0, 1)))
 
     def _ring_s(self, num_bytes: float, group: Group, passes: int) -> float:
-        if self._nothing(num_bytes, group):
+        if self._is_noop(num_bytes, group):
             return 0.0
         per_node, nodes = group.per_node, group.num_nodes
         inside = passes * num_bytes * (per_node - 1) / per_node
@@ -172,7 +172,7 @@ class Fabric:
         inside_s = inside / (gpu.node_bytes_per_s * efficiency)
         return max(inside_s, between / (gpu.network_bytes_per_s * config.network_efficiency))
 
-    def _nothing(self, num_bytes: float, group: Group) -> bool:
+    def _is_noop(self, num_bytes: float, group: Group) -> bool:
         if num_bytes < 0:
             raise UserError(f"a collective of {num_bytes} bytes; give 0 or more")
         return group.size == 1 or num_bytes == 0

@@ -24,7 +24,7 @@ _ARCHITECTURES: Final = {
     "LlamaForCausalLM": "llama",
 }
 
-_ONLY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
+_SUPPORTED_VALUES: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("use_sliding_window", (False, None)),
     ("hidden_act", ("silu",)),
     ("dual_chunk_attention_config", (None,)),
@@ -210,7 +210,7 @@ class ModelConfig:
         for key in QUANTIZATION_KEYS:
             if self.fields.get(key) is not None:
                 self.refuse_kind(key, QUANTIZED)
-        for key, accepted in _ONLY:
+        for key, accepted in _SUPPORTED_VALUES:
             self.require(key, *accepted)
         if family == "llama":  # Qwen configs set a window even if `use_sliding_window` is false.
             self.require("sliding_window", None)

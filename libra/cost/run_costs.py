@@ -146,18 +146,18 @@ def fit_run_costs(
     degrees = [int(degree) for degree in np.unique(tp)]
     if not degrees:
         raise UserError("the run has no turn to fit costs to; give a run that generated something")
-    load_s = _numbers(loads["finished_s"]) - _numbers(loads["started_s"])
+    load_s = _as_floats(loads["finished_s"]) - _as_floats(loads["started_s"])
     loaded = np.asarray(loads["replica_id"]).astype(np.int64)
     load_means = {
         degree: mean(load_s[np.isin(loaded, replica_id[tp == degree])], mean(load_s, 0.0))
         for degree in degrees
     }
-    publish_s = _numbers(train_steps["publish_finished_s"]) - _numbers(train_steps["publish_started_s"])
-    seconds = _numbers(train_steps["finished_s"]) - _numbers(train_steps["started_s"])
-    seconds += np.nan_to_num(_numbers(train_steps.get("streamed_s", 0.0)))
+    publish_s = _as_floats(train_steps["publish_finished_s"]) - _as_floats(train_steps["publish_started_s"])
+    seconds = _as_floats(train_steps["finished_s"]) - _as_floats(train_steps["started_s"])
+    seconds += np.nan_to_num(_as_floats(train_steps.get("streamed_s", 0.0)))
     return RunCosts(
         steps={degree: fit_steps(turns, loads, degree, (replicas or {}).get(degree)) for degree in degrees},
-        train=fit_train(_numbers(train_steps["num_tokens"]), seconds, trainer) if len(seconds) else None,
+        train=fit_train(_as_floats(train_steps["num_tokens"]), seconds, trainer) if len(seconds) else None,
         publish_s=mean(publish_s[np.isfinite(publish_s)], 0.0),
         load_s=load_means,
     )
@@ -175,10 +175,10 @@ def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | N
     """
     on_degree = np.asarray(turns["tp"]) == tp
     replicas = np.unique(np.asarray(turns["replica_id"])[on_degree])
-    contexts = (_numbers(turns["prompt_tokens"]) + _numbers(turns["output_tokens"]) / 2)[on_degree]
+    contexts = (_as_floats(turns["prompt_tokens"]) + _as_floats(turns["output_tokens"]) / 2)[on_degree]
     fit = StepFit(tp, 1.0, 0.0, 0.0, 0, 0.0)
     for _ in range(_PASSES):
-        parts = [_turns_of_replica(turns, loads, int(replica_id), fit) for replica_id in replicas]
+        parts = [_regression_rows(turns, loads, int(replica_id), fit) for replica_id in replicas]
         if (count := sum(len(part[0]) for part in parts)) < MIN_TURNS:
             raise UserError(
                 f"{count} finished turns at tp {tp} are too few to fit costs to ({MIN_TURNS} at least); "
@@ -199,12 +199,12 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
         prior = 1.0 / np.maximum(mean_step, 1e-3)
         prior[-1] *= mean_step[-1] > 0
     else:
-        prior = _terms_of(modelled, float(batches.max()), context_tokens)
+        prior = _linearized_coefficients(modelled, float(batches.max()), context_tokens)
     terms, noise_s = prior, decorrelated_noise(seconds)
     spans = [(own[whole], began[whole], ended[whole]) for own, began, ended, whole in parts if whole.any()]
     if spans:
-        apart = np.concatenate([decorrelated(*each, jitter_s) for each in spans])
-        terms = near_prior(apart[:, :-1], apart[:, -1], prior, noise_s)
+        whitened = np.concatenate([decorrelated(*each, jitter_s) for each in spans])
+        terms = near_prior(whitened[:, :-1], whitened[:, -1], prior, noise_s)
     if mean_step[-1]:
         terms = _with_resubmissions(terms, rows / np.sqrt(batches * (features @ terms))[:, None], noise_s)
     # Rescale to the total time, which includes outliers even though they do not affect the ratios.
@@ -226,7 +226,7 @@ def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
     return basis @ near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
 
 
-def _terms_of(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
+def _linearized_coefficients(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
     """Linearize a cost model between batch size 1 and `batch`.
 
     Returns:
@@ -265,7 +265,7 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
     return TrainFit(float(terms[0]), float(terms[1]), len(seconds), _mean_error(features @ terms, seconds))
 
 
-def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: StepFit) -> _Part:
+def _regression_rows(turns: Columns, loads: Columns, replica_id: int, known: StepFit) -> _Part:
     """Return one regression row for each whole turn or resubmitted chunk on a replica.
 
     Time spent loading weights is excluded. Other attempts get no row, but count toward the concurrent
@@ -278,37 +278,37 @@ def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: St
         The rows (four features and the duration), their start times, their end times, and a mask of whole
             turns.
     """
-    mine = (np.asarray(turns["replica_id"]) == replica_id) & (_numbers(turns["first_token_s"]) >= 0)
+    mine = (np.asarray(turns["replica_id"]) == replica_id) & (_as_floats(turns["first_token_s"]) >= 0)
     if not mine.any():
         return np.zeros((0, 5)), np.zeros(0), np.zeros(0), np.zeros(0, np.bool_)
     loaded = np.asarray(loads["replica_id"]).astype(np.int64) == replica_id
-    paused_s = _integral(_numbers(loads["started_s"])[loaded], _numbers(loads["finished_s"])[loaded])
+    paused_s = _integral(_as_floats(loads["started_s"])[loaded], _as_floats(loads["finished_s"])[loaded])
     times: Floats = np.array(
-        [_numbers(turns[f"{x}_s"])[mine] for x in ("started", "first_token", "finished")]
+        [_as_floats(turns[f"{x}_s"])[mine] for x in ("started", "first_token", "finished")]
     )
-    status, num_tokens = np.asarray(turns["status"])[mine], _numbers(turns["output_tokens"])[mine]
-    is_again = _numbers(turns.get("attempt", np.zeros(len(mine))))[mine] > 0
-    is_again &= is_again.sum() > _MIN_RESUBMISSIONS * num_tokens.sum()
-    is_chunk = is_again & (status == "aborted")
+    status, num_tokens = np.asarray(turns["status"])[mine], _as_floats(turns["output_tokens"])[mine]
+    is_resubmitted = _as_floats(turns.get("attempt", np.zeros(len(mine))))[mine] > 0
+    is_resubmitted &= is_resubmitted.sum() > _MIN_RESUBMISSIONS * num_tokens.sum()
+    is_chunk = is_resubmitted & (status == "aborted")
     if is_chunk.any():  # A real engine does not report when an aborted request left its queue.
-        times[0, is_chunk] = _numbers(turns["submitted_s"])[mine][is_chunk]
-    started, first, ended = (_numbers(each) for each in times - paused_s(times))
-    prefilled = _numbers(turns["prompt_tokens"])[mine] - _numbers(turns["cached_tokens"])[mine]
+        times[0, is_chunk] = _as_floats(turns["submitted_s"])[mine][is_chunk]
+    started, first, ended = (_as_floats(each) for each in times - paused_s(times))
+    prefilled = _as_floats(turns["prompt_tokens"])[mine] - _as_floats(turns["cached_tokens"])[mine]
     # A turn recomputes its context after the first weight load during it, or otherwise at about its start.
-    load_s = np.sort(_numbers(loads["finished_s"])[loaded])
+    load_s = np.sort(_as_floats(loads["finished_s"])[loaded])
     next_load_s = np.append(load_s - paused_s(load_s), np.inf)[np.searchsorted(load_s, times[0], "right")]
     prefill_s = np.concatenate([first, np.where(next_load_s < ended, next_load_s, first)])
-    prefilled = np.concatenate([prefilled, _numbers(turns["recomputed_tokens"])[mine]])
+    prefilled = np.concatenate([prefilled, _as_floats(turns["recomputed_tokens"])[mine]])
     order = np.argsort(prefill_s, kind="stable")
     tokens_until = np.concatenate([[0.0], np.cumsum(prefilled[order])])
     until, before = (np.searchsorted(prefill_s[order], each, "right") for each in (ended, started))
     steps = _step_features(first, ended, known)
     decoding = steps(started, first) + (num_tokens - 1)[:, None] * steps(first, ended)
-    again_s = np.sort(first[is_again])
-    again = _numbers(np.searchsorted(again_s, ended, "right") - np.searchsorted(again_s, started, "right"))
+    again_s = np.sort(first[is_resubmitted])
+    again = _as_floats(np.searchsorted(again_s, ended, "right") - np.searchsorted(again_s, started, "right"))
     rows = np.column_stack([decoding, tokens_until[until] - tokens_until[before], again, ended - started])
     kept = ((status == "finished") | is_chunk) & (ended > started) & (num_tokens > 0)
-    return rows[kept], started[kept], ended[kept], ~is_again[kept]
+    return rows[kept], started[kept], ended[kept], ~is_resubmitted[kept]
 
 
 def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Floats, Floats], Floats]:
@@ -360,5 +360,5 @@ def _mean_error(fitted_s: Floats, seconds: Floats) -> float:
     return float(np.abs(fitted_s - seconds).mean()) / mean_s if mean_s > 0 else 0.0
 
 
-def _numbers(column: Any) -> Floats:
+def _as_floats(column: Any) -> Floats:
     return np.asarray(column, dtype=np.float64)

@@ -81,13 +81,13 @@ class DemandReporter:
         completed = self._num_ended - self._ended_before
         target = max(self._batch_size, completed + num_active)
         size = self._batch_size
-        told = (
+        report_key = (
             NUM_BUCKETS * completed // size,
             NUM_BUCKETS * target // size,
             min(target - completed, self._num_ranks),
         )
-        if told != self._told:
-            self._told = told
+        if report_key != self._told:
+            self._told = report_key
             self._tell(ev.ProgressReported(self._name, self._rollout_id, completed, target))
 
     def open(self, target: int) -> None:
@@ -280,9 +280,9 @@ class PoolProtocol:
         if self._hold is _Hold.HELD:
             return then()
         self._waiting = then
-        self._ask()
+        self._request_gpus()
 
-    def _ask(self) -> None:
+    def _request_gpus(self) -> None:
         if self._hold is not _Hold.FREE or self._waiting is None or self._is_over:
             return
         times, then = self._port.times(self._view.trainer.version), self._waiting
@@ -322,7 +322,7 @@ class PoolProtocol:
 
     def _released(self) -> None:
         self._hold = _Hold.FREE
-        self._ask()
+        self._request_gpus()
 
     def may_stream(self) -> bool:
         """Return whether the trainer may accumulate gradients before the batch is complete.
@@ -384,7 +384,7 @@ class StreamingGate:
         # `num_discards` when parts were last sent to the trainer, and the number of parts sent by then.
         self._computed = (0, 0)
 
-    def _missing(self) -> list[AccumulateGradients]:
+    def _uncomputed_parts(self) -> list[AccumulateGradients]:
         num_discards, num_parts = self._computed
         return self._parts[num_parts if num_discards == self._protocol.num_discards else 0 :]
 
@@ -398,7 +398,7 @@ class StreamingGate:
             self._parts, self._computed = [], (0, 0)
             self._protocol.discard()
         elif self._protocol.may_stream():
-            missing = self._missing()
+            missing = self._uncomputed_parts()
             self._computed = (self._protocol.num_discards, len(self._parts))
             group_ids = tuple(chain(*(part.group_ids for part in missing)))
             tokens = tuple(chain(*(part.trajectory_tokens for part in missing)))
@@ -409,7 +409,9 @@ class StreamingGate:
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """Start a train step, including the trajectories whose gradients were deferred or discarded."""
-        tokens = tuple(chain(*(part.trajectory_tokens for part in self._missing()), action.trajectory_tokens))
+        tokens = tuple(
+            chain(*(part.trajectory_tokens for part in self._uncomputed_parts()), action.trajectory_tokens)
+        )
         self._parts, self._computed = [], (0, 0)
         self._trainer.start_step(action_id, replace(action, trajectory_tokens=tokens))
 

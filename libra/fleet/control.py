@@ -74,19 +74,19 @@ class ControlPlane:
             weight=weight,
             costs=costs,
         )
-        return self._tell(now, ev.PipelineRegistered(spec))
+        return self._submit(now, ev.PipelineRegistered(spec))
 
     def admit_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
         """Admit a registered pipeline, so that the pool accepts its GPU requests."""
-        return self._tell(now, ev.PipelineAdmitted(pipeline_id))
+        return self._submit(now, ev.PipelineAdmitted(pipeline_id))
 
     def unregister_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
         """Withdraw a pipeline's requests and order it to stop. Its GPUs are freed once it confirms the stop."""
-        return self._tell(now, ev.PipelineClosed(pipeline_id, "unregistered"))
+        return self._submit(now, ev.PipelineClosed(pipeline_id, "unregistered"))
 
     def kill_pipeline(self, now: float, pipeline_id: str) -> FleetStep:
         """Stop a pipeline that may be unresponsive, marking its GPUs unhealthy until they are confirmed free."""
-        return self._tell(now, ev.PipelineFailed(pipeline_id, "killed"))
+        return self._submit(now, ev.PipelineFailed(pipeline_id, "killed"))
 
     # Scheduler
 
@@ -100,25 +100,25 @@ class ControlPlane:
         """
         pipeline_id, role = split_cluster_id(cluster_id)
         if priority is not Priority.GENERATION:
-            return self._tell(now, ev.GpusRequested(pipeline_id, role, priority))
+            return self._submit(now, ev.GpusRequested(pipeline_id, role, priority))
         if role is not Role.ACTOR_INFER:
             raise UserError(f"request of {cluster_id}: only {Role.ACTOR_INFER} generates")
         if target is None:
             raise UserError(f"request of {cluster_id}: target is missing; give the number of trajectories")
-        return self._tell(now, ev.DemandOpened(pipeline_id, step, target))
+        return self._submit(now, ev.DemandOpened(pipeline_id, step, target))
 
     def notify_release_gpus(self, now: float, cluster_id: str) -> FleetStep:
         """Notify the pool that a cluster's GPUs are free. A second release is rejected."""
-        return self._tell(now, ev.GpusReleased(*split_cluster_id(cluster_id)))
+        return self._submit(now, ev.GpusReleased(*split_cluster_id(cluster_id)))
 
     def notify_release_then_request_gpus(
         self, now: float, cluster_id: str, then_cluster_id: str, priority: Priority
     ) -> FleetStep:
         """Atomically release the GPUs of `cluster_id` and request those of `then_cluster_id`."""
         then = ev.GpusRequested(*split_cluster_id(then_cluster_id), priority)
-        return self._tell(now, ev.GpusReleased(*split_cluster_id(cluster_id), then))
+        return self._submit(now, ev.GpusReleased(*split_cluster_id(cluster_id), then))
 
-    def _tell(self, now: float, event: ev.FleetEvent) -> FleetStep:
+    def _submit(self, now: float, event: ev.FleetEvent) -> FleetStep:
         step = self._fleet.handle(now, event)
         if step.refused:
             raise UserError(step.refused)
@@ -201,7 +201,7 @@ class Coordinator:
         Step -1 stands for the initial weights.
         """
         if self._ready_step is not None and step < self._ready_step:
-            self._refuse(f"publish step {step}", f"step {self._ready_step} is published already")
+            self._reject(f"publish step {step}", f"step {self._ready_step} is published already")
         self._ready_step = step
 
     def bootstrap_active_engines(self, active: Collection[int]) -> None:
@@ -210,9 +210,9 @@ class Coordinator:
         Call this only once. `active` may be empty, and must be if no weights are published yet.
         """
         if self._is_bootstrapped:
-            self._refuse("bootstrap", "its engines have been built already")
+            self._reject("bootstrap", "its engines have been built already")
         if active and self._ready_step is None:
-            self._refuse("bootstrap", f"engines {sorted(active)} would serve unpublished weights")
+            self._reject("bootstrap", f"engines {sorted(active)} would serve unpublished weights")
         self._is_bootstrapped = True
         for engine in range(len(self._states)):
             self._states[engine] = EngineState.ACTIVE if engine in active else EngineState.OFFLOADED
@@ -228,9 +228,9 @@ class Coordinator:
         self._require(asleep, EngineState.ACTIVE, "put to sleep")
         self._require(awake, EngineState.OFFLOADED, "wake")
         if awake and self._ready_step is None:
-            self._refuse(f"wake engines {awake}", "no weights are published yet")
+            self._reject(f"wake engines {awake}", "no weights are published yet")
         yield from self._change(asleep, TO_SLEEP, EngineState.DISABLING, EngineState.OFFLOADED)
-        yield from self._change(awake, self._to_wake(), EngineState.LOADING, EngineState.ACTIVE)
+        yield from self._change(awake, self._wake_operations(), EngineState.LOADING, EngineState.ACTIVE)
 
     def sync_base_weights_to_active(self, step: int) -> EngineSteps:
         """Publish the weights of `step`, and yield the operations that load them into any active engines."""
@@ -244,7 +244,7 @@ class Coordinator:
         finally:
             yield OnEngines(EngineWork.RESUME, active, step)
 
-    def _to_wake(self) -> Iterator[EngineWork]:
+    def _wake_operations(self) -> Iterator[EngineWork]:
         """Yield the operations that wake engines, reloading weights if newer ones are published meanwhile.
 
         The reload is needed because a weight sync reaches only active engines.
@@ -290,9 +290,9 @@ class Coordinator:
     def _require(self, engines: tuple[int, ...], state: EngineState, what: str) -> None:
         for engine in engines:
             if not 0 <= engine < len(self._states):
-                self._refuse(f"{what} engine {engine}", f"it has engines 0 to {len(self._states) - 1}")
+                self._reject(f"{what} engine {engine}", f"it has engines 0 to {len(self._states) - 1}")
             if self._states[engine] is not state:
-                self._refuse(f"{what} engine {engine}", f"it is {self._states[engine]}, not {state}")
+                self._reject(f"{what} engine {engine}", f"it is {self._states[engine]}, not {state}")
 
-    def _refuse(self, what: str, why: str) -> None:
+    def _reject(self, what: str, why: str) -> None:
         raise UserError(f"{self._pipeline_id}: {what}: {why}")

@@ -117,15 +117,15 @@ class FleetController:
         refused = ""
         commands: Commands = []
         plans: list[FleetPlan] = []
-        leaves_all_as_it_is = self._leaves_all_as_it_is(event)
+        keeps_revision = self._keeps_revision(event)
         try:
-            commands = self._take_in(event)
+            commands = self._apply_event(event)
         except UserError as error:
             refused = str(error)
         else:
             commands += ledger.keep_promises()
             ledger.news += type(event) not in ev.QUIET and type(event) not in ev.ANSWERS
-            ledger.revision += not leaves_all_as_it_is
+            ledger.revision += not keeps_revision
             self._asked_to_look_s = inf
             for plan in self._policy.on_event(now, event, ledger):
                 self._asked_to_look_s = min(self._asked_to_look_s, plan.look_again_s)
@@ -136,45 +136,45 @@ class FleetController:
         if self._config.debug:
             ledger.recount()
         seq, self._seq = self._seq, self._seq + 1
-        return FleetStep(seq, now, event, tuple(plans), tuple(commands), refused, self._look_again_s())
+        return FleetStep(seq, now, event, tuple(plans), tuple(commands), refused, self._next_tick_s())
 
-    def _take_in(self, event: ev.FleetEvent) -> Commands:  # noqa: C901 - one case a type
+    def _apply_event(self, event: ev.FleetEvent) -> Commands:  # noqa: C901 - one case a type
         """Apply an event to the pool's state. An invalid request raises `UserError` and changes nothing."""
         ledger = self._ledger
         match event:
             case ev.RankAwake():
                 if ledger.rank_awake(event):
-                    self._hear_of(event.pipeline_id)
+                    self._mark_seen(event.pipeline_id)
             case ev.RankAsleep():
                 if ledger.rank_asleep(event):
-                    self._hear_of(event.pipeline_id)
+                    self._mark_seen(event.pipeline_id)
             case ev.ProgressReported():
                 demand = self._demand_of(event)
                 demand.report(event.rollout_id, event.completed, event.target)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id)
             case ev.Heartbeat():
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id)
             case ev.RanksSampled():
-                ranks = self._hear_of(event.pipeline_id).ranks
+                ranks = self._mark_seen(event.pipeline_id).ranks
                 for rank, inflight_tokens in zip(ranks, event.inflight_tokens, strict=False):
                     rank.inflight_tokens = inflight_tokens
             case ev.DemandOpened():
                 demand = self._demand_of(event)
                 demand.open(event.rollout_id, event.target, event.gpu_s_each)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id)
             case ev.DemandClosed():
-                self._hear_of(event.pipeline_id).demand.close(event.rollout_id)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id).demand.close(event.rollout_id)
+                self._mark_seen(event.pipeline_id)
             case ev.DemandPaused():
-                self._hear_of(event.pipeline_id).demand.pause(event.is_paused)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id).demand.pause(event.is_paused)
+                self._mark_seen(event.pipeline_id)
             case ev.GpusRequested():
                 commands = ledger.request(event)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id)
                 return commands
             case ev.GpusReleased():
                 commands = ledger.release(event)
-                self._hear_of(event.pipeline_id)
+                self._mark_seen(event.pipeline_id)
                 return commands
             case ev.RequestCancelled():
                 ledger.cancel(event.pipeline_id, event.role)
@@ -189,10 +189,10 @@ class FleetController:
             case ev.PipelineStopped():
                 ledger.left(event.pipeline_id)
             case ev.Tick():
-                return self._on_time()
+                return self._handle_timeouts()
         return []
 
-    def _leaves_all_as_it_is(self, event: ev.FleetEvent) -> bool:
+    def _keeps_revision(self, event: ev.FleetEvent) -> bool:
         """Return whether an event, not yet applied, is too minor to increment `FleetView.revision`."""
         if isinstance(event, ev.RankAsleep):
             # If all of the rank's GPUs are promised to others, no further rank can wake on them.
@@ -245,7 +245,7 @@ class FleetController:
                 commands += self._stop(other, f"{PEER_FAILED}{name} failed: {reason}")
         return commands
 
-    def _hear_of(self, name: str) -> Pipeline:
+    def _mark_seen(self, name: str) -> Pipeline:
         pipeline = self._ledger.pipelines.get(name)
         if pipeline is None:
             raise UserError(f"{name}: no pipeline of that name is admitted")
@@ -258,11 +258,11 @@ class FleetController:
             raise UserError(f"demand of {event.pipeline_id}: counted in {event.unit}; give {DEMAND_UNIT}")
         if event.target <= 0:
             raise UserError(f"demand of {event.pipeline_id}: target {event.target} must be above 0")
-        return self._hear_of(event.pipeline_id).demand
+        return self._mark_seen(event.pipeline_id).demand
 
     # Time
 
-    def _on_time(self) -> Commands:
+    def _handle_timeouts(self) -> Commands:
         ledger = self._ledger
         commands: Commands = []
         for name, rank in list(ledger.overdue()):
@@ -276,7 +276,7 @@ class FleetController:
                     ledger.quarantine(name)
         return commands
 
-    def _look_again_s(self) -> float:
+    def _next_tick_s(self) -> float:
         lease_s = self._config.lease_s
         pipelines = self._ledger.pipelines.values()
         expiry_s = min([pipeline.seen_s for pipeline in pipelines], default=inf) + lease_s if lease_s else inf
@@ -312,7 +312,7 @@ class Allocation:
             if (
                 isinstance(event, ev.RankAwake)
                 and not self._minds_progress
-                and not _is_waited_for(event, view)
+                and not _blocks_request(event, view)
             ):
                 self._pause = FleetPlan(look_again_s=min(self._pause.look_again_s, now + SETTLE_S))
                 return (self._pause,)
@@ -321,7 +321,7 @@ class Allocation:
         return (plan,)
 
 
-def _is_waited_for(event: ev.RankAwake, view: FleetView) -> bool:
+def _blocks_request(event: ev.RankAwake, view: FleetView) -> bool:
     """Return whether a GPU request is waiting on this replica, which had to finish waking before it can sleep."""
     gpus = rank_gpus(view, event.pipeline_id, event.rank)
     return any(gang.state is GangState.WAITING for gang in view.gangs.values() if gang.gpus & gpus)

@@ -130,9 +130,9 @@ class ToolWaits:
                 self._pause(False)
         elif self._wait is None:
             wait = self._wait = object()
-            self._later(self._after_s, lambda: self._waited(wait))
+            self._later(self._after_s, lambda: self._on_timeout(wait))
 
-    def _waited(self, wait: object) -> None:
+    def _on_timeout(self, wait: object) -> None:
         if wait is self._wait:
             self._is_paused = True
             self._pause(True)

@@ -103,11 +103,11 @@ class DueRates:
             self._add_up_wanted()
             dues_differ = True
         if dues_differ:
-            names += self._share_out()
+            names += self._recompute_fair_shares()
         for each in names:
-            self._look(each)
+            self._update_rates(each)
 
-    def _look(self, name: str) -> None:
+    def _update_rates(self, name: str) -> None:
         pipeline, rates = self._view.pipelines.get(name), CLOSED
         if pipeline is None:
             del self._rates[name]
@@ -120,7 +120,7 @@ class DueRates:
         if rates != self._rates.get(name):
             self._rates[name] = self.changed[name] = rates
 
-    def _share_out(self) -> list[str]:
+    def _recompute_fair_shares(self) -> list[str]:
         """Recompute each pipeline's fair share of GPUs, and return the pipelines whose share changed."""
         held, is_held = NO_GPUS, GangState.HELD
         for gang in self._view.gangs.values():

@@ -169,11 +169,11 @@ class Ledger:
             pipeline = self.pipelines[move.pipeline_id]
             rank = pipeline.ranks[move.rank]
             if rank.state is RankState.PROMISED:
-                self._take_back((move.pipeline_id, move.rank), rank)
+                self._revoke_promise((move.pipeline_id, move.rank), rank)
                 continue
             pipeline.move(rank, RankState.DRAINING, self.now_s)
             self.draining |= rank.gpus
-            epoch = self._tell(move.pipeline_id, rank)
+            epoch = self._start_move(move.pipeline_id, rank)
             commands.append(SleepRank(move.pipeline_id, move.rank, epoch, move.reason))
         for grant in plan.grant:
             gang = self.gangs[grant.cluster_id]
@@ -196,11 +196,11 @@ class Ledger:
             self.promised &= ~taker.gpus
             if isinstance(taker, Gang):
                 taker.state, taker.since_s = GangState.HELD, self.now_s
-                commands.append(self._granted(taker))
+                commands.append(self._issue_grant(taker))
             else:
                 pipeline_id, index = key
                 self.pipelines[pipeline_id].move(taker, RankState.LOADING, self.now_s)
-                epoch = self._tell(pipeline_id, taker)
+                epoch = self._start_move(pipeline_id, taker)
                 commands.append(WakeRank(pipeline_id, int(index), epoch, "its GPUs are free"))
         return commands
 
@@ -208,7 +208,7 @@ class Ledger:
         self._promises[key] = taker
         self.promised |= taker.gpus
 
-    def _take_back(self, key: str | tuple[str, int], taker: Gang | Rank) -> None:
+    def _revoke_promise(self, key: str | tuple[str, int], taker: Gang | Rank) -> None:
         del self._promises[key]
         self.promised &= ~taker.gpus
         if isinstance(taker, Gang):
@@ -216,13 +216,13 @@ class Ledger:
         else:
             self.pipelines[key[0]].move(taker, RankState.ASLEEP, self.now_s)
 
-    def _tell(self, pipeline_id: str, rank: Rank) -> int:
+    def _start_move(self, pipeline_id: str, rank: Rank) -> int:
         self._epoch += 1
         rank.epoch, rank.deadline_s = self._epoch, self.now_s + self._move_timeout_s
         self._moving[pipeline_id, rank.index] = rank
         return self._epoch
 
-    def _granted(self, gang: Gang) -> GrantGpus:
+    def _issue_grant(self, gang: Gang) -> GrantGpus:
         self._epoch += 1
         gang.epoch = self._epoch
         return GrantGpus(gang.pipeline_id, gang.role, gang.gpus, gang.epoch)
@@ -231,13 +231,13 @@ class Ledger:
 
     def rank_asleep(self, event: RankAsleep) -> bool:
         """Mark a rollout replica as asleep and free its GPUs. Return False and do nothing if `event` is stale."""
-        return self._answered(event, RankState.DRAINING, RankState.ASLEEP)
+        return self._finish_move(event, RankState.DRAINING, RankState.ASLEEP)
 
     def rank_awake(self, event: RankAwake) -> bool:
         """Mark a rollout replica as serving. Return False and do nothing if `event` is stale."""
-        return self._answered(event, RankState.LOADING, RankState.ACTIVE)
+        return self._finish_move(event, RankState.LOADING, RankState.ACTIVE)
 
-    def _answered(self, event: RankAsleep | RankAwake, before: RankState, after: RankState) -> bool:
+    def _finish_move(self, event: RankAsleep | RankAwake, before: RankState, after: RankState) -> bool:
         rank = self._moving.get((event.pipeline_id, event.rank))
         if rank is None or rank.epoch != event.epoch or rank.state is not before:
             return False
@@ -278,7 +278,7 @@ class Ledger:
     def release(self, event: GpusReleased) -> Commands:
         """Free a role's GPUs and queue any follow-up request. Raise `UserError` if either is invalid."""
         check_release(self, event)
-        self._forget(self.gangs[cluster_id(event.pipeline_id, event.role)])
+        self._remove_gang(self.gangs[cluster_id(event.pipeline_id, event.role)])
         if event.role is Role.ACTOR_INFER:
             self.pipelines[event.pipeline_id].is_built = True
         return [] if event.then is None else self.request(event.then)
@@ -288,11 +288,11 @@ class Ledger:
         gang = self.gangs.get(cluster_id(pipeline_id, role))
         if gang is None:
             raise UserError(f"cancel {pipeline_id}_{role}: it has asked for no GPUs")
-        self._forget(gang)
+        self._remove_gang(gang)
 
-    def _forget(self, gang: Gang) -> None:
+    def _remove_gang(self, gang: Gang) -> None:
         if gang.state is GangState.PROMISED:
-            self._take_back(gang.cluster_id, gang)
+            self._revoke_promise(gang.cluster_id, gang)
         elif gang.state is GangState.HELD:
             self.free |= gang.gpus
         del self.gangs[gang.cluster_id]
@@ -308,14 +308,14 @@ class Ledger:
         pipeline = self.pipelines[pipeline_id]
         for key, taker in list(self._promises.items()):
             if isinstance(taker, Rank) and key[0] == pipeline_id:
-                self._take_back(key, taker)
+                self._revoke_promise(key, taker)
         gpus = pipeline.gpus_with_memory
         for gang in [gang for gang in self.gangs.values() if gang.pipeline_id == pipeline_id]:
             if gang.state is GangState.HELD:
                 gpus |= gang.gpus
                 del self.gangs[gang.cluster_id]
             else:
-                self._forget(gang)
+                self._remove_gang(gang)
         del self.pipelines[pipeline_id]
         for key in [key for key in self._moving if key[0] == pipeline_id]:
             del self._moving[key]
@@ -324,7 +324,7 @@ class Ledger:
         self.stopping |= gpus
         for key, taker in list(self._promises.items()):
             if taker.gpus & gpus:
-                self._take_back(key, taker)
+                self._revoke_promise(key, taker)
 
     def quarantine(self, pipeline_id: str) -> None:
         """Mark the GPUs of a failed, stopping pipeline as unhealthy until `left` is called."""

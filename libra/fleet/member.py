@@ -235,14 +235,14 @@ class Running:
 
     def start(self) -> None:
         """Run the generator until an operation does not complete immediately."""
-        self._go_on(None)
+        self._resume(None)
 
     def cancel(self) -> None:
         """Abandon the current operation by throwing `Cancelled` into the generator, whose cleanup still runs."""
         if not self.is_done:
-            self._go_on(Cancelled())
+            self._resume(Cancelled())
 
-    def _go_on(self, error: BaseException | None) -> None:
+    def _resume(self, error: BaseException | None) -> None:
         """Resume the generator until an operation blocks, looping to avoid recursion on immediate completions."""
         self._is_stepping = True
         while True:
@@ -271,7 +271,7 @@ class Running:
         if self._is_stepping:
             self._result = (turn, error)
         else:
-            self._go_on(error)
+            self._resume(error)
 
     def _end(self, error: BaseException | None) -> None:
         self.is_done, self.operation = True, None

@@ -113,9 +113,9 @@ def register(
         )
     if not (isfinite(weight) and weight > 0):
         raise RegistrationRefused("weight", f"{weight} must be above 0")
-    roles = _roles(cluster_tp_configs, cluster_device_mappings)
+    roles = _validated_roles(cluster_tp_configs, cluster_device_mappings)
     clusters = {
-        role: _cluster(role, cluster_tp_configs[role], cluster_device_mappings[role], pool)
+        role: _validated_cluster(role, cluster_tp_configs[role], cluster_device_mappings[role], pool)
         for role in roles
         if _has_gpus(role, cluster_device_mappings[role])
     }
@@ -131,7 +131,7 @@ def register(
     return spec
 
 
-def _roles(tp_configs: Mapping[str, int], mappings: Mapping[str, Sequence[int]]) -> list[Role]:
+def _validated_roles(tp_configs: Mapping[str, int], mappings: Mapping[str, Sequence[int]]) -> list[Role]:
     """Check that both mappings list the same valid roles, and return those in `Role` order."""
     for field, table in (("cluster_tp_configs", tp_configs), ("cluster_device_mappings", mappings)):
         if not table:
@@ -145,7 +145,7 @@ def _roles(tp_configs: Mapping[str, int], mappings: Mapping[str, Sequence[int]])
                 f"cluster_tp_configs.{name}", "is missing, and cluster_device_mappings has it"
             )
     for name, tp in tp_configs.items():
-        if not _is_whole(tp) or tp < 1:
+        if not _is_integer(tp) or tp < 1:
             raise RegistrationRefused(f"cluster_tp_configs.{name}", f"{tp!r} must be a whole number above 0")
         if name not in mappings:
             raise RegistrationRefused(
@@ -169,12 +169,12 @@ def _has_gpus(role: Role, gpu_ids: Sequence[int]) -> bool:
     return True
 
 
-def _cluster(role: Role, tp: int, given: Sequence[object], pool: Pool) -> ClusterSpec:
+def _validated_cluster(role: Role, tp: int, given: Sequence[object], pool: Pool) -> ClusterSpec:
     """Validate one role's GPU ids and TP size, and return its `ClusterSpec`."""
     field, tp_field = f"cluster_device_mappings.{role}", f"cluster_tp_configs.{role}"
     gpu_ids: list[int] = []
     for gpu_id in given:
-        if not _is_whole(gpu_id):
+        if not _is_integer(gpu_id):
             raise RegistrationRefused(field, f"{gpu_id!r} is not a GPU id; ids are whole numbers")
         if not 0 <= gpu_id < pool.num_gpus:
             raise RegistrationRefused(field, f"the pool has no GPU {gpu_id}; it has 0 to {pool.num_gpus - 1}")
@@ -209,5 +209,5 @@ def _check_rank(field: str, gpu_ids: Sequence[int], per_node: int) -> None:
         )
 
 
-def _is_whole(value: object) -> TypeGuard[int]:
+def _is_integer(value: object) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool)

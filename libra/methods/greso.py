@@ -19,7 +19,7 @@ from typing import Any
 from libra import api
 
 _TARGET_SHARES = {"easy": 1 / 3, "hard": 2 / 3}
-_FIRST_P, _MIN_P, _MAX_P, _P_STEP = 0.5, 0.05, 0.95, 0.01
+_INITIAL_P, _MIN_P, _MAX_P, _P_STEP = 0.5, 0.05, 0.95, 0.01
 _MIN_CHANCE = 0.01
 
 
@@ -40,7 +40,7 @@ class Greso(api.Admission):
     def __init__(self, config: GresoConfig, rng: Any) -> None:
         super().__init__(config, rng)
         self.config, self.rng = config, rng
-        self.p = dict.fromkeys(_TARGET_SHARES, _FIRST_P)
+        self.p = dict.fromkeys(_TARGET_SHARES, _INITIAL_P)
         self.streaks: dict[int, tuple[str, int]] = {}  # By prompt: the last outcome and its streak length.
         self.outcomes: Counter[str] = Counter()  # Group outcomes since the last train step.
         # Whether any prompt has recurred. Until then, p has no effect and is not adjusted.

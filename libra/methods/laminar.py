@@ -22,7 +22,7 @@ from typing import Any
 
 from libra import api
 
-_FULL = 0.99
+_FULL_KV_FRACTION = 0.99
 """The KV cache utilization at which a replica counts as full."""
 _ACTIVE = (api.Place.STARTING, api.Place.READY, api.Place.GENERATING, api.Place.IN_TOOL)
 
@@ -130,7 +130,8 @@ class Laminar:
         tokens = {
             key: used * replicas[key].kv_capacity_tokens
             for key, used in kv_used.items()
-            if used < min(_FULL, before.get(key, 0)) and 0 < len(self.batches.get(key, ())) < limit
+            if used < min(_FULL_KV_FRACTION, before.get(key, 0))
+            and 0 < len(self.batches.get(key, ())) < limit
         }
         for source in sorted(tokens, key=lambda key: tokens[key]):
             fits = [
@@ -138,7 +139,7 @@ class Laminar:
                 for key in tokens
                 if key != source
                 and replicas[key].weight_version == replicas[source].weight_version
-                and tokens[key] + tokens[source] <= _FULL * replicas[key].kv_capacity_tokens
+                and tokens[key] + tokens[source] <= _FULL_KV_FRACTION * replicas[key].kv_capacity_tokens
                 and len(self.batches[key]) + len(self.batches[source]) <= limit
             ]
             if fits:

@@ -146,11 +146,11 @@ class PaceTraining(api.TrainLoop):
         return super().on_event(now, event, view)
 
     def estimate(self, view: api.ClusterView) -> float:
-        due = view.trainer.version - self.config.max_head_offpolicyness
+        oldest_allowed = view.trainer.version - self.config.max_head_offpolicyness
         # Until all of the first prompts have been trained on, `lengths` lacks the longest trajectories.
-        if due <= view.first_version or view.trainer.stepping or not self.progress.steps_s:
+        if oldest_allowed <= view.first_version or view.trainer.stepping or not self.progress.steps_s:
             return inf
-        groups = [group for group in view.groups.values() if 0 <= group.version_min <= due]
+        groups = [group for group in view.groups.values() if 0 <= group.version_min <= oldest_allowed]
         stragglers = [t for group in groups for t in group.members() if t.place in _UNFINISHED]
         if not stragglers:
             return inf

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 from libra import api
 
-_WINDOW = 200
+_SAMPLES_PER_NODE = 200
 """The number of recent remaining-length samples kept at each prefix tree node."""
 _MAX_TREES = 2000
 _MAX_DEPTH = 64
@@ -91,7 +91,9 @@ class ResidualCost:
         for tree in (own, self.everybody):
             for depth, generated in enumerate([0, *(tokens for _, tokens in path[:_MAX_DEPTH])]):
                 if states[:depth] in tree or len(tree) < _MAX_NODES:
-                    tree.setdefault(states[:depth], deque(maxlen=_WINDOW)).append(total_tokens - generated)
+                    tree.setdefault(states[:depth], deque(maxlen=_SAMPLES_PER_NODE)).append(
+                        total_tokens - generated
+                    )
 
     def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
         """Predict a trajectory's remaining length, as (bucket, probability, mean tokens) tuples.

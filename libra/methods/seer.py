@@ -19,7 +19,7 @@ from typing import Any
 
 from libra import api
 
-_MOVE_FOR = 4
+_MOVE_THRESHOLD = 4
 """The extra free KV cache, in multiples of a chunk's need, that justifies leaving its prefix cache."""
 
 
@@ -100,7 +100,7 @@ class Seer:
         for r in view.replicas_in(api.ReplicaStatus.READY):
             reserved = self.reserved[r.replica_id]
             free = r.kv_capacity_tokens - reserved
-            score = free + _MOVE_FOR * need if r is home else free
+            score = free + _MOVE_THRESHOLD * need if r is home else free
             if score > most and r.num_turns < r.max_num_seqs and (free >= need or not reserved):
                 best, most = r.replica_id, score
         return best

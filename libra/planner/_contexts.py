@@ -62,12 +62,12 @@ def contexts_of(
         lives_in_steps: Each trajectory's duration, in train steps.
         num_started: The trajectories started per train step.
     """
-    lives, num_batch = lives_in_steps / problem.sync_interval, num_started * problem.sync_interval
+    durations, num_batch = lives_in_steps / problem.sync_interval, num_started * problem.sync_interval
 
     def tokens_at(first_age: float, num: float) -> Tokens:
         """Sum the in-flight contexts of batches of `num` trajectories, aged `first_age` + 0, 1, ... syncs."""
-        count = np.maximum(np.ceil(lives - first_age), 0.0)
-        progress = (first_age + (count - 1) / 2) / lives
+        count = np.maximum(np.ceil(durations - first_age), 0.0)
+        progress = (first_age + (count - 1) / 2) / durations
         own = count * progress * (sizes.context_tokens - sizes.prompt_tokens)
         in_flight = num_batch * float(count.mean())
         admitted = num * min(1.0, problem.max_concurrent_rollouts / max(in_flight, 1.0))

@@ -40,14 +40,14 @@ from libra.workloads.table import Floats, Ints
 
 _TRAIN_SHARES: Final = np.linspace(0.0, 1.0, 21)
 """The grid of t, the fraction of a step spent on training, on which the staleness limits are solved."""
-_USUAL: Final = 10
+_TYPICAL_ROW: Final = 10
 """The row of `_TRAIN_SHARES` used to estimate rollout's work, in which training takes half of a step."""
 _NUM_GROUPS: Final = 512
-_LEAST_GROUPS: Final = 16
+_MIN_GROUPS: Final = 16
 """The minimum number of groups needed to estimate how similar the durations within a group are."""
 _NUM_BATCHES: Final = 16
 _BISECTIONS: Final = 14
-_LEAST_CYCLE: Final = 1e-3
+_MIN_CYCLE: Final = 1e-3
 
 
 def is_paced(problem: Problem) -> bool:
@@ -103,12 +103,12 @@ class Pace:
         self._cycles: Floats = np.minimum.accumulate(np.maximum(cycles * slots.trained, 1e-9))
         self.steps_in_a_cycle = float(self._cycles[0])
         """The steps that end while a batch's longest trajectory is generated, if training takes no time."""
-        self.lives_in_steps: Floats = durations * cycles[_USUAL]
+        self.lives_in_steps: Floats = durations * cycles[_TYPICAL_ROW]
         """L / S: how many steps each trajectory is in flight."""
-        self.started = float(slots.started[_USUAL] / slots.trained[_USUAL])
+        self.started = float(slots.started[_TYPICAL_ROW] / slots.trained[_TYPICAL_ROW])
         """The tokens that are generated for each that is trained on."""
         # A batch starts all at once, and the groups that replace discarded ones start evenly.
-        batches = cycles[_USUAL] * slots.started[_USUAL] + _TRAIN_SHARES[_USUAL]
+        batches = cycles[_TYPICAL_ROW] * slots.started[_TYPICAL_ROW] + _TRAIN_SHARES[_TYPICAL_ROW]
         self.batches_in_a_cycle = max(float(batches), problem.batches_ahead + 1)
         """The batches whose work is done beside a batch's longest trajectory."""
 
@@ -182,7 +182,7 @@ class Pace:
         longest = np.quantile(durations, quantiles ** (1 / num_draws))
         # Divided by S, (2) reads  idle = E[max(c l - in_time, 0)],  where idle = 1 - t and in_time = K for I = 1.
         idle = interval * (1 - _TRAIN_SHARES)
-        in_time = self._most_steps() - idle
+        in_time = self._max_group_steps() - idle
         # Suppose that the slowest fraction p of the batches is late, and has the fraction w of all l. Then
         #     idle = c w - p in_time,  so  c = (p in_time + idle) / w.
         # Any wrong p underestimates the wait, and so gives a larger c. Row j has j + 1 late batches.
@@ -190,7 +190,7 @@ class Pace:
         late_weight = np.cumsum(longest[::-1])[:, None] / longest.sum()
         return ((late_share * in_time + idle) / late_weight).min(axis=0)
 
-    def _most_steps(self) -> Floats:
+    def _max_group_steps(self) -> Floats:
         """Return how many steps a group may take before it is too stale, for each value in `_TRAIN_SHARES`.
 
         With a sync after every step, this is K + 1 - t, for age limit K and training fraction t.
@@ -208,7 +208,7 @@ class Pace:
         # A group is dropped once c l exceeds its allowed steps. The shortest is kept, so that the run
         # progresses.
         shortest = self._durations[self._has_advantage].min()
-        return self._slots_within(np.maximum(self._most_steps() / cycles, shortest))
+        return self._slots_within(np.maximum(self._max_group_steps() / cycles, shortest))
 
     def _slots_within(self, longest: Floats) -> _BatchSlots:
         """Return the cost of filling a batch if groups are dropped at the relative durations `longest`, [t]."""
@@ -235,7 +235,7 @@ def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) 
     the number of groups, for identical samples, and the number of trajectories.
     """
     num, members = problem.cycle.num_beginning, _siblings(sizes, problem.group_size)
-    if problem.group_size == 1 or len(members) < _LEAST_GROUPS:
+    if problem.group_size == 1 or len(members) < _MIN_GROUPS:
         return num
     wanted_s = expected_longest(life_s[members].max(axis=1), num / problem.group_size)
     counts = np.geomspace(num / problem.group_size, num, 4)
@@ -262,7 +262,7 @@ def _groups(durations: Floats, sizes: TrajectorySizes, group_size: int) -> tuple
 
 def _largest(holds: Callable[[Floats], Any], most: float) -> Floats:
     """Bisect for the largest value up to `most` that satisfies `holds`, for each value in `_TRAIN_SHARES`."""
-    low, high = np.full(len(_TRAIN_SHARES), _LEAST_CYCLE), np.full(len(_TRAIN_SHARES), most)
+    low, high = np.full(len(_TRAIN_SHARES), _MIN_CYCLE), np.full(len(_TRAIN_SHARES), most)
     for _ in range(_BISECTIONS):
         middle = np.sqrt(low * high)
         is_met = holds(middle)

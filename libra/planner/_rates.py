@@ -81,11 +81,11 @@ class SteadyState:
 
         Relative durations are similar on all replicas, so the median TP size represents them all.
         """
-        company = ConcurrentLoad.of(problem, sizes)
+        load = ConcurrentLoad.of(problem, sizes)
         if not (problem.counts_all_work or is_paced(problem)):
-            return cls(None, company, problem.batch_size, Contexts())
+            return cls(None, load, problem.batch_size, Contexts())
         degrees = degrees_of(problem, sizes)
-        durations_s = degrees[len(degrees) // 2].shared_life_s(company)
+        durations_s = degrees[len(degrees) // 2].shared_life_s(load)
         num_draws = independent_draws(problem, durations_s, sizes)
         if is_paced(problem):
             pace = Pace(problem, durations_s, sizes, num_draws)
@@ -96,17 +96,17 @@ class SteadyState:
             generating = 1 - float(chance @ sizes.waits_s) / float(chance @ durations_s)
             own = problem.cycle.num_beginning
             others = max(0.0, pace.batches_in_a_cycle * problem.batch_size - own)
-            company = ConcurrentLoad.of(problem, sizes, own + generating * others, num_draws)
+            load = ConcurrentLoad.of(problem, sizes, own + generating * others, num_draws)
         else:
             pace, num_started = None, problem.batch_size
             # The longest trajectory is in flight for the whole cycle, and the others in proportion.
             lives_in_steps = durations_s * problem.cycle.num_steps / durations_s.max()
-            company = ConcurrentLoad.of(problem, sizes, num_draws=num_draws)
+            load = ConcurrentLoad.of(problem, sizes, num_draws=num_draws)
         if not problem.counts_all_work:
-            return cls(pace, company, num_started, Contexts())
+            return cls(pace, load, num_started, Contexts())
         contexts = contexts_of(problem, sizes, lives_in_steps, num_started)
-        company = replace(company, reloaded=contexts.reloaded)
-        return cls(pace, company, num_started, contexts)
+        load = replace(load, reloaded=contexts.reloaded)
+        return cls(pace, load, num_started, contexts)
 
 
 # Aliases for the names in earlier releases.

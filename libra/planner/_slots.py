@@ -18,9 +18,9 @@ from libra.planner.problem import Problem
 from libra.workloads._real_job import EpisodeSlots
 from libra.workloads.table import Floats
 
-_MOST_PLAYED: Final = 1024
+_MAX_SIMULATED: Final = 1024
 """The maximum number of trajectories to simulate. A larger batch is scaled down, and so are the slots."""
-_LEAST_WAIT: Final = 1.02
+_MIN_SLOWDOWN: Final = 1.02
 """Queueing is ignored unless it lengthens a batch by more than this factor."""
 
 
@@ -53,19 +53,21 @@ def batch_s(problem: Problem, sizes: TrajectorySizes, generation_s: Floats) -> f
     slots, num = problem.slots, problem.cycle.num_beginning
     if slots is None or not trajectory_s(problem, sizes):
         return 0.0
-    share = min(1.0, _MOST_PLAYED / num)
+    share = min(1.0, _MAX_SIMULATED / num)
     in_flight = ceil(share * problem.max_concurrent_rollouts)
     # Sample evenly by duration, so that every batch gets its share of the long trajectories.
-    by_life = np.argsort(generation_s + sizes.waits_s, kind="stable")
+    by_duration = np.argsort(generation_s + sizes.waits_s, kind="stable")
     size = round(share * num)
-    places = (np.arange(_MOST_PLAYED // size * size) + 0.5) * GOLDEN % 1.0
-    batches: list[list[int]] = by_life[(places * len(sizes)).astype(np.int64)].reshape(-1, size).tolist()
+    places = (np.arange(_MAX_SIMULATED // size * size) + 0.5) * GOLDEN % 1.0
+    batches: list[list[int]] = by_duration[(places * len(sizes)).astype(np.int64)].reshape(-1, size).tolist()
     stages = _Stages(sizes, generation_s)
     limited_s = free_s = 0.0
     for batch in batches:
-        limited_s += _played_s([stages.of(row, slots) for row in batch], _queues(problem, share), in_flight)
-        free_s += _played_s([stages.whole(row) for row in batch], {}, in_flight)
-    return limited_s / len(batches) if limited_s > _LEAST_WAIT * free_s else 0.0
+        limited_s += _simulated_makespan_s(
+            [stages.of(row, slots) for row in batch], _queues(problem, share), in_flight
+        )
+        free_s += _simulated_makespan_s([stages.whole(row) for row in batch], {}, in_flight)
+    return limited_s / len(batches) if limited_s > _MIN_SLOWDOWN * free_s else 0.0
 
 
 _Stage = tuple[str, float]
@@ -129,17 +131,19 @@ def _queues(problem: Problem, share: float) -> dict[str, _Queue]:
     return queues
 
 
-def _played_s(trajectories: list[Iterator[_Stage]], queues: dict[str, _Queue], in_flight: int) -> float:
+def _simulated_makespan_s(
+    trajectories: list[Iterator[_Stage]], queues: dict[str, _Queue], in_flight: int
+) -> float:
     """Simulate the trajectories through the queues, `in_flight` at a time, and return the makespan."""
-    due = [(0.0, number) for number in range(min(in_flight, len(trajectories)))]
-    num_begun, now_s = len(due), 0.0
-    while due:
-        now_s, number = heapq.heappop(due)
+    events = [(0.0, number) for number in range(min(in_flight, len(trajectories)))]
+    num_begun, now_s = len(events), 0.0
+    while events:
+        now_s, number = heapq.heappop(events)
         stage = next(trajectories[number], None)
         if stage is not None:
             queue, duration_s = queues.get(stage[0]), stage[1]
-            heapq.heappush(due, (queue.end_s(now_s, duration_s) if queue else now_s + duration_s, number))
+            heapq.heappush(events, (queue.end_s(now_s, duration_s) if queue else now_s + duration_s, number))
         elif num_begun < len(trajectories):
-            heapq.heappush(due, (now_s, num_begun))
+            heapq.heappush(events, (now_s, num_begun))
             num_begun += 1
     return now_s

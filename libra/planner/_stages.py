@@ -11,7 +11,7 @@ from libra.planner.plan import Plan
 
 USUAL_STAGES: Final = 8
 """Pipelines with up to this many stages are compared by predicted time alone."""
-_ABOUT_AS_FAST: Final = 1.03
+_MAX_SLOWDOWN: Final = 1.03
 
 
 def shallowest(timed: Iterable[tuple[Plan, float]]) -> Plan:
@@ -20,6 +20,6 @@ def shallowest(timed: Iterable[tuple[Plan, float]]) -> Plan:
     Depths up to `USUAL_STAGES` count as equal, and the faster plan wins a tie.
     """
     steps_s = dict(timed)
-    most_s = _ABOUT_AS_FAST * min(steps_s.values())
+    most_s = _MAX_SLOWDOWN * min(steps_s.values())
     close = [plan for plan, step_s in steps_s.items() if step_s <= most_s]
     return min(close, key=lambda plan: (max(plan.train.pp, USUAL_STAGES), steps_s[plan]))

@@ -19,7 +19,7 @@ from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, predict
 from libra.planner.train_options import layout_of, train_layouts
 
-_NOT_WORTH_A_RESTART: Final = 0.01
+_MIN_RESTART_GAIN: Final = 0.01
 """The relative slowdown tolerated to keep the running trainer layout over the best layout of the same size.
 It is below the model's error.
 """
@@ -61,9 +61,9 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     modelled = _solution(found.plan, found.prediction, found.current.step_s, found.lower_bound_s)
     if evaluation is None or simulated is None:
         kept = replace(found.plan, train=current.train)
-        if _spares_a_restart(problem, kept, found.plan):
+        if _avoids_restart(problem, kept, found.plan):
             prediction = predict(problem, kept, sizes)
-            if prediction.step_s <= (1 + _NOT_WORTH_A_RESTART) * found.prediction.step_s:
+            if prediction.step_s <= (1 + _MIN_RESTART_GAIN) * found.prediction.step_s:
                 return _solution(kept, prediction, found.current.step_s, found.lower_bound_s)
         return modelled
     plan = simulated.choice(evaluation.min_gain_ratio)
@@ -77,7 +77,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     )
 
 
-def _spares_a_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
+def _avoids_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
     """Return whether keeping the current, still valid layout avoids a same-size restart of Libra's trainer."""
     layout = kept.train
     if (

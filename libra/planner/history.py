@@ -64,17 +64,17 @@ class TrajectorySizes:
                 "history of trajectories: it is empty; a plan needs at least one that has finished"
             )
         for name in ("prompt_tokens", "output_tokens", "num_turns"):
-            self._refuse(getattr(self, name) < 1, name, "must be at least 1")
-        self._refuse(
+            self._reject_invalid(getattr(self, name) < 1, name, "must be at least 1")
+        self._reject_invalid(
             self.context_tokens < self.prompt_tokens + self.output_tokens,
             "context_tokens",
             "hold less than prompt and output",
         )
         for name in ("waits_s", "start_s", "reward_s"):
             seconds = getattr(self, name)
-            self._refuse(~((seconds >= 0.0) & np.isfinite(seconds)), name, "must be 0 or more")
+            self._reject_invalid(~((seconds >= 0.0) & np.isfinite(seconds)), name, "must be 0 or more")
 
-    def _refuse(self, wrong: Any, name: str, what: str) -> None:
+    def _reject_invalid(self, wrong: Any, name: str, what: str) -> None:
         if wrong.any():
             row = int(np.argmax(wrong))
             raise UserError(

@@ -36,14 +36,14 @@ def why_not(problem: Problem) -> UserError:
     """Return an error that explains why the problem has no feasible plan."""
     limits = problem.constraints
     start = f"no plan for {problem.num_gpus} GPUs"
-    for name, (setting, nearest) in _NAMED.items():
+    for name, (setting, nearest) in _CONSTRAINT_HINTS.items():
         value = getattr(limits, name)
         if value == getattr(Constraints(), name):
             continue
         relaxed = replace(problem, constraints=replace(limits, **{name: getattr(Constraints(), name)}))
         splits = _splits(relaxed)
         if splits:
-            given = (Key(f"global_resource_planner.{setting}"), f" is {_shown(value)}; ") if setting else ""
+            given = (Key(f"global_resource_planner.{setting}"), f" is {_as_yaml(value)}; ") if setting else ""
             return UserError((f"{start}: ", given, nearest(relaxed, splits, value)))
     open_sizes = replace(
         problem.trainer, train_tp_size=0, train_pp_size=0, train_dp_size=0, train_ep_size=0, train_cp_size=1
@@ -52,16 +52,16 @@ def why_not(problem: Problem) -> UserError:
         return UserError(
             f"{start}: none has the sizes that trainer gives; leave out train_tp_size and the like"
         )
-    larger = _larger(problem)
+    larger = _smallest_feasible_cluster(problem)
     if larger is not None:
         return UserError(
-            f"{start}: {_least_needs(larger)}; "
+            f"{start}: {_describe_min_gpus(larger)}; "
             f"the fewest that would do are {larger.num_gpus}, in nodes of {larger.gpus_per_node}"
         )
-    return _what_lacks(problem, start)
+    return _fallback_error(problem, start)
 
 
-def _larger(problem: Problem) -> Problem | None:
+def _smallest_feasible_cluster(problem: Problem) -> Problem | None:
     """Return the problem on the smallest larger cluster that makes it feasible, or None.
 
     Try more GPUs of a partly used node first, then more nodes.
@@ -84,14 +84,14 @@ def _larger(problem: Problem) -> Problem | None:
     return sizes[fewest] if fewest < len(sizes) else None
 
 
-def _least_needs(problem: Problem) -> str:
+def _describe_min_gpus(problem: Problem) -> str:
     """Describe the minimum GPUs that the trainer and one replica need in a feasible problem."""
     sets = ReplicaSets.of(problem)
     why = "memory" if problem.constraints == Constraints() else "memory and constraints"
     return f"by {why} the trainer needs {_splits(problem)[0]} and a replica {sets.tp[sets.allowed[0]]}"
 
 
-def _shown(value: Any) -> str:
+def _as_yaml(value: Any) -> str:
     """Format a value as it would appear in YAML."""
     return str(value).lower() if isinstance(value, int) else str(list(value))
 
@@ -113,7 +113,7 @@ def _has_split(problem: Problem) -> bool:
     return bool(sets.mixes) and any(is_possible(layout.num_gpus) for layout in layouts)
 
 
-def _what_lacks(problem: Problem, start: str) -> UserError:
+def _fallback_error(problem: Problem, start: str) -> UserError:
     sets = ReplicaSets.of(problem)
     if not sets.allowed:
         named = problem.constraints.named_tp
@@ -142,7 +142,7 @@ def _free_gpus(problem: Problem, splits: Sequence[int]) -> int:
     return problem.num_gpus - splits[0] if found is None else int((found @ sets.tp).max())
 
 
-def _instead_of_list(problem: Problem, splits: Sequence[int], value: Any) -> str:
+def _explain_tp_list(problem: Problem, splits: Sequence[int], value: Any) -> str:
     sets = ReplicaSets.of(problem)
     unable = set(value) - set(sets.tp[list(sets.allowed)].tolist())
     allowed = problem.constraints.rollout_tp
@@ -153,7 +153,7 @@ def _instead_of_list(problem: Problem, splits: Sequence[int], value: Any) -> str
     return f"beside the smallest trainer {_free_gpus(problem, splits)} GPUs can serve"
 
 
-def _instead_of_degrees(problem: Problem, splits: Sequence[int], value: Any) -> str:
+def _suggest_tp_sizes(problem: Problem, splits: Sequence[int], value: Any) -> str:
     """Suggest the smallest feasible set of rollout TP sizes, preferring sizes near the requested ones."""
     sets = ReplicaSets.of(problem)
     mixes = [tuple(sets.tp[list(mix)].tolist()) for mix in sets.mixes]
@@ -182,8 +182,8 @@ def _nearest(name: str) -> Nearest:
     return nearest
 
 
-_NAMED: Final[dict[str, tuple[str, Nearest]]] = {
-    "rollout_tp_list": ("force_rollout_tp_list", _instead_of_list),
+_CONSTRAINT_HINTS: Final[dict[str, tuple[str, Nearest]]] = {
+    "rollout_tp_list": ("force_rollout_tp_list", _explain_tp_list),
     "train_gpus": (
         "force_train_gpus",
         lambda problem, splits, value: f"{min(splits, key=lambda size: abs(size - value))} would do",
@@ -205,8 +205,8 @@ _NAMED: Final[dict[str, tuple[str, Nearest]]] = {
         ),
     ),
     "heterogeneous": ("require_heterogeneous_rollout_tp", lambda problem, splits, value: "false would do"),
-    "node_pattern": ("rollout_node_tp_pattern", _instead_of_list),
-    "rollout_tp": ("allowed_rollout_tp", _instead_of_degrees),
+    "node_pattern": ("rollout_node_tp_pattern", _explain_tp_list),
+    "rollout_tp": ("allowed_rollout_tp", _suggest_tp_sizes),
     "copy_gpus": ("elastic_hybrid_replica_size_gpus", _nearest("copy_gpus")),
     "train_tp": ("allowed_train_tp", _nearest("tp")),
     "train_pp": ("allowed_train_pp", _nearest("pp")),
@@ -220,5 +220,5 @@ _NAMED: Final[dict[str, tuple[str, Nearest]]] = {
 }
 """For each constraint, its planner config key ("" if it has none) and a function that suggests a feasible value."""
 
-SETTINGS: Final = {name: setting for name, (setting, _) in _NAMED.items() if setting}
+SETTINGS: Final = {name: setting for name, (setting, _) in _CONSTRAINT_HINTS.items() if setting}
 """The `global_resource_planner` key that sets each constraint."""

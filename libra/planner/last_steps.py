@@ -45,7 +45,7 @@ class LastSteps:
         self._model = model
         rising = np.sort(sizes.output_tokens)
         self._draws = [
-            [_rest_tokens(rising, batch, draw) / rising.mean() for batch in batches]
+            [_remaining_tokens(rising, batch, draw) / rising.mean() for batch in batches]
             for draw in range(_NUM_DRAWS)
         ]
 
@@ -63,7 +63,7 @@ class LastSteps:
         """
         train_s = np.array([self._model.train_s(plan.train) for plan in plans])
         return np.mean(
-            [_least_s(*self._rollout(rests, plans), train_s, join) for rests in self._draws], axis=0
+            [_min_remaining_s(*self._rollout(rests, plans), train_s, join) for rests in self._draws], axis=0
         )
 
     def _rollout(self, rests: Sequence[Floats], plans: Sequence[Plan]) -> tuple[Floats, Floats]:
@@ -73,9 +73,9 @@ class LastSteps:
         """
         longest = [float(rest.max(initial=0.0)) for rest in rests]
         progress = np.linspace(0.0, max(longest) or 1.0, _GRID_POINTS)
-        everybody = np.sort(np.concatenate(rests))
-        num_over = np.searchsorted(everybody, (progress[:-1] + progress[1:]) / 2)
-        num_under_way = (len(everybody) - num_over).astype(np.float64)
+        all_remaining = np.sort(np.concatenate(rests))
+        num_finished = np.searchsorted(all_remaining, (progress[:-1] + progress[1:]) / 2)
+        num_under_way = (len(all_remaining) - num_finished).astype(np.float64)
         reached_s = np.zeros((len(plans), _GRID_POINTS))
         for row, plan in zip(reached_s, plans, strict=True):
             life_s = self._model.life_s(self._model.counts(plan.rollout_tp), num_under_way)
@@ -83,7 +83,7 @@ class LastSteps:
         return reached_s, np.array([np.interp(longest, progress, row) for row in reached_s]).T
 
 
-def _least_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinTime) -> Floats:
+def _min_remaining_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinTime) -> Floats:
     """Compute the minimum time to finish for each plan that could be adopted now, by backward induction.
 
     The run starts under the first plan, at progress x = 0.
@@ -101,7 +101,7 @@ def _least_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinT
     return from_now_s
 
 
-def _rest_tokens(rising: Ints, done_tokens: Sequence[int], draw: int) -> Floats:
+def _remaining_tokens(rising: Ints, done_tokens: Sequence[int], draw: int) -> Floats:
     """Estimate each trajectory's remaining tokens by sampling evenly from the longer past outputs.
 
     A trajectory that already exceeds all past outputs gets one token.

@@ -268,9 +268,9 @@ class _Packing:
             self.trainer[node] = len(gpus) - len(gpus) % self.granule
         surplus = sum(self.trainer) - self.layout.num_gpus
         for node in sorted(self.nodes, key=lambda node: (self.trainer[node], node)):  # Full nodes last.
-            given_up = max(0, min(surplus, self.trainer[node]))
-            self.trainer[node] -= given_up
-            surplus -= given_up
+            released = max(0, min(surplus, self.trainer[node]))
+            self.trainer[node] -= released
+            surplus -= released
         self.missing -= sum(self.trainer)
         for node in self.nodes:
             self.free[node] -= had[node]
@@ -341,7 +341,7 @@ class _Packing:
         while self.wanted[tp] > 0:
             able = [node for node in self.nodes if self.free[node] >= tp]
             if not able:
-                able = [self._make_room(tp, f"a replica of TP {tp}")]
+                able = [self._evict_for(tp, f"a replica of TP {tp}")]
             for node in sorted(able, key=lambda node: (self.free[node], node)):
                 num = min(self.wanted[tp], self.free[node] // tp)
                 self.coming[node] += [tp] * num
@@ -355,7 +355,7 @@ class _Packing:
             part = min(self.missing, max(usable))
             if part == 0:
                 part = self.granule
-                node = self._make_room(part, f"{part} GPUs of the trainer")
+                node = self._evict_for(part, f"{part} GPUs of the trainer")
             else:
                 able = (node for node in self.nodes if usable[node] >= part)
                 node = min(able, key=lambda node: (usable[node], -self.trainer[node], -node))
@@ -365,12 +365,14 @@ class _Packing:
 
     # Evictions
 
-    def _make_room(self, size: int, what: str) -> int:
+    def _evict_for(self, size: int, what: str) -> int:
         """Free `size` GPUs on the node that needs the least eviction, and return that node.
 
         Only smaller items are evicted, so they are placed again later.
         """
-        moves = [(*move, node) for node in self.nodes if (move := self._move(node, size)) is not None]
+        moves = [
+            (*move, node) for node in self.nodes if (move := self._choose_evictions(node, size)) is not None
+        ]
         if self.beside or not moves:
             where = "beside the old replicas" if self.beside else "though there are enough GPUs in all"
             raise UserError(f"no node has room for {what}, {where}")
@@ -384,7 +386,7 @@ class _Packing:
         self.missing += from_trainer
         return node
 
-    def _move(self, node: int, size: int) -> tuple[int, int, list[PlacedReplica]] | None:
+    def _choose_evictions(self, node: int, size: int) -> tuple[int, int, list[PlacedReplica]] | None:
         """Choose what to evict from `node` so that `size` GPUs are free.
 
         Returns:

@@ -101,9 +101,9 @@ class ReplicaSets:
         found = [np.zeros((0, len(self.tp)), dtype=np.int64)]
         for smallest in self.allowed:
             full = (
-                self._full(places[0], smallest)
+                self._maximal_sets(places[0], smallest)
                 if self.problem.constraints.is_free
-                else self._given(places[0])
+                else self._forced_set(places[0])
             )
             if full is None:
                 return None
@@ -132,7 +132,7 @@ class ReplicaSets:
                 found.append(np.maximum(counts, 0))
         return np.stack(found, axis=1) if found else np.zeros((len(free), 0, len(self.tp)), dtype=np.int64)
 
-    def _given(self, places: Ints) -> Ints:
+    def _forced_set(self, places: Ints) -> Ints:
         """Return the only set that a forced TP list allows, or the node pattern repeated as often as it fits."""
         limits = self.problem.constraints
         listed = limits.rollout_tp_list or limits.node_pattern
@@ -142,7 +142,7 @@ class ReplicaSets:
             counts *= int(min(places[taken > 0] * self.tp[taken > 0] // taken[taken > 0]))
         return counts[None]
 
-    def _full(self, places: Ints, smallest: int) -> Ints | None:
+    def _maximal_sets(self, places: Ints, smallest: int) -> Ints | None:
         """Enumerate the maximal sets whose smallest TP size has index `smallest`, or return None if too many."""
         counts = np.zeros((1, len(self.tp)), dtype=np.int64)
         taken = np.zeros(1, dtype=np.int64)

@@ -22,7 +22,7 @@ from libra.planner.step_model import Prediction, StepModel
 from libra.planner.train_options import train_options
 from libra.workloads.table import Floats, Ints
 
-_DOES = {
+_BOTTLENECK_PHRASES = {
     "training": "training takes",
     "rollout": "replicas need",
     "staleness": "the longest trajectories hold a step up for",
@@ -77,7 +77,7 @@ def reason_lost(winner: Prediction, loser: Prediction) -> str:
         return "as fast, with less to spare"
     if loser.waits_for_slots:
         return f"training takes {loser.train_s:.1f} s instead of {winner.train_s:.1f}"
-    return f"{_DOES[limit]} {theirs:.1f} s instead of {ours:.1f}"
+    return f"{_BOTTLENECK_PHRASES[limit]} {theirs:.1f} s instead of {ours:.1f}"
 
 
 EXACT: Final = 1e-9
@@ -146,20 +146,20 @@ class _Search:
         """Run the search and store the evaluated plans in `found`. Raises UserError if none is feasible."""
         if not self.layouts or not self.sets.mixes:
             raise why_not(self.problem)
-        self._begin()
+        self._seed_incumbent()
         bounds = self._bounds()
         for option in np.argsort(bounds, kind="stable").tolist():
             if bounds[option] >= self.best_s * (1 - EXACT):
                 break
             counts = self.sets.all(int(self.train_gpus[option]))
             if counts is None and np.isfinite(self.best_s):
-                self._ask(option, float(bounds[option]))
+                self._search_by_milp(option, float(bounds[option]))
             elif counts is not None and len(counts):
                 self._evaluate(np.full(len(counts), option), counts)
         if not np.isfinite(self.best_s):
             raise why_not(self.problem)
 
-    def _begin(self) -> None:
+    def _seed_incumbent(self) -> None:
         """Evaluate a few good replica sets for every trainer size, to get an initial best time for pruning."""
         counts = self.sets.filled(self.train_gpus)
         option = np.repeat(np.arange(len(counts)), counts.shape[1])
@@ -201,7 +201,7 @@ class _Search:
         self.num_plans += len(counts)
         self.best_s = min(self.best_s, float(step_s.min()))
 
-    def _ask(self, option: int, bound_s: float) -> None:
+    def _search_by_milp(self, option: int, bound_s: float) -> None:
         """Query the MILP solver for ever faster replica sets for one trainer layout, until none exists."""
         # Imported lazily, because loading scipy.optimize takes longer than a small search.
         from libra.planner.milp import set_within
@@ -234,9 +234,9 @@ class _Search:
         plan = self._with_fewer_stages(fastest, least_s)
         if plan != fastest:
             prediction = self.model.predict(plan)
-        leaders = [self._plan(found, row) for row in _first_that_differ(found, order, num_best)]
+        leaders = [self._plan(found, row) for row in _top_distinct_rows(found, order, num_best)]
         runners_up: list[RunnerUp] = []
-        for row in self._others(found, order):
+        for row in self._runner_up_rows(found, order):
             other = self.model.prediction(
                 float(self.train_s[found.option[row]]), found.counts[row].astype(float)
             )
@@ -271,7 +271,7 @@ class _Search:
         layout = self.layouts[int(found.option[row])]
         return Plan(layout, tuple(reversed(replicas)), self.sets.problem.model.attention_dp)
 
-    def _others(self, found: _Found, order: Ints) -> list[int]:
+    def _runner_up_rows(self, found: _Found, order: Ints) -> list[int]:
         """Return the rows of the runners-up: the best plans with fewer or more training GPUs or other TP sizes."""
         train_gpus = self.train_gpus[found.option]
         side = np.sign(train_gpus - train_gpus[order[0]])
@@ -287,7 +287,7 @@ class _Search:
         return [int(order[place]) for place in sorted(list(places)[:NUM_RUNNERS_UP])]
 
 
-def _first_that_differ(found: _Found, order: Ints, num: int) -> list[int]:
+def _top_distinct_rows(found: _Found, order: Ints, num: int) -> list[int]:
     """Return the rows of the `num` fastest plans, skipping near-duplicates.
 
     Plans with the same trainer and step time count once. They have the same large replicas, and their small

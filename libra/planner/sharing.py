@@ -31,7 +31,7 @@ from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel, shared_fraction
 from libra.planner.train_options import memory_plan_of, train_layouts
 
-_SHARES: Final = (1.0, 0.875, 0.75, 0.5)
+_TRAINER_FRACTIONS: Final = (1.0, 0.875, 0.75, 0.5)
 """The trainer sizes to try, as fractions of all GPUs."""
 _ROUNDS: Final = 12
 """The number of fixed-point iterations between the rollout cycle's duration and the trainer's share of it."""
@@ -80,8 +80,15 @@ class SharedModel:
         cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
         transitions = TransitionCost(problem.sync)
         pauses = _memory_plan(problem, plan, plan.train.micro_batch_tokens).pauses
-        turns = ColocationCost(transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus, pauses)
-        handover_s = turns.sleep_s(tp) + turns.offload_s() + turns.publish_s() + turns.wake_s(tp)
+        colocation_cost = ColocationCost(
+            transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus, pauses
+        )
+        handover_s = (
+            colocation_cost.sleep_s(tp)
+            + colocation_cost.offload_s()
+            + colocation_cost.publish_s()
+            + colocation_cost.wake_s(tp)
+        )
         whole_s = cost.step_s(problem.batch_size * self._mean_tokens, self._length)
         whole_s *= problem.train_scale * shared_fraction(problem, plan.train, self._sizes)
         return whole_s + handover_s, part_s(cost, [self._longest_tokens], 1, last=True) + handover_s
@@ -94,13 +101,14 @@ class SharedModel:
         problem, sets = self._problem, ReplicaSets.of(self._problem)
         trainers = _shared_layouts(problem)
         for tp in (int(sets.tp[mix[0]]) for mix in sets.mixes if len(mix) == 1):
-            layouts = [each for each, idle_gib in trainers.items() if _has_cache(problem, tp, idle_gib)]
+            layouts = [each for each, idle_gib in trainers.items() if _kv_cache_fits(problem, tp, idle_gib)]
             replicas, fitting = (
                 (tp,) * (problem.num_gpus // tp),
                 {each.num_gpus for each in layouts if each.num_gpus % tp == 0},
             )
             sizes = {
-                max((n for n in fitting if n <= share * problem.num_gpus), default=0) for share in _SHARES
+                max((n for n in fitting if n <= share * problem.num_gpus), default=0)
+                for share in _TRAINER_FRACTIONS
             }
             ranks = problem.model.attention_dp
             for plan in (Plan(layout, replicas, ranks) for layout in layouts if layout.num_gpus in sizes):
@@ -111,7 +119,7 @@ class SharedModel:
                 ):
                     # The engines are configured to pause, but lack the memory for it.
                     with suppress(UserError):
-                        yield _as_planned(problem, plan)
+                        yield _with_colocated_memory(problem, plan)
 
 
 def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Prediction] | None:
@@ -136,7 +144,7 @@ def _memory_plan(problem: Problem, plan: Plan, micro_batch_tokens: int) -> Memor
     return memory_plan_of(problem, degrees_of(plan.train), micro_batch_tokens, engines)
 
 
-def _as_planned(problem: Problem, plan: Plan) -> Plan:
+def _with_colocated_memory(problem: Problem, plan: Plan) -> Plan:
     """Return the plan with the trainer's memory settings adapted to colocation. May raise UserError."""
     is_open = problem.micro_batch_tokens == (0,)
     tokens = 0 if is_open else plan.train.micro_batch_tokens
@@ -160,7 +168,7 @@ def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
     return {each: ColocationCost(transitions, each, 1).resident_gib for each in layouts}
 
 
-def _has_cache(problem: Problem, tp: int, idle_gib: float) -> bool:
+def _kv_cache_fits(problem: Problem, tp: int, idle_gib: float) -> bool:
     """Return whether an engine's KV cache fits the longest sequence while the idle trainer keeps `idle_gib`."""
     lost_tokens = idle_gib * GIB / problem.model.kv_bytes_per_token(tp)
     cost = problem.replica(tp)

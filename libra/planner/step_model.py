@@ -88,7 +88,7 @@ class SideBySide:
 
 _BISECTIONS: Final = 50
 _EXACT: Final = 1e-9
-_NOTABLE_WAIT: Final = 1.05
+_STALENESS_MARGIN: Final = 1.05
 """The factor by which the staleness time must exceed the others to count as the bottleneck. Rare late batches
 lengthen the mean step slightly even if training or rollout dominates.
 """
@@ -123,7 +123,7 @@ class Prediction:
         parts: tuple[tuple[float, Limit], ...] = (
             (self.train_s, "training"),
             (self.rollout_s, "rollout"),
-            (self.staleness_s / _NOTABLE_WAIT, "staleness"),
+            (self.staleness_s / _STALENESS_MARGIN, "staleness"),
         )
         return max(parts, key=lambda part: part[0])[1]
 
@@ -150,9 +150,11 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
     if not problem.trainer.share_prompts:
         return 1.0
     count, prompt = problem.group_size, round(float(sizes.prompt_tokens.mean()))
-    rests = np.quantile(sizes.context_tokens - sizes.prompt_tokens, (np.arange(count) + 0.5) / count)
+    response_tokens = np.quantile(
+        sizes.context_tokens - sizes.prompt_tokens, (np.arange(count) + 0.5) / count
+    )
     cost = TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
-    group = prompt - 1, [prompt + round(rest) for rest in rests.tolist()]
+    group = prompt - 1, [prompt + round(rest) for rest in response_tokens.tolist()]
     fewer, longer = sharing_factors(cost, [group], max(1, layout.dp * count // problem.batch_size))
     mean, length = float(sizes.context_tokens.mean()), priced_tokens(problem, sizes)
     shared_s = modelled_train_s(problem, layout, fewer * problem.batch_size * mean, longer * length)
@@ -258,7 +260,7 @@ class StepModel:
     def _linear_rollout(self, counts: Floats) -> Floats:
         full_s = self.full.seconds(counts, self.num_started)
         num = self.problem.max_concurrent_rollouts
-        under_way_s = self.num_started * self._unqueued_life_s(counts, num) / num
+        under_way_s = self.num_started * self._unqueued_latency_s(counts, num) / num
         return np.stack([self._cycle_s(counts), under_way_s, full_s])
 
     def _evictions_s(self, counts: Floats) -> Floats:
@@ -278,7 +280,7 @@ class StepModel:
         The latency includes decoding, tool waits and queueing. Here `counts` has shape [d].
         """
         counts, num = counts[None], num_under_way[:, None]
-        return np.maximum(self._unqueued_life_s(counts, num), self.full.seconds(counts, num))
+        return np.maximum(self._unqueued_latency_s(counts, num), self.full.seconds(counts, num))
 
     def step_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
         """Return the step time of each replica set, given its `rollout` times and the training time."""
@@ -295,12 +297,12 @@ class StepModel:
         """
         steps = self.problem.cycle
         if self._pace is not None:
-            return self._pace.step_s(cycle_s, self._left_s(cycle_s, train_s))
+            return self._pace.step_s(cycle_s, self._remaining_train_s(cycle_s, train_s))
         if not self.problem.stream_training:
             return (cycle_s + steps.num_closing * train_s) / steps.num_steps
         return (self.arrivals.end_s(cycle_s, train_s) + (steps.num_closing - 1) * train_s) / steps.num_steps
 
-    def _left_s(self, cycle_s: Any, train_s: Any) -> Any:
+    def _remaining_train_s(self, cycle_s: Any, train_s: Any) -> Any:
         """Return the training time that remains once a batch is fully generated."""
         if not self.problem.stream_training:
             return train_s
@@ -349,10 +351,10 @@ class StepModel:
             return self.cycle.seconds(counts, self.num_in_cycle)
         with np.errstate(divide="ignore"):
             each = self.num_in_cycle / (counts @ self.shares)
-        life_s = self.cycle.base_s + self.cycle.work_s * self.shares * each[:, None]
-        return np.where(counts > 0, life_s, 0.0).max(axis=1)
+        latency_s = self.cycle.base_s + self.cycle.work_s * self.shares * each[:, None]
+        return np.where(counts > 0, latency_s, 0.0).max(axis=1)
 
-    def _unqueued_life_s(self, counts: Floats, num: Floats | float) -> Floats:
+    def _unqueued_latency_s(self, counts: Floats, num: Floats | float) -> Floats:
         """Return a mean trajectory's latency with `num` in flight, excluding queueing in the engines.
 
         Solve for the decoding time Y: `speed * Y - lost` trajectories decode concurrently, and by Little's

@@ -14,7 +14,7 @@ from libra.planner.history import GOLDEN
 from libra.workloads.table import Floats, Ints
 
 _NUM_BATCHES: Final = 64
-_MOST_POINTS: Final = 16
+_MAX_POINTS: Final = 16
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -48,7 +48,7 @@ class Arrivals:
         done_s, work = life_s[rows].max(axis=2), tokens[rows].sum(axis=2)
         order = np.argsort(done_s, axis=1, kind="stable")
         done_s, work = (np.take_along_axis(each, order, axis=1).mean(axis=0) for each in (done_s, work))
-        points = np.unique(np.linspace(0, num_groups - 1, _MOST_POINTS).round().astype(np.int64))
+        points = np.unique(np.linspace(0, num_groups - 1, _MAX_POINTS).round().astype(np.int64))
         return cls((done_s / done_s[-1])[points], (np.cumsum(work[::-1])[::-1] / work.sum())[points])
 
     def end_s(self, cycle_s: Any, train_s: Any) -> Any:

@@ -65,7 +65,7 @@ def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:
     TP stays within a node, and each data-parallel replica gets at least one trajectory per batch.
     """
     for micro_batch_tokens in problem.micro_batch_tokens:
-        for shares in _models(problem, most_gpus):
+        for shares in _model_parallel_sizes(problem, most_gpus):
             fits = False
             for dp in _data_parallel(problem, most_gpus, shares):
                 try:
@@ -122,16 +122,16 @@ def _fits(problem: Problem, layout: TrainLayout) -> bool:
     return _fits(problem, own)
 
 
-def _models(problem: Problem, most_gpus: int) -> Iterator[Degrees]:
+def _model_parallel_sizes(problem: Problem, most_gpus: int) -> Iterator[Degrees]:
     """Yield the candidate TP, PP, CP and EP sizes for one copy of the model, with DP set to 1."""
     trainer, limits, model = problem.trainer, problem.constraints, problem.model
     cp_given = trainer.train_cp_size if trainer.train_cp_size > 1 else 0
     splits_sequences = problem.abilities.transformer_engine
     tensors = tuple(tp for tp in _divisors(problem.gpus_per_node) if is_searched(model, tp, 1))
     stages = tuple(pp for pp in range(1, model.num_layers + 1) if is_searched(model, 1, pp))
-    for tp in _degrees("tp", trainer.train_tp_size, limits.train_tp, tensors):
-        for pp in _degrees("pp", trainer.train_pp_size, limits.train_pp, stages):
-            for cp in _degrees("cp", cp_given, limits.train_cp, CONTEXT_DEGREES):
+    for tp in _candidate_sizes("tp", trainer.train_tp_size, limits.train_tp, tensors):
+        for pp in _candidate_sizes("pp", trainer.train_pp_size, limits.train_pp, stages):
+            for cp in _candidate_sizes("cp", cp_given, limits.train_cp, CONTEXT_DEGREES):
                 able = problem.gpus_per_node % tp == 0 and (cp == 1 or splits_sequences)
                 if able and tp * pp * cp <= most_gpus:
                     for ep in (
@@ -142,7 +142,9 @@ def _models(problem: Problem, most_gpus: int) -> Iterator[Degrees]:
                         yield Degrees(tp, pp, cp, 1, ep)
 
 
-def _degrees(name: str, given: int, allowed: tuple[int, ...], otherwise: tuple[int, ...]) -> tuple[int, ...]:
+def _candidate_sizes(
+    name: str, given: int, allowed: tuple[int, ...], otherwise: tuple[int, ...]
+) -> tuple[int, ...]:
     """Return the candidate sizes for one parallel dimension: the configured, allowed or default ones."""
     if given and allowed and given not in allowed:
         raise UserError(

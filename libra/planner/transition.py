@@ -234,7 +234,7 @@ class Schedule:
         taken = taken_by(change)
         waits_for = {*after, *(self._freed_by[gpu] for gpu in taken if gpu in self._freed_by)}
         begin_s = max((self._end_s[each] for each in waits_for), default=0.0)
-        duration_s = self._count(change, begin_s)
+        duration_s = self._account_for(change, begin_s)
         end_s = begin_s + duration_s
         self.steps.append(Step(number, change, tuple(sorted(waits_for)), duration_s))
         self._end_s.append(end_s)
@@ -257,33 +257,33 @@ class Schedule:
             return self.add(Stop(replica), [self.add(Drain(replica), after), *stop_after])
         return self.add(Stop(replica), [*after, *stop_after])
 
-    def _count(self, change: Change, begin_s: float) -> float:
+    def _account_for(self, change: Change, begin_s: float) -> float:
         """Return the expected duration of a change, and account for the GPU downtime that it causes."""
         match change:
             case Drain(replica):
                 drained = self._costs.drain(self._remaining_s.get(replica.replica_id, ()), replica.tp)
                 self._lost_gpu_s += drained.idle_gpu_s
-                self._leave(replica.gpus, begin_s + drained.seconds)
+                self._start_downtime(replica.gpus, begin_s + drained.seconds)
                 return drained.seconds
             case Stop(replica):
-                self._leave(replica.gpus, begin_s)
+                self._start_downtime(replica.gpus, begin_s)
                 return self._costs.sleep_s(replica.tp, 2)
             case Start(replica):
                 duration_s = self._costs.start_s(replica.tp, warm=True)
-                self._return(replica.gpus, begin_s + duration_s)
+                self._end_downtime(replica.gpus, begin_s + duration_s)
                 return duration_s
             case Resize(before, after):
                 resize = self._costs.resize_by_plan(before.layout, after.layout)
                 self._lost_gpu_s += resize.stall_s * len(before.gpus)
-                self._return(after.gpus, begin_s + resize.total_s)
-                self._leave(freed_by(change), begin_s + resize.total_s)
+                self._end_downtime(after.gpus, begin_s + resize.total_s)
+                self._start_downtime(freed_by(change), begin_s + resize.total_s)
                 return resize.total_s
 
-    def _leave(self, gpus: Iterable[int], at_s: float) -> None:
+    def _start_downtime(self, gpus: Iterable[int], at_s: float) -> None:
         for gpu in gpus:
             self._away_since_s.setdefault(gpu, at_s)
 
-    def _return(self, gpus: Iterable[int], at_s: float) -> None:
+    def _end_downtime(self, gpus: Iterable[int], at_s: float) -> None:
         self._lost_gpu_s += sum(
             at_s - self._away_since_s.pop(gpu) for gpu in gpus if gpu in self._away_since_s
         )
@@ -470,7 +470,7 @@ class _Status(StrEnum):
     STUCK = "stuck"
 
 
-_TAKEN_BACK: Final = (_Status.WAITING, _Status.FAILED, _Status.UNDONE, _Status.STUCK)
+_NO_UNDO_PENDING: Final = (_Status.WAITING, _Status.FAILED, _Status.UNDONE, _Status.STUCK)
 """The statuses of steps that need no further rollback, because they have no effect or cannot be undone."""
 
 
@@ -558,7 +558,7 @@ class TransitionRun:
         If the two plans are the same, there are no steps and the transition is finished.
         """
         self._begun = True
-        return () if self._undoing else self._go_on(range(len(self._steps)))
+        return () if self._undoing else self._begin_ready_steps(range(len(self._steps)))
 
     def done(self, step: Step) -> tuple[Step, ...]:
         """Record that a step succeeded, and return the steps to begin next."""
@@ -570,17 +570,17 @@ class TransitionRun:
         number = self._end(step)
         if number is None:
             return ()
-        if self._is_gone(step.change):
+        if self._targets_dead_replica(step.change):
             return self._succeed(step.change, number)
         self._holdings.failed(step.change)
         if self._status[number] is _Status.RUNNING:
             self._status[number] = _Status.FAILED
-            return self._turn_back(self._steps[number].after)
+            return self._start_rollback(self._steps[number].after)
         self._failures[number] += 1
         if self._failures[number] >= UNDO_ATTEMPTS:
             self._status[number] = _Status.STUCK
-            return self._go_back(self._steps[number].after)
-        return self._continue_back(number)
+            return self._undo_ready_steps(self._steps[number].after)
+        return self._continue_undo(number)
 
     def replica_lost(self, replica_id: ReplicaId) -> None:
         """Record that a replica died during the transition.
@@ -593,7 +593,7 @@ class TransitionRun:
 
     def abandon(self) -> tuple[Step, ...]:
         """Cancel the transition, and return the rollback steps to begin."""
-        return () if self.finished else self._turn_back(())
+        return () if self.finished else self._start_rollback(())
 
     # Helpers
 
@@ -611,9 +611,13 @@ class TransitionRun:
         if self._status[number] is _Status.UNDOING:
             self._way_back[number].pop(0)
             self._failures[number] = 0
-            return self._continue_back(number)
+            return self._continue_undo(number)
         self._status[number] = _Status.DONE
-        return self._go_back([number]) if self._undoing else self._go_on(self._followers[number])
+        return (
+            self._undo_ready_steps([number])
+            if self._undoing
+            else self._begin_ready_steps(self._followers[number])
+        )
 
     def _apply(self, change: Change) -> None:
         self._holdings.done(change)
@@ -622,7 +626,7 @@ class TransitionRun:
         elif isinstance(change, Stop):
             self._drained.discard(change.replica.replica_id)
 
-    def _is_gone(self, change: Change) -> bool:
+    def _targets_dead_replica(self, change: Change) -> bool:
         """Return whether the change would drain or stop a replica that has already died."""
         return isinstance(change, (Drain, Stop)) and change.replica.replica_id in self._lost
 
@@ -633,7 +637,7 @@ class TransitionRun:
         self._under_way[step.number] = number
         return step
 
-    def _go_on(self, numbers: Iterable[int]) -> tuple[Step, ...]:
+    def _begin_ready_steps(self, numbers: Iterable[int]) -> tuple[Step, ...]:
         """Begin the given steps whose dependencies are done, and any successors that become ready at once."""
         begun: list[Step] = []
         to_see = list(numbers)
@@ -643,7 +647,7 @@ class TransitionRun:
                 continue
             if any(self._status[each] is not _Status.DONE for each in step.after):
                 continue
-            if self._is_gone(step.change):
+            if self._targets_dead_replica(step.change):
                 self._apply(step.change)
                 self._status[number] = _Status.DONE
                 to_see += self._followers[number]
@@ -652,7 +656,7 @@ class TransitionRun:
                 begun.append(self._begin(step, number))
         return tuple(begun)
 
-    def _turn_back(self, numbers: Iterable[int]) -> tuple[Step, ...]:
+    def _start_rollback(self, numbers: Iterable[int]) -> tuple[Step, ...]:
         """Switch to rollback, so that no further planned step begins, and return the undo steps to begin.
 
         The first call considers all steps for undoing, and later calls only those in `numbers`.
@@ -660,25 +664,25 @@ class TransitionRun:
         if not self._undoing:
             self._undoing = True
             numbers = range(len(self._steps))
-        return self._go_back(numbers)
+        return self._undo_ready_steps(numbers)
 
-    def _go_back(self, numbers: Iterable[int]) -> tuple[Step, ...]:
+    def _undo_ready_steps(self, numbers: Iterable[int]) -> tuple[Step, ...]:
         """Start undoing each of the given steps that is done and has no dependent step left to undo."""
         begun: list[Step] = []
         for number in numbers:
             followers = (self._status[each] for each in self._followers[number])
-            if self._status[number] is _Status.DONE and all(each in _TAKEN_BACK for each in followers):
+            if self._status[number] is _Status.DONE and all(each in _NO_UNDO_PENDING for each in followers):
                 self._status[number] = _Status.UNDOING
                 change = self._steps[number].change
                 serves = isinstance(change, Drain) and change.replica.replica_id not in self._drained
                 self._way_back[number] = [] if serves else list(taken_back_by(change))
-                begun += self._continue_back(number)
+                begun += self._continue_undo(number)
         return tuple(begun)
 
-    def _continue_back(self, number: int) -> tuple[Step, ...]:
+    def _continue_undo(self, number: int) -> tuple[Step, ...]:
         """Begin the next change that undoes a step or, if none remains, start undoing its dependencies."""
         for change in tuple(self._way_back[number]):
-            if self._is_gone(change):
+            if self._targets_dead_replica(change):
                 self._apply(change)
                 self._way_back[number].pop(0)
             elif self._holdings.can_begin(change):
@@ -687,6 +691,6 @@ class TransitionRun:
                 return (self._begin(step, number),)
             else:  # The current owner of the GPUs is stuck.
                 self._status[number] = _Status.STUCK
-                return self._go_back(self._steps[number].after)
+                return self._undo_ready_steps(self._steps[number].after)
         self._status[number] = _Status.UNDONE
-        return self._go_back(self._steps[number].after)
+        return self._undo_ready_steps(self._steps[number].after)

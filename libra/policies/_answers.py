@@ -43,13 +43,13 @@ class WrongAnswer(TypeError):
 
 def is_users(policy: object) -> bool:
     """Return whether the policy's class is user-defined rather than built into Libra."""
-    return not _is_libras(type(policy).__module__)
+    return not _is_libra_module(type(policy).__module__)
 
 
 def place_of(function: Any) -> str:
     """Return the `file:line` of a user-defined function, or an empty string for anything else."""
     code = getattr(inspect.unwrap(getattr(function, "func", function)), "__code__", None)
-    if code is None or _is_libras(getattr(function, "__module__", "")):
+    if code is None or _is_libra_module(getattr(function, "__module__", "")):
         return ""
     return f"{code.co_filename}:{code.co_firstlineno}"
 
@@ -69,7 +69,7 @@ def place_of_answer(policy: object, answer: object) -> str:
         answer: The return value of the policy's `on_event`.
     """
     frame = getattr(answer, "gi_frame", None)
-    if frame is not None and not _is_libras(frame.f_globals.get("__name__")):
+    if frame is not None and not _is_libra_module(frame.f_globals.get("__name__")):
         return f"{frame.f_code.co_filename}:{frame.f_lineno}"
     places = (place_of(getattr(policy, name, None)) for name in (*_HOOKS, *overrides_of(policy), "__init__"))
     return next(filter(None, places), "")
@@ -77,7 +77,7 @@ def place_of_answer(policy: object, answer: object) -> str:
 
 def own_functions(policy: object) -> dict[str, Any]:
     """Return the policy's methods that are defined in user code rather than in Libra, by name."""
-    classes = [each for each in reversed(type(policy).__mro__) if not _is_libras(each.__module__)]
+    classes = [each for each in reversed(type(policy).__mro__) if not _is_libra_module(each.__module__)]
     members = {name: member for each in classes for name, member in vars(each).items()}
     return {name: each for name, each in members.items() if inspect.isfunction(each)}
 
@@ -89,7 +89,7 @@ def own_methods(policy: object) -> dict[str, Any]:
 
 def libras_base(policy: object) -> type[Any] | None:
     """Return the built-in Libra class that a user's policy extends, or None."""
-    return next((each for each in type(policy).__mro__[1:] if _is_libras(each.__module__)), None)
+    return next((each for each in type(policy).__mro__[1:] if _is_libra_module(each.__module__)), None)
 
 
 def overrides_of(policy: object) -> list[str]:
@@ -131,7 +131,7 @@ def takes(function: Any, parameters: str) -> bool:
     return True
 
 
-def _is_libras(module: object) -> bool:
+def _is_libra_module(module: object) -> bool:
     return str(module).partition(".")[0] in PACKAGES
 
 
@@ -146,13 +146,13 @@ def _checks_of(kind: type) -> list[tuple[str, _Check]]:
 def _check_of(hint: Any) -> _Check:
     hint = getattr(hint, "__supertype__", hint)
     if get_origin(hint) is tuple:
-        return None, _is_numbers, "a tuple of numbers"
+        return None, _is_number_sequence, "a tuple of numbers"
     if issubclass(hint, StrEnum):
         return hint, lambda value: value in list(hint), f"a {hint.__name__}"
     accepted, kind = _KINDS[hint]
     return hint, lambda value: isinstance(value, accepted), kind
 
 
-def _is_numbers(value: Any) -> bool:
+def _is_number_sequence(value: Any) -> bool:
     is_series = hasattr(value, "__len__") and not isinstance(value, str)
     return is_series and all(isinstance(each, Real) for each in cast(Iterable[object], value))

@@ -24,11 +24,11 @@ from libra.policies._answers import (
 from libra.policies.routing.placement import Placement
 from libra.system._usercode.loading import config_class
 
-_OF_A_VIEW: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
-_READ_ONLY: Final = (
+_VIEW_ERROR_PATTERN: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
+_READ_ONLY_HINT: Final = (
     "; the view is read-only and has only its documented fields, so keep your own state on self"
 )
-_OF_A_KEY: Final = {
+_KEY_ERROR_HINTS: Final = {
     "columns": "; a group has only the columns that the policy's attribute prompt_columns lists",
     "costs": "; the keys of costs are TP sizes, as in costs[replica.tp]",
 }
@@ -41,7 +41,7 @@ def incomplete_subclass(error: BaseException, policy: object) -> str:
     The subclass may have omitted `super().__init__`, or its config may not extend the base config.
     """
     base = libras_base(policy)
-    if base is None or not (isinstance(error, AttributeError) and _is_in_libras_policy(error)):
+    if base is None or not (isinstance(error, AttributeError) and _raised_in_builtin_policy(error)):
         return ""
     constructor = type(policy).__init__
     place = place_of(constructor)
@@ -55,7 +55,7 @@ def incomplete_subclass(error: BaseException, policy: object) -> str:
     return ""
 
 
-def _is_in_libras_policy(error: BaseException) -> bool:
+def _raised_in_builtin_policy(error: BaseException) -> bool:
     *_, (frame, _) = walk_tb(error.__traceback__)
     return str(frame.f_globals.get("__name__")).startswith("libra.policies.")
 
@@ -63,22 +63,22 @@ def _is_in_libras_policy(error: BaseException) -> bool:
 def error_hint(error: BaseException, policy: object) -> str:
     """Return a hint to append to the message of an exception raised by a policy, or ""."""
     *_, (frame, _) = walk_tb(error.__traceback__)
-    is_in_base = libras_base(policy) is not None and _is_in_libras_policy(error)
+    is_in_base = libras_base(policy) is not None and _raised_in_builtin_policy(error)
     if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
         methods = " or ".join(overrides_of(policy)) or "a method"
         return f"; {methods} returned None; return its actions, or () for none"
     if isinstance(error, TypeError) and str(error).startswith("Placement.on_event()"):
         return "; call it as placement.on_event(event, view)"
     if isinstance(error, KeyError):
-        return next((hint for name, hint in _OF_A_KEY.items() if name in _names_in(frame)), "")
+        return next((hint for name, hint in _KEY_ERROR_HINTS.items() if name in _names_in(frame)), "")
     if not isinstance(error, AttributeError):
         return ""
     # Identify the class by its module name, because the CLI checks a file before it imports numpy.
     if type(error.obj).__module__ == "numpy.random._generator":
         return "; rng is a numpy Generator, with methods such as integers, choice and random"
     # From Python 3.13, a failed attribute write also sets `obj`, and would be mistaken for a misspelt name.
-    if _OF_A_VIEW.match(str(error)) and "no __dict__" in str(error):
-        return _READ_ONLY
+    if _VIEW_ERROR_PATTERN.match(str(error)) and "no __dict__" in str(error):
+        return _READ_ONLY_HINT
     if isinstance(error.obj, int) and any(
         hasattr(each, error.name or "") for each in (Replica, Trajectory, Group)
     ):
@@ -87,8 +87,8 @@ def error_hint(error: BaseException, policy: object) -> str:
         return f"; did you mean {similar[0]}?"
     if isinstance(error.obj, Replica | Trajectory | Group):
         return f"; it has {', '.join(name for name in dir(error.obj) if name[0] != '_')}"
-    if _OF_A_VIEW.match(str(error)):
-        return _READ_ONLY
+    if _VIEW_ERROR_PATTERN.match(str(error)):
+        return _READ_ONLY_HINT
     return ""
 
 
@@ -118,8 +118,8 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
     ):
         policy = policies.get(role)
         if is_awaited and policy is not None and is_users(policy):
-            problem = _of_placement(policy) if role == "routing" else ""
-            return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({_place(policy, problem)})"
+            problem = _placement_problem(policy) if role == "routing" else ""
+            return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({_source_location(policy, problem)})"
     return ""
 
 
@@ -155,7 +155,7 @@ def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
             )
 
 
-def _of_placement(policy: object) -> str:
+def _placement_problem(policy: object) -> str:
     """Describe how a stalled router misuses `Placement` or `choose`, or return ""."""
     placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
     if any(map(len, placements)):
@@ -167,6 +167,6 @@ def _of_placement(policy: object) -> str:
     return ""
 
 
-def _place(policy: object, problem: str) -> str:
+def _source_location(policy: object, problem: str) -> str:
     on_event = place_of(getattr(policy, "on_event", None))
     return on_event if on_event and "choose()" not in problem else place_of_answer(policy, None)

@@ -37,7 +37,7 @@ def save_states(policies: Mapping[str, Any], on_error: Callable[[PolicyError], N
     for role, policy in policies.items():
         try:
             if has_state_dict(policy):
-                states[role] = _saved(policy)
+                states[role] = _serialize_state(policy)
         except PolicyError as error:
             if on_error is None:
                 raise
@@ -45,7 +45,7 @@ def save_states(policies: Mapping[str, Any], on_error: Callable[[PolicyError], N
     return json.dumps(states).encode() + b"\n" if states else b""
 
 
-def _saved(policy: Any) -> Any:
+def _serialize_state(policy: Any) -> Any:
     name = name_of(policy.__class__)
     if not hasattr(policy, "load_state_dict"):
         raise PolicyError(f"policy {name} has state_dict but no load_state_dict(self, state); add it")

@@ -14,11 +14,11 @@ from libra.core._asynchrony import groups_ahead
 from libra.core.ids import NextStep, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 
-_PART_SHARE: Final = 0.3
+_PART_TIME_FRACTION: Final = 0.3
 """The duration of a chunk on half of the ranks, as a fraction of a whole train step. It suits a per-chunk
 overhead of about 4 % of a step.
 """
-_LEAST_SHARE: Final = 0.03
+_MIN_TOKEN_FRACTION: Final = 0.03
 """The smallest fraction of a batch's tokens that is worth the overhead of an accumulation chunk."""
 _SLACK: Final = 1.3
 """The factor by which an accumulation chunk may grow in order to include all waiting groups."""
@@ -63,12 +63,12 @@ class Tail:
 
     def repays_overhead(self, waiting: Sequence[GroupView], view: ClusterView) -> bool:
         """Return whether the `waiting` groups have enough tokens to be worth a gradient accumulation pass."""
-        return bool(waiting) and _tokens(waiting) >= _LEAST_SHARE * self._batch_tokens(view)
+        return bool(waiting) and _tokens(waiting) >= _MIN_TOKEN_FRACTION * self._batch_tokens(view)
 
     def part_tokens(self, waiting: Sequence[GroupView], num_ranks: int, view: ClusterView) -> float:
         """Return how many of the waiting tokens to accumulate now on `num_ranks` data-parallel ranks."""
         all_ranks = view.trainer.layout[3]
-        step_share = _PART_SHARE * sqrt(num_ranks / max(1, all_ranks - num_ranks))
+        step_share = _PART_TIME_FRACTION * sqrt(num_ranks / max(1, all_ranks - num_ranks))
         tokens = step_share * num_ranks / all_ranks * self._batch_tokens(view)
         return _tokens(waiting) if _tokens(waiting) < _SLACK * tokens else tokens
 

@@ -169,7 +169,7 @@ class AdmissionConfig:
         check_intake(self)
 
 
-def _checked(order: Any) -> Iterator[TrajectoryView]:
+def _validated_order(order: Any) -> Iterator[TrajectoryView]:
     """Yield the result of a subclass's `order`, raising TypeError unless it is an iterable of trajectories."""
     fix = "it must return trajectories of view.backlog.values()"
     if not isinstance(order, Iterable):
@@ -250,7 +250,7 @@ class Admission:
             num_groups = self._new_groups(view)
             order = self.order(view, num_groups)
             if is_subclass:
-                order = _completing_groups(view, _checked(order), num_groups)
+                order = _completing_groups(view, _validated_order(order), num_groups)
             actions = intake.starts(view, order, num_groups, "gates open")
         actions += intake.fetch(view, len(actions))
         return actions

@@ -14,7 +14,7 @@ from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.state import VACANT
 from libra.core.views import ClusterView, ReplicaView
 
-_SPREAD = "the trainer's GPUs serve again"
+_REBALANCE_REASON = "the trainer's GPUs serve again"
 
 
 def shared_in(view: ClusterView, status: ReplicaStatus) -> Sequence[ReplicaView]:
@@ -68,7 +68,7 @@ def free_dp_ranks(view: ClusterView) -> tuple[int, ...]:
 class Spreading:
     """Rebalances trajectories that piled up on some replicas while others were down, by rerouting them."""
 
-    def __init__(self, reason: str = _SPREAD) -> None:
+    def __init__(self, reason: str = _REBALANCE_REASON) -> None:
         self._reason = reason
         self._aborted: set[TrajectoryId] = set()
 

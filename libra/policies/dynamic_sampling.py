@@ -13,7 +13,7 @@ from libra.core.actions import Action, DropTrajectory, StopRun
 from libra.core.ids import DropReason, GroupId, TrajectoryId
 from libra.core.views import ClusterView
 
-_EQUAL_REWARDS: Final = 2e-8
+_REWARD_TOLERANCE: Final = 2e-8
 """The range within which rewards count as equal. With a wider range, some sample has a nonzero advantage."""
 
 
@@ -42,7 +42,7 @@ class DynamicSampling:
             known = self._rewards.pop(group_id)
             members = [member.trajectory_id for member in view.groups[group_id].members()]
             rewards = [reward for member in members if (reward := known[member]) is not None] or [0.0]
-            if any(map(isnan, rewards)) or max(rewards) - min(rewards) > _EQUAL_REWARDS:
+            if any(map(isnan, rewards)) or max(rewards) - min(rewards) > _REWARD_TOLERANCE:
                 self._num_in_a_row = 0
                 continue
             for member in members:

@@ -26,7 +26,7 @@ from libra.policies.guard import ignored_by
 
 _RESUME_BELOW: Final = 0.9
 """The fraction of the KV budget up to which paused trajectories resume. The remainder lets running ones grow."""
-_MEMORY_TURNS: Final = 2000
+_AVERAGING_TURNS: Final = 2000
 """The approximate number of turns in the moving average of output length."""
 
 
@@ -95,7 +95,7 @@ class KvBudget:
     def learn(self, turn: ev.TurnFinished) -> None:
         """Update the moving average of the tokens that a running turn adds to its context (half its output)."""
         self._num_turns += 1
-        self._output += (turn.output_tokens / 2 - self._output) / min(self._num_turns, _MEMORY_TURNS)
+        self._output += (turn.output_tokens / 2 - self._output) / min(self._num_turns, _AVERAGING_TURNS)
 
     def count(self, trajectory: TrajectoryView, view: ClusterView) -> None:
         """Record a trajectory's context size and replica, and pause the newest ones if the cache overflows."""
@@ -153,7 +153,7 @@ class KvBudget:
     def is_overfull(self, view: ClusterView) -> bool:
         """Return whether the contexts of paused trajectories alone exceed the total KV budget."""
         paused = sum(account.paused_tokens for account in self._accounts.values())
-        return paused > 0 and paused > self._pool(view)
+        return paused > 0 and paused > self._total_budget(view)
 
     def _forget_dropped(self, view: ClusterView) -> None:
         if len(self._homes) > view.num_active:  # Some tracked trajectories have been dropped.
@@ -172,7 +172,7 @@ class KvBudget:
             return
         budget, used = self._budget(home, view), account.tokens
         if not budget:  # The router will choose another replica for these.
-            budget, used = self._pool(view), sum(each.tokens for each in self._accounts.values())
+            budget, used = self._total_budget(view), sum(each.tokens for each in self._accounts.values())
         while account.paused and (not used or used < _RESUME_BELOW * budget):
             oldest = min(account.paused)
             tokens = account.paused[oldest]
@@ -189,7 +189,7 @@ class KvBudget:
             return 0.0
         return self._fraction * replica.kv_capacity_tokens if replica.kv_capacity_tokens > 0 else math.inf
 
-    def _pool(self, view: ClusterView) -> float:
+    def _total_budget(self, view: ClusterView) -> float:
         return sum(self._budget(replica_id, view) for replica_id in view.replicas)
 
 

@@ -14,8 +14,8 @@ from libra.core.ids import DropReason, GroupId, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 from libra.policies.admission import Intake, check_intake, opens_no_gate
 
-_KEY: Final = "over_provision:dropped"
-_WHY: Final = "the step has its groups"
+_TIMER_KEY: Final = "over_provision:dropped"
+_DROP_REASON: Final = "the step has its groups"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class OverProvision:
             has_dropped = len(view.trajectories) < num_live
             if has_dropped and not view.trainer.stepping and not self._woken:
                 self._woken = True
-                yield SetTimer(_KEY, now, "surplus was dropped")
+                yield SetTimer(_TIMER_KEY, now, "surplus was dropped")
         if not has_dropped and (isinstance(event, ev.TurnFinished) or opens_no_gate(event, view)):
             return
         if self._intake.room(view) > 0:
@@ -140,9 +140,9 @@ class OverProvision:
             if group.num_started and group.num_finished + group.num_dropped < group.size
         ]
         for group in surplus:
-            yield from self._give_up(group)
+            yield from self._drop_group(group)
 
-    def _give_up(self, group: GroupView) -> Iterator[Action]:
+    def _drop_group(self, group: GroupView) -> Iterator[Action]:
         """Drop a surplus group, aborting the turns of the members that are generating.
 
         Finished members are dropped first. Otherwise the group would count as complete once the others are
@@ -151,10 +151,10 @@ class OverProvision:
         self._dropped.add(group.group_id)
         for member in sorted(group.members(), key=lambda member: member.place is not Place.FINISHED):
             if member.place is not Place.GENERATING:
-                yield DropTrajectory(member.trajectory_id, DropReason.SURPLUS, _WHY)
+                yield DropTrajectory(member.trajectory_id, DropReason.SURPLUS, _DROP_REASON)
             elif member.trajectory_id not in self._doomed:
                 self._doomed.add(member.trajectory_id)
-                yield AbortTurn(member.trajectory_id, member.submit_id, _WHY)
+                yield AbortTurn(member.trajectory_id, member.submit_id, _DROP_REASON)
 
     def _drop_doomed(self, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Drop a surplus trajectory once its aborted turn ends, or if it arrives after its group was dropped."""
@@ -166,9 +166,9 @@ class OverProvision:
             case _:
                 return
         if event.trajectory_id in view.trajectories:
-            yield DropTrajectory(event.trajectory_id, DropReason.SURPLUS, _WHY)
+            yield DropTrajectory(event.trajectory_id, DropReason.SURPLUS, _DROP_REASON)
 
     def _is_own_timer(self, event: ev.TimerFired | ev.ActionFailed, view: ClusterView) -> bool:
         if isinstance(event, ev.TimerFired):
-            return event.key == _KEY
-        return isinstance(view.closed, SetTimer) and view.closed.key == _KEY
+            return event.key == _TIMER_KEY
+        return isinstance(view.closed, SetTimer) and view.closed.key == _TIMER_KEY

@@ -50,25 +50,25 @@ class CollectionWatch:
         match event:
             case ev.RunStarted() | ev.TrainStepFinished():
                 self._retries = 0
-                return (self._armed(now),)
+                return (self._arm_timer(now),)
             case ev.TimerFired() if event.key == f"{_COLLECTION_KEY}{self._window}":
-                return self._late(now, view)
+                return self._on_timeout(now, view)
             case ev.TurnFailed() if (event.trajectory_id, event.closes) in self._given_up:
                 self._given_up.discard((event.trajectory_id, event.closes))
                 return (_drop(event.trajectory_id),) if event.trajectory_id in view.trajectories else ()
             case _:
                 return ()
 
-    def _armed(self, now: float) -> Action:
+    def _arm_timer(self, now: float) -> Action:
         self._window += 1
         return SetTimer(f"{_COLLECTION_KEY}{self._window}", now + self._timeout_s, "a batch is due by then")
 
-    def _late(self, now: float, view: ClusterView) -> Iterator[Action]:
+    def _on_timeout(self, now: float, view: ClusterView) -> Iterator[Action]:
         if not view.num_pending and not view.count(Place.IN_TOOL):
             # Nothing is in flight, so the run is stalled rather than late. Another timer would only hide
             # that.
             return
-        yield self._armed(now)
+        yield self._arm_timer(now)
         if view.trainer.stepping or view.trainer.publishing:
             return
         gives_up = self._retries >= self._max_retries
@@ -179,13 +179,13 @@ class Recovery:
             case ev.TurnFailed():
                 return self._after_turn(event, view)
             case ev.ReplicaLost():
-                return self._schedule(now, view.replicas[event.replica_id])
+                return self._schedule_restart(now, view.replicas[event.replica_id])
             case ev.ActionFailed():
                 match view.closed:
                     case StartReplica(replica_id=replica_id) if event.kind is FailureKind.REFUSED:
-                        return _give_up(view.replicas[replica_id], "it cannot be started here")
+                        return _retire(view.replicas[replica_id], "it cannot be started here")
                     case StartReplica(replica_id=replica_id):
-                        return self._schedule(now, view.replicas[replica_id])
+                        return self._schedule_restart(now, view.replicas[replica_id])
                     case StartTrajectory(trajectory_id=trajectory_id) if trajectory_id in view.trajectories:
                         return self._failures.on_failed(trajectory_id, DropReason.START_FAILED, event.message)
                     case _:
@@ -212,13 +212,13 @@ class Recovery:
             return ()
         return (DropTrajectory(event.trajectory_id, reason, f"turn {event.turn}: {event.kind}"),)
 
-    def _schedule(self, now: float, replica: ReplicaView) -> Iterable[Action]:
+    def _schedule_restart(self, now: float, replica: ReplicaView) -> Iterable[Action]:
         replica_id = replica.replica_id
         tried = self._restarts.get(replica_id, 0)
         if not replica.wanted:
             return ()
         if tried >= self._config.max_restarts:
-            return _give_up(replica, f"max_restarts: {tried}")
+            return _retire(replica, f"max_restarts: {tried}")
         self._restarts[replica_id] = tried + 1
         return (
             SetTimer(
@@ -231,17 +231,17 @@ def _restart(replica: ReplicaView, view: ClusterView) -> Iterable[Action]:
     """Restart a replica that is still down and wanted, or retire it if its GPUs have been taken."""
     if replica.status not in GONE or not replica.wanted:
         return ()
-    if not _has_room(replica, view):
-        return _give_up(replica, "others have its GPUs")
+    if not _has_free_gpus(replica, view):
+        return _retire(replica, "others have its GPUs")
     return (StartReplica(replica.replica_id, replica.tp, replica.node_id, "restart"),)
 
 
-def _give_up(replica: ReplicaView, why: str) -> Iterable[Action]:
+def _retire(replica: ReplicaView, why: str) -> Iterable[Action]:
     """Permanently retire a replica that is down, unless it has already been stopped."""
     return (StopReplica(replica.replica_id, f"given up: {why}"),) if replica.wanted else ()
 
 
-def _has_room(replica: ReplicaView, view: ClusterView) -> bool:
+def _has_free_gpus(replica: ReplicaView, view: ClusterView) -> bool:
     """Return whether the replica's nodes have enough free GPUs to restart it."""
     shares = node_shares(replica.node_id, replica.tp, view.gpus_per_node)
     return not view.free_gpus or all(view.free_gpus[node] >= count for node, count in shares)

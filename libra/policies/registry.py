@@ -79,10 +79,10 @@ class PolicyEntry:
 def _entry(
     kind: str, role: Role, policy: type[Any], config: type[Any]
 ) -> tuple[tuple[Role, str], PolicyEntry]:
-    return (role, kind), PolicyEntry(kind, role, policy, config, _asks(policy))
+    return (role, kind), PolicyEntry(kind, role, policy, config, _requested_dependencies(policy))
 
 
-def _asks(policy: type[Any]) -> frozenset[str]:
+def _requested_dependencies(policy: type[Any]) -> frozenset[str]:
     """Return the constructor's parameters after `config` and `rng` that are required or listed in `GIVEN`."""
     parameters = list(inspect.signature(policy.__init__).parameters.values())[3:]
     return frozenset(p.name for p in parameters if p.name in GIVEN or p.default is inspect.Parameter.empty)
@@ -189,7 +189,7 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
         fix = f"; annotate config with a class that has @dataclass ({place})" if place else ""
         raise UserError(f"{kind}: the constructor must be (self, config: <a dataclass>, rng){fix}")
     _check_methods(policy, kind)
-    asks = _asks(policy)
+    asks = _requested_dependencies(policy)
     if not asks <= GIVEN.keys():
         unknown = ", ".join(sorted(asks - GIVEN.keys()))
         raise UserError(
@@ -205,7 +205,7 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
 def _check_methods(policy: type[Any], kind: str) -> None:
     """Raise UserError if a method of a user's policy has a signature that Libra cannot call."""
     called = {"on_event": "now, event, view"}
-    if not _asks(policy):  # Requested dependencies are passed by keyword.
+    if not _requested_dependencies(policy):  # Requested dependencies are passed by keyword.
         called["__init__"] = "config, rng"
     if policy.on_event is Admission.on_event:
         called["order"] = "view, num_groups"

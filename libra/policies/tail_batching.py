@@ -72,7 +72,7 @@ class TailBatching:
         self._config = config
         self._intake = Intake(config)
         self._lengths = OnlineLengths(evidence)
-        self._limit = self._learned_limit()
+        self._limit = self._long_threshold()
         self._left = 0  # The number of groups that the current round may still start.
         self._is_long_round = False
         self.idle_because = (
@@ -83,7 +83,7 @@ class TailBatching:
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Update the length estimates, start the trajectories that are due, and fetch prompts if needed."""
         if self._lengths.on_event(event, view) is not None:
-            self._limit = self._learned_limit()
+            self._limit = self._long_threshold()
         if isinstance(event, ev.TurnFinished | ev.TrajectoryStarted) or opens_no_gate(event, view):
             return
         intake = self._intake
@@ -92,7 +92,7 @@ class TailBatching:
             yield from intake.starts(view, self._ordered(view, new_groups), new_groups, "gates open")
         yield from intake.fetch(view, 0, min(self._num_set_aside, len(view.backlog)))
 
-    def _learned_limit(self) -> float:
+    def _long_threshold(self) -> float:
         """Return the mean output tokens above which a prompt is long, or 0 if too few trajectories finished."""
         table = self._lengths.lengths.all
         return table.quantile(self._config.tail_quantile) if table.weight >= _MIN_FINISHED else 0.0

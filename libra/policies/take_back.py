@@ -17,21 +17,21 @@ _READY: Final = ReplicaStatus.READY
 _ACTIVE: Final = frozenset({Place.READY, Place.GENERATING, Place.IN_TOOL})
 _NEWEST_WEIGHT: Final = 0.3
 """The weight of the latest train step in the moving averages."""
-_KV_SHARE: Final = 0.8
+_MAX_KV_FRACTION: Final = 0.8
 """The fraction of their KV caches that the replicas left awake may need at most, since contexts keep growing."""
-_CAUTION: Final = 5.0
+_WAIT_MARGIN: Final = 5.0
 """A safety margin: each batch in flight adds this many times the expected wait. Tuned on simulations at
 staleness 0 to 4.
 """
-_LEAD: Final = 1.5
+_GPU_HEADROOM: Final = 1.5
 """The GPUs to reclaim per GPU that the complete groups would keep busy for the expected wait. It exceeds 1
 because more groups will complete.
 """
-_CHUNK_SHARE: Final = 0.3
+_CHUNK_TIME_FRACTION: Final = 0.3
 """The maximum duration of an accumulation chunk, as a fraction of the batch's expected remaining time."""
-_FIRST_LOAD: Final = 0.25
+_FIRST_STEP_MAX_LOAD: Final = 0.25
 """In the first step, the maximum load on a replica left awake, as a fraction of its load under a full batch."""
-_FIRST_KV_SHARE: Final = 0.05
+_FIRST_STEP_KV_FRACTION: Final = 0.05
 """In the first step, the maximum KV cache usage of the replicas left awake. Long contexts slow decoding most."""
 
 
@@ -100,7 +100,7 @@ class TakeBack:
                 done = view.trajectories.get(event.trajectory_id)
                 if done is not None and 0 <= done.version_min <= view.trainer.version - self._max_staleness:
                     self._num_reached[view.groups[done.group_id].num_finished] += 1
-                self._progress.append(self._point(now, view))
+                self._progress.append(self._snapshot(now, view))
             case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
                 share = len(view.closed.dp_ranks) / float(_dp_size(view)) or 1.0
                 self._step_gpu_s += (event.finished_s - event.started_s) * share * _train_gpus(view)
@@ -108,11 +108,11 @@ class TakeBack:
                 gpu_s = self._step_gpu_s + (event.finished_s - event.started_s) * _train_gpus(view)
                 weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
                 self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
-                self._learn_course(event.num_tokens)
+                self._update_progress_curve(event.num_tokens)
                 self._num_reached.clear()
                 are_whole = not any(group.num_dropped for group in view.groups.values())
                 self._dropped_before = _num_dropped(view) if are_whole else -1
-                self._progress, self._step_gpu_s = [self._point(now, view)], 0.0
+                self._progress, self._step_gpu_s = [self._snapshot(now, view)], 0.0
             case _:
                 pass
 
@@ -148,7 +148,7 @@ class TakeBack:
             left = [each for each in left if each not in block]
             gpus = sum([each.tp for each in block])
             is_spare = not to_come and not _load(block)
-            if not left or not (is_spare or (missing_gpus >= gpus and _has_room(left, ready, view))):
+            if not left or not (is_spare or (missing_gpus >= gpus and _has_capacity(left, ready, view))):
                 break
             taken += block
             missing_gpus -= gpus
@@ -161,7 +161,14 @@ class TakeBack:
             remaining_s = float(self._remaining_s[self._progress[-1].finished])
         if not (remaining_s > 0 and self._token_gpu_s):
             return 0.0
-        return _CHUNK_SHARE * remaining_s * num_ranks / _dp_size(view) * _train_gpus(view) / self._token_gpu_s
+        return (
+            _CHUNK_TIME_FRACTION
+            * remaining_s
+            * num_ranks
+            / _dp_size(view)
+            * _train_gpus(view)
+            / self._token_gpu_s
+        )
 
     def _wanted_gpus(self, waiting: Sequence[GroupView], view: ClusterView) -> float:
         """Return the most GPUs that the trainer could keep busy until the batch is complete.
@@ -171,7 +178,10 @@ class TakeBack:
         wait_s = self._wait_s(view)
         if wait_s is not None:
             return (
-                _LEAD * self._token_gpu_s * sum([group.num_tokens for group in waiting]) / max(wait_s, 1e-9)
+                _GPU_HEADROOM
+                * self._token_gpu_s
+                * sum([group.num_tokens for group in waiting])
+                / max(wait_s, 1e-9)
             )
         if self._guesses and not self._token_gpu_s:
             return self._guessed_gpus(view)
@@ -185,17 +195,17 @@ class TakeBack:
             until_s = self._remaining_s[finished] - np.fmax(self._remaining_s[finished + 1 :], 0.0)
             arriving = self._remaining_tokens[finished] - np.fmax(self._remaining_tokens[finished:-1], 0.0)
             tokens_per_s = float(((tokens + np.maximum(arriving, 0.0)) / np.maximum(until_s, 1e-9)).min())
-        return self._token_gpu_s * tokens_per_s / (1 + _CAUTION * view.num_active / self._batch_size)
+        return self._token_gpu_s * tokens_per_s / (1 + _WAIT_MARGIN * view.num_active / self._batch_size)
 
     def _guessed_gpus(self, view: ClusterView) -> float:
         """Return how many GPUs the trainer can take in the first step while barely slowing down decoding."""
         unfinished = self._batch_size - view.count(Place.FINISHED) - view.count(Place.TRAINING)
         ready = shared_in(view, _READY)
         polled = sum([each.sampled.kv_used_fraction * each.tp for each in ready if each.sampled])
-        by_count = _train_gpus(view) * max(0, unfinished) / (_FIRST_LOAD * self._batch_size)
-        return _train_gpus(view) - max(by_count, polled / _FIRST_KV_SHARE)
+        by_count = _train_gpus(view) * max(0, unfinished) / (_FIRST_STEP_MAX_LOAD * self._batch_size)
+        return _train_gpus(view) - max(by_count, polled / _FIRST_STEP_KV_FRACTION)
 
-    def _point(self, now: float, view: ClusterView) -> _Point:
+    def _snapshot(self, now: float, view: ClusterView) -> _Point:
         tokens = (
             0 if self._max_staleness else sum([group.num_tokens for group in view.complete_groups.values()])
         )
@@ -222,7 +232,7 @@ class TakeBack:
                 others.append(ended)
         return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
 
-    def _learn_course(self, num_tokens: int) -> None:
+    def _update_progress_curve(self, num_tokens: int) -> None:
         """Update the expected remaining time and tokens, by number of finished trajectories, from the last batch."""
         times_s, counts, tokens = [np.array(column) for column in zip(*self._progress, strict=True)]
         counts = np.maximum.accumulate(counts)
@@ -259,12 +269,12 @@ def _load(block: Sequence[ReplicaView]) -> float:
     return sum([each.num_resident for each in block]) / float(sum([each.tp for each in block]))
 
 
-def _has_room(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
+def _has_capacity(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
     """Return whether the replicas in `left` have capacity for all active trajectories.
 
     Polled KV usage is checked too, because only it includes the tokens of turns in flight.
     """
-    room = _KV_SHARE * sum([each.kv_capacity_tokens for each in left])
+    room = _MAX_KV_FRACTION * sum([each.kv_capacity_tokens for each in left])
     polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])
     if polled > room or view.count(Place.GENERATING) > sum([each.max_num_seqs for each in left]):
         return False

@@ -74,7 +74,7 @@ from libra.policies.take_back import TakeBack
 
 _RETRY_SYNC = "retry-sync"
 _TOO_OLD = "too old to train on"
-_OVER = (Place.FINISHED, Place.TRAINING)
+_FINISHED_PLACES = (Place.FINISHED, Place.TRAINING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,9 +220,11 @@ class TrainLoop:
                 yield DropTrajectory(trajectory_id, DropReason.STALE, _TOO_OLD)
         if view.trainer.dedicated_replicas:
             yield from self._spreading.after_turn(trajectory_id, view)
-        lends = self._take_back is not None and view.trainer.colocated and self._config.partial_rollout
+        reclaims_gpus = (
+            self._take_back is not None and view.trainer.colocated and self._config.partial_rollout
+        )
         if (
-            not lends or trajectory_id not in view.trajectories
+            not reclaims_gpus or trajectory_id not in view.trajectories
         ):  # Avoid advancing for each of the many turns that a replica aborts when it goes to sleep.
             yield from self._advance(view)
 
@@ -236,16 +238,18 @@ class TrainLoop:
         if self._sampling is not None:
             self._sampling.note(event, view)
         trajectory = view.trajectories.get(event.trajectory_id)
-        lent = self._take_back is not None and view.trainer.colocated and self._take_back.may_take(view)
+        may_reclaim = (
+            self._take_back is not None and view.trainer.colocated and self._take_back.may_take(view)
+        )
         if (
-            lent
+            may_reclaim
             or trajectory is None
             or trajectory.group_id in view.complete_groups
-            or self._awaits_silence(view)
+            or self._is_drained_for_sync(view)
         ):
             yield from self._advance(view)
 
-    def _awaits_silence(self, view: ClusterView) -> bool:
+    def _is_drained_for_sync(self, view: ClusterView) -> bool:
         waits = not self._config.partial_rollout and view.serving_version < view.trainer.published_version
         return waits and view.num_active == 0
 
@@ -279,21 +283,21 @@ class TrainLoop:
             yield from self.load_weights(view)
         if self._keeps_stale_groups(view):
             return
-        yield from self._drop_useless(view)
+        yield from self._drop_unusable_groups(view)
         if self._sampling is not None and trainer.version + trainer.stepping < self._config.total_steps:
             yield from self._sampling.filter(view)
         busy = trainer.stepping or trainer.accumulating or trainer.publishing or self._failed_publication
         if busy or trainer.version >= self._config.total_steps:
             return
         batch = self.choose_batch(view)
-        if batch and not _holds_groups(batch):
+        if batch and not _is_group_iterable(batch):
             expected = "it must return a list of view.complete_groups.values(), which may be empty"
             raise WrongAnswer.of(self.choose_batch, batch, expected)
         if not batch:
             if self._config.stream_training:
                 yield from self._stream(view)
             elif trainer.colocated:
-                yield from self._lend(view)
+                yield from self._wake_for_rollout(view)
         elif not trainer_may_step(view):
             resumable = self._config.partial_rollout or trainer.dedicated_replicas
             if resumable or not self._has_partial_trajectories(view):
@@ -344,7 +348,7 @@ class TrainLoop:
         if not view.trainer.accumulated and not (self._has_taken and waiting and _is_serving(view)):
             self._has_taken = False
             if shared_in(view, ReplicaStatus.ASLEEP):
-                yield from self._lend(view)
+                yield from self._wake_for_rollout(view)
                 return
         taken = self._take_back.replicas_to_take(waiting, view) if waiting else []
         for replica in taken:
@@ -378,7 +382,7 @@ class TrainLoop:
         elif self._tail is not None and self._tail.repays_overhead(waiting, view):
             yield accumulate(waiting, view)
 
-    def _lend(self, view: ClusterView) -> Iterator[Action]:
+    def _wake_for_rollout(self, view: ClusterView) -> Iterator[Action]:
         """Wake the replicas on an idle trainer's GPUs, unless a trajectory could then mix weight versions."""
         if not view.trainer.dedicated_replicas or not self._would_mix_versions(view):
             yield from wake_replicas(view)
@@ -397,7 +401,10 @@ class TrainLoop:
 
     def _has_partial_trajectories(self, view: ClusterView) -> bool:
         """Return whether any unfinished trajectory has generated tokens or is generating its first."""
-        return any(each.version_min >= 0 and each.place not in _OVER for each in view.trajectories.values())
+        return any(
+            each.version_min >= 0 and each.place not in _FINISHED_PLACES
+            for each in view.trajectories.values()
+        )
 
     def _publication(self, view: ClusterView) -> Iterator[Action]:
         """Publish the trainer's weights after every `sync_interval`-th step, except the last step.
@@ -421,12 +428,12 @@ class TrainLoop:
             return list(complete.values()) if over else []
         held = set(view.trainer.accumulated)
         waits = self._config.on_stale == "wait" and len(held) < self._groups_per_step
-        if waits and self._awaits_old(view):
+        if waits and self._must_wait_for_old_group(view):
             return []
         groups = [complete[key] for key in sorted(complete)] if self._has_two_limits else complete.values()
         oldest_first = sorted(groups, key=lambda group: (group.group_id not in held, group.version_min))
         batch = oldest_first[: self._groups_per_step]
-        if waits and not self._rest_stays_fresh(batch, view):
+        if waits and not self._other_groups_stay_fresh(batch, view):
             return []
         return batch
 
@@ -437,7 +444,7 @@ class TrainLoop:
         """
         return None
 
-    def _awaits_old(self, view: ClusterView) -> bool:
+    def _must_wait_for_old_group(self, view: ClusterView) -> bool:
         """Return whether a group in flight would be too stale after the next train step.
 
         This is a fast check for the most common reason to wait.
@@ -449,7 +456,7 @@ class TrainLoop:
             for group_id, group in view.groups.items()  # Oldest first.
         )
 
-    def _rest_stays_fresh(self, batch: list[GroupView], view: ClusterView) -> bool:
+    def _other_groups_stay_fresh(self, batch: list[GroupView], view: ClusterView) -> bool:
         """Return whether, after a step on `batch`, all other started groups can meet the staleness bound.
 
         Groups are assumed to be consumed oldest first. Checking only the next step is not enough: younger
@@ -460,15 +467,15 @@ class TrainLoop:
         taken = {group.group_id for group in batch}
         complete, serving = view.complete_groups, view.serving_version
         versions: list[int] = []
-        under_way = False
+        any_in_flight = False
         for group_id, group in view.groups.items():
             if group_id in complete:
                 if group_id not in taken:
                     versions.append(group.version_min)
             elif group.num_started:
-                under_way = True
+                any_in_flight = True
                 versions.append(min(group.version_min, serving) if group.version_min >= 0 else serving)
-        if not under_way:
+        if not any_in_flight:
             return True
         versions.sort()
         first = view.trainer.version + 1 - self._config.max_head_offpolicyness
@@ -490,7 +497,7 @@ class TrainLoop:
                 if serial:
                     return
 
-    def _drop_useless(self, view: ClusterView) -> Iterator[Action]:
+    def _drop_unusable_groups(self, view: ClusterView) -> Iterator[Action]:
         """Drop complete groups that have too few finished samples or are too stale, regardless of `on_stale`."""
         limit = self._oldest_allowed(view)
         useless = [
@@ -533,7 +540,7 @@ def _is_serving(view: ClusterView) -> bool:
     )
 
 
-def _holds_groups(answer: Any) -> bool:
+def _is_group_iterable(answer: Any) -> bool:
     """Return whether a result of `choose_batch` is an iterable of groups.
 
     An iterator is accepted unchecked, because checking would consume it.

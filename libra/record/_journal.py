@@ -70,12 +70,12 @@ def read_journal(file: BufferedReader) -> Journal | None:
         UserError: If the journal is damaged or too new.
     """
     entries = _pickled_entries(file) if file.peek(1).startswith(pickle.PROTO) else _json_entries(file)
-    with _errors_naming(file.name):
+    with _as_unreadable(file.name):
         header = next(({**entry} for entry in entries), None)
     if header is None:
         return None
     stored_version(header, file.name, newest=JOURNAL_VERSION)
-    with _errors_naming(file.name):
+    with _as_unreadable(file.name):
         stored = header["info"]
         info = RunInfo(**stored | {"exit_reason": EndReason(stored["exit_reason"])})
         files = {name: base64.b64decode(text) for name, text in header["files"].items()}
@@ -108,7 +108,7 @@ def _from_plain(plain: Mapping[str, Any]) -> Any:
 
 
 def _steps(entries: Iterator[Any], place: str) -> Iterator[Step]:
-    with _errors_naming(place):
+    with _as_unreadable(place):
         for entry in entries:
             event, actions = _from_plain(entry["event"]), [_from_plain(each) for each in entry["actions"]]
             yield Step(
@@ -126,7 +126,7 @@ class _Unreadable(UserError):
 
 
 @contextlib.contextmanager
-def _errors_naming(place: str) -> Generator[None]:
+def _as_unreadable(place: str) -> Generator[None]:
     try:
         yield
     except (OSError, MemoryError, _Unreadable):
@@ -180,14 +180,14 @@ class _Pickled(dict[str, Any]):
 
 
 @cache
-def _stand_in(name: str) -> type:
+def _placeholder_class(name: str) -> type:
     return type(name, (_Pickled,), {})
 
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("libra."):
-            return _stand_in(name)
+            return _placeholder_class(name)
         return super().find_class(module, name)
 
 
@@ -199,7 +199,7 @@ def _pickled_entries(file: BufferedReader) -> Iterator[Any]:
             yield _Unpickler(file).load()
 
 
-_STEPS_PER_SIGN_OF_LIFE: Final = 10_000
+_STEPS_PER_HEARTBEAT: Final = 10_000
 _RECOVERED: Final = (
     "the driver was killed: this record was made from its journal, and may lack the last moments"
 )
@@ -222,7 +222,7 @@ def last_train_step(path: Path) -> tuple[int, bytes]:
                 and b"\0" not in line
             ):
                 last = line
-    with _errors_naming(str(path)):
+    with _as_unreadable(str(path)):
         return json.loads(last)["seq"] if last else -1, last
 
 
@@ -245,10 +245,10 @@ def rebuild(
     with path.open("rb") as file:
         if (journal := read_journal(file)) is None:
             return
-        with _errors_naming(str(path)), attempt_writer(attempt, journal.files) as writer:
+        with _as_unreadable(str(path)), attempt_writer(attempt, journal.files) as writer:
             for step in journal.steps:
                 writer.append(step)
-                if step.seq % _STEPS_PER_SIGN_OF_LIFE == 0:
+                if step.seq % _STEPS_PER_HEARTBEAT == 0:
                     sign_of_life()
                 if step.seq == running_until:
                     break

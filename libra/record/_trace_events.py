@@ -18,7 +18,7 @@ from libra.record.frames import Frame
 
 _compute: Any = pyarrow.compute  # Its functions are generated, so they have no type hints.
 _TEXT: Final = pa.large_string()
-_ORDER: Final = {"M": 0, "e": 1, "C": 3, "s": 3, "f": 4}
+_PHASE_RANKS: Final = {"M": 0, "e": 1, "C": 3, "s": 3, "f": 4}
 """The sort rank of each trace event phase, which breaks ties between equal timestamps.
 
 An interval ends before the next begins, and counters and flows follow the events they belong to.
@@ -39,11 +39,11 @@ def entries(phase: str, at_s: Any, args: Frame | None = None, *, rank: Any = Non
     times_us = microseconds(at_s)
     if not len(times_us):
         return Entries(pa.array([], _TEXT), times_us, np.zeros(0, np.int64))
-    pieces = _members({"ph": phase, "ts": times_us, **fields})
+    pieces = _member_fragments({"ph": phase, "ts": times_us, **fields})
     if args is not None:
-        pieces += [',"args":{', *_members({str(name): args[name] for name in args}), "}"]
-    texts = _joined(["{", *pieces, "}"])
-    ranks = np.broadcast_to(_ORDER.get(phase, 2) if rank is None else rank, len(texts))
+        pieces += [',"args":{', *_member_fragments({str(name): args[name] for name in args}), "}"]
+    texts = _concat_fragments(["{", *pieces, "}"])
+    ranks = np.broadcast_to(_PHASE_RANKS.get(phase, 2) if rank is None else rank, len(texts))
     return Entries(texts, times_us, ranks)
 
 
@@ -63,7 +63,11 @@ def overlapping(spans: Frame, args: Frame, **fields: Any) -> list[Entries]:
     return [
         entries("b", start_s, args, id2=ids, **fields),
         entries(
-            "e", np.maximum(start_s, end_s), id2=ids, rank=np.where(is_instant, 3, _ORDER["e"]), **fields
+            "e",
+            np.maximum(start_s, end_s),
+            id2=ids,
+            rank=np.where(is_instant, 3, _PHASE_RANKS["e"]),
+            **fields,
         ),
     ]
 
@@ -83,13 +87,13 @@ def as_json(parts: Iterable[Entries]) -> str:
     return f'{{"displayTimeUnit":"ms","traceEvents":[\n{ordered}\n]}}\n'
 
 
-def _members(fields: Mapping[str, Any]) -> list[Any]:
+def _member_fragments(fields: Mapping[str, Any]) -> list[Any]:
     """Return the JSON fragments of an object's members, as constant strings and string columns."""
     pieces: list[Any] = []
     for name, value in fields.items():
         pieces.append(f"{',' if pieces else ''}{json.dumps(name)}:")
         if isinstance(value, dict):
-            pieces += ["{", *_members(value), "}"]
+            pieces += ["{", *_member_fragments(value), "}"]
         else:
             pieces.append(json.dumps(value) if isinstance(value, str | int) else _as_json(value))
     return pieces
@@ -109,6 +113,6 @@ def _as_json(column: Any) -> pa.Array:
     return values.cast(_TEXT).fill_null("null")
 
 
-def _joined(pieces: Iterable[Any]) -> pa.Array:
+def _concat_fragments(pieces: Iterable[Any]) -> pa.Array:
     texts = [pa.scalar(each, _TEXT) if isinstance(each, str) else each for each in pieces]
     return _compute.binary_join_element_wise(*texts, pa.scalar("", _TEXT))

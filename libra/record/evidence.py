@@ -67,12 +67,12 @@ class Snapshot(NamedTuple):
 
 def log_header(first: int = 0) -> bytes:
     """Return the header line of a history log whose entries are numbered from `first`."""
-    return _line({"format": LOG_FORMAT, "version": VERSION, "first": first})
+    return _json_line({"format": LOG_FORMAT, "version": VERSION, "first": first})
 
 
 def to_line(trajectory: CompletedTrajectory) -> bytes:
     """Serialize a trajectory as a newline-terminated JSON line."""
-    return _line(_plain(trajectory))
+    return _json_line(_to_dict(trajectory))
 
 
 def to_log(trajectories: Iterable[CompletedTrajectory]) -> bytes:
@@ -90,14 +90,14 @@ def parse_log(content: bytes) -> Log:
     lines.pop()  # The last piece is empty or an unterminated line.
     if not lines:
         return Log(0, [], 0)
-    header = _object(lines[0], "its first line")
-    _check(header, LOG_FORMAT)
-    first = _count(header.get("first"), "the number of its first line")
+    header = _parse_object(lines[0], "its first line")
+    _check_header(header, LOG_FORMAT)
+    first = _parse_count(header.get("first"), "the number of its first line")
     num_bytes = len(lines[0]) + 1
     trajectories: list[CompletedTrajectory] = []
     for number, line in enumerate(lines[1:], 2):
         try:
-            trajectories.append(_trajectory(_object(line, f"line {number}"), f"line {number}"))
+            trajectories.append(_parse_trajectory(_parse_object(line, f"line {number}"), f"line {number}"))
         except DamagedError:
             if number == len(lines):
                 break
@@ -108,20 +108,20 @@ def parse_log(content: bytes) -> Log:
 
 def to_snapshot(snapshot: Snapshot) -> bytes:
     """Serialize a history snapshot as JSON."""
-    return _line(
+    return _json_line(
         {
             "format": SNAPSHOT_FORMAT,
             "version": VERSION,
             "folded": {str(rank): number for rank, number in sorted(snapshot.folded.items())},
-            "trajectories": [_plain(trajectory) for trajectory in snapshot.trajectories],
+            "trajectories": [_to_dict(trajectory) for trajectory in snapshot.trajectories],
         }
     )
 
 
 def parse_snapshot(content: bytes) -> Snapshot:
     """Parse a history snapshot, raising `DamagedError` if it is invalid."""
-    found = _object(content, "its content")
-    _check(found, SNAPSHOT_FORMAT)
+    found = _parse_object(content, "its content")
+    _check_header(found, SNAPSHOT_FORMAT)
     folded: Any = found.get("folded")
     rows: Any = found.get("trajectories")
     if not isinstance(folded, dict) or not isinstance(rows, list):
@@ -130,12 +130,12 @@ def parse_snapshot(content: bytes) -> Snapshot:
     for rank, number in cast(dict[str, Any], folded).items():
         if not rank.isdecimal():
             raise DamagedError(f"rank {rank!r} is not a number")
-        ranks[int(rank)] = _count(number, f"the count of rank {rank}")
-    trajectories = [_trajectory(row, f"trajectory {i}") for i, row in enumerate(cast(list[Any], rows))]
+        ranks[int(rank)] = _parse_count(number, f"the count of rank {rank}")
+    trajectories = [_parse_trajectory(row, f"trajectory {i}") for i, row in enumerate(cast(list[Any], rows))]
     return Snapshot(ranks, trajectories)
 
 
-def _plain(trajectory: CompletedTrajectory) -> dict[str, Any]:
+def _to_dict(trajectory: CompletedTrajectory) -> dict[str, Any]:
     return {
         "prompt_id": trajectory.prompt_id,
         "prompt_tokens": trajectory.prompt_tokens,
@@ -144,11 +144,11 @@ def _plain(trajectory: CompletedTrajectory) -> dict[str, Any]:
     }
 
 
-def _line(value: Mapping[str, Any]) -> bytes:
+def _json_line(value: Mapping[str, Any]) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode() + b"\n"
 
 
-def _object(content: bytes, what: str) -> dict[str, Any]:
+def _parse_object(content: bytes, what: str) -> dict[str, Any]:
     try:
         found: Any = json.loads(content)
     except (ValueError, RecursionError) as error:
@@ -158,36 +158,40 @@ def _object(content: bytes, what: str) -> dict[str, Any]:
     return cast(dict[str, Any], found)
 
 
-def _check(header: Mapping[str, Any], wanted: str) -> None:
+def _check_header(header: Mapping[str, Any], wanted: str) -> None:
     if header.get("format") != wanted:
         raise DamagedError(f"it is not a {wanted}")
     if header.get("version") not in range(1, VERSION + 1):
         raise DamagedError(f"it is of version {header.get('version')!r}, this program reads {VERSION}")
 
 
-def _count(value: Any, what: str) -> int:
+def _parse_count(value: Any, what: str) -> int:
     if type(value) is not int or not 0 <= value < 2**53:
         raise DamagedError(f"{what} is not a count")
     return value
 
 
-def _trajectory(row: Any, where: str) -> CompletedTrajectory:
+def _parse_trajectory(row: Any, where: str) -> CompletedTrajectory:
     try:
-        total = _count(row["output_tokens"], where)
-        returns = tuple(_tool_return(item, where) for item in row["returns"])
+        total = _parse_count(row["output_tokens"], where)
+        returns = tuple(_parse_tool_return(item, where) for item in row["returns"])
         prompt_id = row["prompt_id"]
         if type(prompt_id) is not int:
             raise DamagedError(f"{where} is not a trajectory")
-        return CompletedTrajectory(PromptId(prompt_id), _count(row["prompt_tokens"], where), total, returns)
+        return CompletedTrajectory(
+            PromptId(prompt_id), _parse_count(row["prompt_tokens"], where), total, returns
+        )
     except (KeyError, TypeError, ValueError) as error:
         raise DamagedError(f"{where} is not a trajectory") from error
 
 
-def _tool_return(item: Any, where: str) -> ToolReturn:
+def _parse_tool_return(item: Any, where: str) -> ToolReturn:
     tool, status, payload_tokens, output_tokens = item
     if not isinstance(tool, str):
         raise DamagedError(f"{where} names no tool")
-    return ToolReturn(tool, ToolStatus(status), _count(payload_tokens, where), _count(output_tokens, where))
+    return ToolReturn(
+        tool, ToolStatus(status), _parse_count(payload_tokens, where), _parse_count(output_tokens, where)
+    )
 
 
 MAX_TRAJECTORIES: Final = 20_000
@@ -237,7 +241,7 @@ def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
     files = evidence_files(path)
     try:
         if path.suffix == ".jsonl":
-            return tuple(_bounded(parse_log(path.read_bytes()).trajectories))
+            return tuple(_most_recent(parse_log(path.read_bytes()).trajectories))
         snapshot = Snapshot({}, [])
         if files[0].suffix == ".json":
             snapshot = parse_snapshot(files[0].read_bytes())
@@ -253,7 +257,7 @@ def read_evidence(path: Path) -> tuple[CompletedTrajectory, ...]:
         raise UserError(
             f"{path}: is not a trajectory history ({error}); name a tree that this program has written"
         ) from error
-    return tuple(_joined(snapshot, logs))
+    return tuple(_merge_history(snapshot, logs))
 
 
 class EvidenceStore:
@@ -292,7 +296,7 @@ class EvidenceStore:
                 self._num_unsynced = 0
                 os.fsync(self._log)
         except OSError as error:
-            self._give_up(error)
+            self._disable_writing(error)
 
     def close(self) -> None:
         """Fsync and close the log, and on rank 0 merge all logs into the snapshot. Idempotent."""
@@ -305,12 +309,12 @@ class EvidenceStore:
             if self._rank == 0:
                 snapshot, logs = self._read_files()
                 folded = snapshot.folded | {r: log.first + len(log.trajectories) for r, log in logs.items()}
-                joined = Snapshot(folded, list(_joined(snapshot, logs)))
-                _write_whole(snapshot_file(self._stem), to_snapshot(joined))
+                joined = Snapshot(folded, list(_merge_history(snapshot, logs)))
+                _write_atomically(snapshot_file(self._stem), to_snapshot(joined))
         except OSError as error:
-            self._give_up(error)
+            self._disable_writing(error)
 
-    def _give_up(self, error: OSError) -> None:
+    def _disable_writing(self, error: OSError) -> None:
         self._say(f"{self._stem}: evidence is no longer written ({error.strerror})")
         if self._log is not None:
             with suppress(OSError):
@@ -321,7 +325,7 @@ class EvidenceStore:
         snapshot, logs = self._read_files()
         self._own = logs.get(self._rank, Log(0, [], 0))
         self._num_folded = snapshot.folded.get(self._rank, 0)
-        return tuple(_joined(snapshot, logs))
+        return tuple(_merge_history(snapshot, logs))
 
     def _read_files(self) -> tuple[Snapshot, dict[int, Log]]:
         snapshot = Snapshot({}, [])
@@ -336,7 +340,7 @@ class EvidenceStore:
             except FileNotFoundError:
                 continue  # There is no snapshot yet.
             except DamagedError as error:
-                kept = _set_aside(file)
+                kept = _quarantine(file)
                 self._say(f"{file}: not used, {error}; kept as {kept.name}, and the run starts without it")
         return snapshot, logs
 
@@ -347,20 +351,20 @@ class EvidenceStore:
         if own.first < num_folded or not own.num_bytes:
             first = max(own.first, num_folded)
             left = own.trajectories[num_folded - own.first :] if own.num_bytes else []
-            _write_whole(path, b"".join([log_header(first), *map(to_line, left)]))
+            _write_atomically(path, b"".join([log_header(first), *map(to_line, left)]))
         file = os.open(path, os.O_WRONLY | os.O_APPEND)
         if own.first >= num_folded and own.num_bytes:
             os.ftruncate(file, own.num_bytes)
         return file
 
 
-def _bounded(trajectories: Iterable[CompletedTrajectory]) -> deque[CompletedTrajectory]:
+def _most_recent(trajectories: Iterable[CompletedTrajectory]) -> deque[CompletedTrajectory]:
     return deque(trajectories, MAX_TRAJECTORIES)
 
 
-def _joined(snapshot: Snapshot, logs: dict[int, Log]) -> deque[CompletedTrajectory]:
+def _merge_history(snapshot: Snapshot, logs: dict[int, Log]) -> deque[CompletedTrajectory]:
     """Return the snapshot's trajectories, followed by each log's newer entries in rank order."""
-    joined = _bounded(snapshot.trajectories)
+    joined = _most_recent(snapshot.trajectories)
     for rank, log in sorted(logs.items()):
         joined.extend(log.trajectories[max(0, snapshot.folded.get(rank, 0) - log.first) :])
     return joined
@@ -379,7 +383,7 @@ def _rank_of(log: Path) -> int:
     return int(log.name.removesuffix(".jsonl").rpartition(".rank_")[2])
 
 
-def _set_aside(path: Path) -> Path:
+def _quarantine(path: Path) -> Path:
     number = 1
     while (kept := path.with_name(f"{path.name}.aside_{number}")).exists():
         number += 1
@@ -387,7 +391,7 @@ def _set_aside(path: Path) -> Path:
     return kept
 
 
-def _write_whole(path: Path, content: bytes) -> None:
+def _write_atomically(path: Path, content: bytes) -> None:
     atomic.write_file(path, content, partial=path.with_name(f".{path.name}.{os.getpid()}.partial"), sync=True)
 
 

@@ -54,8 +54,8 @@ def cpu_count() -> int:
 
 def git_state(packages: Sequence[str]) -> tuple[str, bool]:
     """Return the git commit and whether `packages` have uncommitted changes, or ("", False) if unknown."""
-    if (stamp := _BUILD / "commit.json").is_file():
-        state = json.loads(stamp.read_bytes())
+    if (commit_file := _BUILD / "commit.json").is_file():
+        state = json.loads(commit_file.read_bytes())
         return state["commit"], state["dirty"]
     # Without its own .git, the package may be installed in a virtualenv inside another project's repository.
     commit = _git("rev-parse", "HEAD") if (_ROOT / ".git").exists() else None
@@ -70,10 +70,10 @@ def code_hash(packages: Sequence[str]) -> str:
     The result is cached until a file's name, size or modification time changes.
     """
     names = ["/".join(parts) for package in packages for parts in sorted(_source_files(package))]
-    return _hash_of(str(_ROOT), tuple((name, _stamp(name)) for name in names))
+    return _hash_of(str(_ROOT), tuple((name, _file_fingerprint(name)) for name in names))
 
 
-def _stamp(name: str) -> tuple[int, ...]:
+def _file_fingerprint(name: str) -> tuple[int, ...]:
     found = os.stat(f"{_ROOT}/{name}")
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 

@@ -18,7 +18,7 @@ _FIRST_RELEASE_FIGURES: Final = (
     *("gantt", "utilisation", "pools", "throughput", "regret", "learning"),
     *("latency_cdf", "latency_cdf_1", "latency_cdf_2", "latency_cdf_3"),
 )
-_BESIDE_TABLES: Final = (POLICIES_FILE, "host.json", "summary.json")
+_SIDECAR_FILES: Final = (POLICIES_FILE, "host.json", "summary.json")
 _HISTORY_FORMAT: Final = b'"libra evidence '
 """The marker near the start of every trajectory history file."""
 
@@ -27,7 +27,7 @@ def record_files(directory: Path) -> list[Path]:
     """Return the files of the record in `directory` and of its report, with the manifest last."""
     manifest: Any = json.loads((directory / "manifest.json").read_bytes())
     names = [Path(name).name for name in manifest.get("files", ())]
-    names += [*_BESIDE_TABLES, *(["timeline.png", "report.html"] if "kind" in manifest else [])]
+    names += [*_SIDECAR_FILES, *(["timeline.png", "report.html"] if "kind" in manifest else [])]
     history = [path for path in (directory / "evidence").rglob("*.json*") if _is_history(path)]
     files = [*(directory / name for name in names), *history, *report_files(directory)]
     return [path for path in dict.fromkeys([*files, directory / "manifest.json"]) if path.is_file()]

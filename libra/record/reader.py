@@ -36,7 +36,7 @@ if TYPE_CHECKING:  # pandas is imported lazily, so that showing only a summary d
 
 
 _T = TypeVar("_T")
-_MOST_MOVES: Final = 2
+_MAX_OPEN_RETRIES: Final = 2
 
 REQUIRED_KEYS: Final = (
     "level",
@@ -94,9 +94,9 @@ class Run:
             )
         return directory / name
 
-    def _opened_file(self, name: str, opener: Callable[[Path], _T]) -> _T:
+    def _open_with_retry(self, name: str, opener: Callable[[Path], _T]) -> _T:
         """Open a file of this run with `opener`, retrying because a sweep may move the run meanwhile."""
-        for _ in range(_MOST_MOVES):
+        for _ in range(_MAX_OPEN_RETRIES):
             with suppress(UserError, FileNotFoundError):
                 return opener(self._file(name))
         return opener(self._file(name))
@@ -161,7 +161,7 @@ class Run:
             stored = (batch.column(name).to_pylist() for name in ("action_id", "cause", "digest"))
             for action_id, cause, old, new in zip(*stored, stored_digests(batch).tolist(), strict=True):
                 if action_id != expected:
-                    return _displaced(actions, expected, before, cause)
+                    return _describe_misplaced_action(actions, expected, before, cause)
                 if old != new:
                     return f"seq {cause}: action {action_id} was changed after the run"
                 expected += 1
@@ -173,12 +173,12 @@ class Run:
     @cached_property
     def host(self) -> dict[str, Any]:
         """The run's wall-clock times and machine description, from `host.json`."""
-        return self._opened_file("host.json", read_json)
+        return self._open_with_retry("host.json", read_json)
 
     @cached_property
     def summary(self) -> dict[str, float]:
         """The summary metrics computed during recording (`libra.record._summary.metrics.METRICS`)."""
-        content = self._opened_file("summary.json", read_json)
+        content = self._open_with_retry("summary.json", read_json)
         return {name: nan if value is None else float(value) for name, value in content.items()}
 
     @cached_property
@@ -260,7 +260,7 @@ class Run:
                 f"{path}: not recorded, the run has only its summary; run it again with record set to full"
             )
         try:
-            file = self._opened_file(path.name, pq.ParquetFile)
+            file = self._open_with_retry(path.name, pq.ParquetFile)
         except FileNotFoundError as error:
             raise UserError(f"{path}: missing; run it again") from error
         except (pa.ArrowInvalid, OSError) as error:
@@ -311,7 +311,7 @@ def _file_identity(path: Path) -> tuple[int, int, int] | None:
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
-def _displaced(actions: Any, action_id: int, before: int, after: int) -> str:
+def _describe_misplaced_action(actions: Any, action_id: int, before: int, after: int) -> str:
     """Describe a missing or out-of-order action that was expected between events `before` and `after`."""
     rows = actions.read(columns=["action_id", "cause"]).to_pydict()
     if action_id not in rows["action_id"]:

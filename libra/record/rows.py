@@ -164,7 +164,7 @@ def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: li
     return pa.Array.from_buffers(arrow, num_rows, [valid, pa.py_buffer(column)])
 
 
-class _Kept:
+class _TypeBuffer:
     """The buffered field values of one event or action type, awaiting the next record batch."""
 
     __slots__ = ("lists", "numbers", "rows", "texts", "type_name")
@@ -189,7 +189,7 @@ class RowBuffer:
         self._reset()
 
     def _reset(self) -> None:
-        self._kept: dict[type, _Kept] = {}
+        self._kept: dict[type, _TypeBuffer] = {}
         self._codes: dict[str, Codes] = {}
         self._head: list[list[Any]] = []
         self.num_rows = 0
@@ -205,7 +205,7 @@ class RowBuffer:
             reader = _READERS[cls]
             kept = self._kept.get(cls)
             if kept is None:
-                kept = self._kept[cls] = _Kept(cls.__name__, reader)
+                kept = self._kept[cls] = _TypeBuffer(cls.__name__, reader)
             kept.rows.append(rows + self.num_rows)
             found[cls] = reader.numbers.read(items)
             kept.numbers.append(found[cls])
@@ -251,7 +251,7 @@ class RowBuffer:
         self._reset()
         return pa.RecordBatch.from_arrays(arrays, schema=self._schema)
 
-    def _digests(self, kept: _Kept, head: dict[str, Any], numbers: Any, columns: dict[str, Any]) -> Any:
+    def _digests(self, kept: _TypeBuffer, head: dict[str, Any], numbers: Any, columns: dict[str, Any]) -> Any:
         digests = digest.table_sums(numbers) + np.uint64(digest.text_word(kept.type_name))
         for name, values in head.items():
             digests += digest.number_words(values) * digest.weight(name)

@@ -23,7 +23,7 @@ FIRST_REPLICA_PID: Final = 10
 _GROUPS_PID, _TOOLS_PID, _DECISIONS_PID = 2, 3, 4
 _MOVES_TID: Final = 3
 _SPAN: Final = ["started_s", "finished_s"]
-_SUBJECTS: Final = ["trajectory_id", "group_id", "replica_id"]
+_ID_COLUMNS: Final = ["trajectory_id", "group_id", "replica_id"]
 
 Entry = dict[str, Any]
 
@@ -158,7 +158,7 @@ def _decisions(actions: Frame) -> Iterator[Entries]:
     for tid, (policy, own) in enumerate(others.groupby(policies), 1):
         shared = {"pid": _DECISIONS_PID, "tid": tid}
         yield entries("M", [0.0], pd.DataFrame({"name": [policy]}), name="thread_name", **shared)
-        args = own[["reason", *_SUBJECTS]].dropna(axis="columns", how="all")
+        args = own[["reason", *_ID_COLUMNS]].dropna(axis="columns", how="all")
         yield entries("i", own["t_s"], args, cat="decision", name=own["type"], s="t", **shared)
 
 

@@ -168,7 +168,7 @@ class RunWriter:
         steps = self._steps
         steps.append(step)
         if len(steps) >= DIGEST_STEPS:
-            self._digest()
+            self._process_steps()
 
     def consumed(self) -> npt.NDArray[np.int64]:
         """Return the trajectories that have been trained on so far or, without a trainer, have finished.
@@ -176,10 +176,10 @@ class RunWriter:
         The array's three rows are their ids, their `train_step`, and their total of turn failures, aborts and
         preemptions.
         """
-        self._digest()
+        self._process_steps()
         return np.concatenate(self._consumed, axis=1)
 
-    def _digest(self) -> None:
+    def _process_steps(self) -> None:
         """Convert the buffered controller steps to table rows and metrics, then release them."""
         steps, self._steps = self._steps, []
         if not steps:
@@ -202,12 +202,12 @@ class RunWriter:
             if finished is not None:
                 self._turns.add(finished, ready_s)
                 self._summary.add_finished_turns(finished, ready_s)
-            self._digest_actions(steps)
+            self._buffer_actions(steps)
         self._take_rows()
         if self._events.num_rows >= self._chunk_steps:
             self._write_chunk()
 
-    def _digest_actions(self, steps: list[Step]) -> None:
+    def _buffer_actions(self, steps: list[Step]) -> None:
         busy = [step for step in steps if step.actions]
         sizes = np.array([len(step.actions) for step in busy], np.int64)
         actions = [action for step in busy for action in step.actions]
@@ -267,7 +267,7 @@ class RunWriter:
             bounds: Metrics that only the backend knows, such as makespan bounds
                 (`libra.record._summary.metrics.BOUNDS`).
         """
-        self._digest()
+        self._process_steps()
         replicas = col.replica_columns(self._deriver.end(usage or {}))
         self._take_rows()
         train_steps = col.train_step_columns(self._deriver.steps.values())

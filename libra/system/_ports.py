@@ -2,7 +2,7 @@
 
 from libra.core.errors import UserError
 
-_MEND = "give `18100-18199`, or ports with commas"
+_FIX_HINT = "give `18100-18199`, or ports with commas"
 
 
 def parse_ports(text: str) -> tuple[int, ...]:
@@ -14,10 +14,12 @@ def parse_ports(text: str) -> tuple[int, ...]:
             low = int(first)
             high = int(last) if dash else low
         except ValueError:
-            raise UserError(f"ports: {part.strip()!r} is not a port or a range; {_MEND}") from None
+            raise UserError(f"ports: {part.strip()!r} is not a port or a range; {_FIX_HINT}") from None
         if not 1 <= low <= high <= 65535:
-            raise UserError(f"ports: {part.strip()!r} must be an increasing range within 1 to 65535; {_MEND}")
+            raise UserError(
+                f"ports: {part.strip()!r} must be an increasing range within 1 to 65535; {_FIX_HINT}"
+            )
         ports.extend(range(low, high + 1))
     if len(set(ports)) != len(ports):
-        raise UserError(f"ports: {text!r} names a port twice; {_MEND}")
+        raise UserError(f"ports: {text!r} names a port twice; {_FIX_HINT}")
     return tuple(ports)

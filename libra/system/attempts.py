@@ -47,11 +47,11 @@ def attempts_of(directory: Path) -> list[Path]:
             if (copy := recovered_record(name, journal)).is_dir() and journal.with_name(name) not in found:
                 found.append(copy)
     if not found and (directory / RUN_FILE).is_file():
-        raise UserError(f"{directory}: {_why_unrecorded(directory)}")
+        raise UserError(f"{directory}: {_explain_missing_record(directory)}")
     return sorted(found, key=lambda path: (len(path.name), path.name))  # Sort 1000 after 999.
 
 
-def _why_unrecorded(directory: Path) -> str:
+def _explain_missing_record(directory: Path) -> str:
     """Return an error message that explains why a run has no recorded attempt.
 
     A killed driver leaves its last phase on disk, so only the `status` command can tell if the run is alive.

@@ -40,22 +40,22 @@ class _Loader(yaml.SafeLoader):
             self._measures[node] = 1 + sum(n for n, _ in parts), 1 + max((h for _, h in parts), default=0)
             return node
         if node not in self._measures:
-            raise _exceeded("an alias refers to itself; write the value out", event)
+            raise _limit_error("an alias refers to itself; write the value out", event)
         num_values, height = self._measures[node]
         self._check_depth(height, event)
         self._num_aliased += num_values
         if self._num_aliased > MAX_ALIASED_VALUES:
-            raise _exceeded(
+            raise _limit_error(
                 f"aliases expand to more than {MAX_ALIASED_VALUES:,} values; nest fewer of them", event
             )
         return node
 
     def _check_depth(self, height: int, event: Any) -> None:
         if self._depth + height > MAX_DEPTH:
-            raise _exceeded(f"values are nested more than {MAX_DEPTH} levels deep; flatten them", event)
+            raise _limit_error(f"values are nested more than {MAX_DEPTH} levels deep; flatten them", event)
 
 
-def _exceeded(problem: str, event: Any) -> LimitError:
+def _limit_error(problem: str, event: Any) -> LimitError:
     return LimitError(problem=problem, problem_mark=event.start_mark)
 
 

@@ -8,8 +8,8 @@ import numpy as np
 
 from libra.workloads.table import Chunk
 
-_MOST_CHUNKS: Final = 256
-_MOST_TURNS: Final = 1_000_000
+_MAX_CHUNKS: Final = 256
+_MAX_TURNS: Final = 1_000_000
 """The maximum number of cached turns, which take about 60 MB."""
 
 
@@ -25,7 +25,7 @@ class ChunkCache:
         kept = list(self._chunks.items())
         num_turns = sum(each.num_turns for _, each in kept)
         for oldest, each in kept:
-            if num_turns <= _MOST_TURNS and len(self._chunks) <= _MOST_CHUNKS:
+            if num_turns <= _MAX_TURNS and len(self._chunks) <= _MAX_CHUNKS:
                 break
             self._chunks.pop(oldest, None)
             num_turns -= each.num_turns

@@ -12,7 +12,7 @@ from libra.workloads.table import Floats
 
 _PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
 _SET_UNIT: Final = ("set ", Key("workload.time_unit"), " to ")
-_WORDS: Final = {"s": "seconds", "ms": "milliseconds", "us": "microseconds", "ns": "nanoseconds"}
+_UNIT_NAMES: Final = {"s": "seconds", "ms": "milliseconds", "us": "microseconds", "ns": "nanoseconds"}
 _SPELLINGS: Final = {
     "ms": r"ms|msecs?|milli(s|secs?|seconds?)?",
     "us": r"[uµμ]s|usecs?|micro(s|secs?|seconds?)?",
@@ -68,10 +68,10 @@ def read_arrivals(
     if table.has_dates(column):
         return seconds_of(table, column, given), []
     name, unit = table.labels.get(column, column), given or assumed
-    named = _named_unit(name)
+    named = _unit_in_name(name)
     if given is None and named not in (None, unit):
         raise UserError(
-            f"{table.header_place}: column {name} would be read as {_WORDS[unit]}, but its name says otherwise",
+            f"{table.header_place}: column {name} would be read as {_UNIT_NAMES[unit]}, but its name says otherwise",
             fix=(_SET_UNIT, named),
         )
     seconds = seconds_of(table, column, given or (None if unit == "s" else unit))
@@ -85,11 +85,11 @@ def read_arrivals(
         else "an assumption that workload.time_unit overrides"
     )
     return seconds, [
-        f"column {name} is read as {_WORDS[unit]} ({why}), so arrivals span {np.ptp(seconds):,.6g} s"
+        f"column {name} is read as {_UNIT_NAMES[unit]} ({why}), so arrivals span {np.ptp(seconds):,.6g} s"
     ]
 
 
-def _named_unit(name: str) -> str | None:
+def _unit_in_name(name: str) -> str | None:
     """Return the time unit in a column name such as `arrival_ms`, `time (ms)` or `timeUnixNano`."""
     words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
     found = (
@@ -104,11 +104,11 @@ def _check_values(table: Table, column: str, seconds: Floats, unit: str) -> None
         (each for each, per in _PER_SECOND.items() if _UNIX_S[0] <= first / per < _UNIX_S[1]), unit
     )
     if unix_unit != unit:
-        what = f"{first:.0f} is a Unix time in {_WORDS[unix_unit]}, but would be read as {_WORDS[unit]}"
+        what = f"{first:.0f} is a Unix time in {_UNIT_NAMES[unix_unit]}, but would be read as {_UNIT_NAMES[unit]}"
         raise table.error(0, column, what, (_SET_UNIT, unix_unit))
     gaps_s = np.diff(np.unique(seconds))
     if gaps_s.sum() > _LONGEST_SPAN_S or (len(gaps_s) >= 9 and np.median(gaps_s) > _LONGEST_GAP_S):
-        what = f"read as {_WORDS[unit]}, {len(seconds):,} rows span {gaps_s.sum() / 86_400:,.0f} days"
+        what = f"read as {_UNIT_NAMES[unit]}, {len(seconds):,} rows span {gaps_s.sum() / 86_400:,.0f} days"
         raise table.error(int(seconds.argmax()), column, what, (_SET_UNIT, "s, ms, us or ns"))
 
 
@@ -120,10 +120,10 @@ def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:
     notes: list[str] = []
     for column in _DURATIONS:
         name = table.labels.get(column, column)
-        if column in table.columns and (unit := _named_unit(name) or "s") != "s":
+        if column in table.columns and (unit := _unit_in_name(name) or "s") != "s":
             seconds = table.floats(column, required=False) / _PER_SECOND[unit]
             table = table.with_columns(**{column: np.where(np.isnan(seconds), "", seconds.astype(str))})
-            notes.append(f"column {name} is read as {_WORDS[unit]}, as its name says")
+            notes.append(f"column {name} is read as {_UNIT_NAMES[unit]}, as its name says")
     return table, notes
 
 

@@ -36,7 +36,7 @@ class BlockHashes:
 
     def common_blocks(self, row: int, other: int) -> int:
         """Return how many leading blocks two rows have in common."""
-        mine, theirs = self._of(row), self._of(other)
+        mine, theirs = self._hashes_of(row), self._hashes_of(other)
         length = min(len(mine), len(theirs))
         differing = np.flatnonzero(mine[:length] != theirs[:length])
         return int(differing[0]) if len(differing) else length
@@ -47,7 +47,7 @@ class BlockHashes:
         Args:
             chain: The id by which later prefixes will refer to this request's tokens.
         """
-        ids = self._of(row)
+        ids = self._hashes_of(row)
         parts: list[tuple[int, int]] = []
         owner, depth, tokens = -1, 0, 0
         while depth < len(ids):
@@ -61,5 +61,5 @@ class BlockHashes:
                 tokens = end
         return tuple(parts)
 
-    def _of(self, row: int) -> Ints:
+    def _hashes_of(self, row: int) -> Ints:
         return self._ids[self._offsets[row] : self._offsets[row + 1]]

@@ -35,7 +35,7 @@ from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts
 
 WorkloadConfig = PresetWorkload | TurnTableWorkload | RequestTraceWorkload | RunWorkload | EnvironmentWorkload
 """The union of all workload configs, discriminated by `kind`."""
-_Noted = (
+_SourceWithNotes = (
     TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
 )
 
@@ -86,7 +86,7 @@ def open_workload(
                 )
             except UserError as error:
                 raise keys_under_simulated(error) from None
-            if isinstance(source, _Noted):
+            if isinstance(source, _SourceWithNotes):
                 source.notes = [under_simulated(note) for note in source.notes]
             return source
         case EnvironmentWorkload():
@@ -216,7 +216,7 @@ def workload_notes(source: WorkloadSource) -> list[str]:
     """Return notes on what was assumed, filled in or omitted while reading the workload."""
     if isinstance(source, SyntheticSource):
         return source.episode_notes()
-    return list(source.notes) if isinstance(source, _Noted) else []
+    return list(source.notes) if isinstance(source, _SourceWithNotes) else []
 
 
 def workload_warnings(source: WorkloadSource) -> list[str]:

@@ -207,9 +207,9 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
         raise ValueError(f"{name}: the mix of the tools must sum to 1")
     drift = data.get("drift")
     if drift is not None:
-        _source("drift", drift)
+        _require_source("drift", drift)
     factors = data.get("call_latency_factors", {"values": [1.0], "source": "all calls are alike"})
-    _source("call_latency_factors", factors)
+    _require_source("call_latency_factors", factors)
     return Preset(
         name=name,
         description=str(data["description"]),
@@ -231,18 +231,18 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
     )
 
 
-def _source(place: str, entry: Mapping[str, Any]) -> None:
+def _require_source(place: str, entry: Mapping[str, Any]) -> None:
     if not str(entry.get("source", "")).strip():
         raise ValueError(f"{place}: no source")
 
 
 def _value(key: str, data: Mapping[str, Any]) -> float:
-    _source(key, data[key])
+    _require_source(key, data[key])
     return float(data[key]["value"])
 
 
 def _distribution(place: str, entry: Mapping[str, Any]) -> Distribution:
-    _source(place, entry)
+    _require_source(place, entry)
     bounds = {"minimum": float(entry["min"]), "maximum": float(entry["max"])}
     if "quantiles" in entry:
         quantiles = {float(p): float(value) for p, value in entry["quantiles"].items()}
@@ -251,7 +251,7 @@ def _distribution(place: str, entry: Mapping[str, Any]) -> Distribution:
 
 
 def _tool(place: str, entry: Mapping[str, Any]) -> ToolSpec:
-    _source(place, entry)
+    _require_source(place, entry)
     failure, timeout = float(entry["failure"]), float(entry["timeout"])
     if failure < 0 or timeout < 0 or failure + timeout > 1:
         raise ValueError(f"{place}: failure and timeout rates must lie in [0, 1] and sum to at most 1")

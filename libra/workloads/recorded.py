@@ -19,7 +19,7 @@ from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
 GROUPS_PER_CHUNK = 64
 _ENDED = [Place.FINISHED.value, Place.TRAINING.value, Place.TRAINED.value]
-_WHEN_SLOW = (
+_LONG_TAIL_DROP_REASONS = (
     DropReason.SURPLUS,
     DropReason.STALE,
     DropReason.SHORT_GROUP,
@@ -28,7 +28,7 @@ _WHEN_SLOW = (
     DropReason.PROMPT_TOO_LONG,
 )
 """The drop reasons that mostly affect long trajectories."""
-_NOTABLE_SHARE = 0.01
+_LOST_PREFIX_WARNING_FRACTION = 0.01
 """The fraction of prompt tokens in unrecorded shared prefixes above which a warning is given."""
 _TRAJECTORIES = [
     "trajectory_id",
@@ -96,7 +96,7 @@ def num_finished(record: Path) -> int:
     return int(places.isin(_ENDED).sum())
 
 
-def _lost_prefixes(turns: Any, trajectories: Any) -> str:
+def _lost_prefix_warning(turns: Any, trajectories: Any) -> str:
     """Return a warning if the run hit cross-group cached prefixes that a replay would lose, or "".
 
     Tokens that were cached for every sample of a group, even the first, must have come from another group.
@@ -106,7 +106,7 @@ def _lost_prefixes(turns: Any, trajectories: Any) -> str:
     lost = firsts.groupby("group_id")["cached_tokens"].min().sum()
     # A turn generated in chunks repeats its prompt.
     total = turns.drop_duplicates(["trajectory_id", "turn"])["prompt_tokens"].sum()
-    if lost <= _NOTABLE_SHARE * total:
+    if lost <= _LOST_PREFIX_WARNING_FRACTION * total:
         return ""
     return (
         f"the recorded run found {lost / total:.0%} of its prompt tokens in prefixes that groups shared, which its "
@@ -142,7 +142,7 @@ class RecordedSource:
         trajectories["data_source"] = self._data_sources()
         self._has_sources = bool((trajectories["data_source"] != "").any())
         ended = trajectories["place"].isin(_ENDED)
-        self.notes = self._left_out(trajectories, ended)
+        self.notes = self._omission_notes(trajectories, ended)
         if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
             self.notes.append(f"a later attempt of {directory} is running or was killed: left out")
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)
@@ -151,7 +151,7 @@ class RecordedSource:
         turns = self._read("turns", _TURNS)
         self._turns = self._merged_turns(turns)
         self._prefixes = read_prefixes(self._directory)
-        self.lost_prefixes = _lost_prefixes(turns, trajectories) if self._prefixes is None else ""
+        self.lost_prefixes = _lost_prefix_warning(turns, trajectories) if self._prefixes is None else ""
         names = [name for name in self._turns["tool_name"].unique() if isinstance(name, str)]
         self._tool_names = tuple(sorted(names)) or ("",)
         self._groups = self._trajectories["group_id"].unique()
@@ -243,7 +243,7 @@ class RecordedSource:
             data_source=tuple(rows["data_source"]) if self._has_sources else None,
         )
 
-    def _left_out(self, trajectories: Any, ended: Any) -> list[str]:
+    def _omission_notes(self, trajectories: Any, ended: Any) -> list[str]:
         """Return notes on the omitted trajectories, with a caveat if they are likely the longest."""
         dropped = trajectories["place"].isin([Place.DROPPED.value, Place.SKIPPED.value])
         notes: list[str] = []
@@ -255,7 +255,7 @@ class RecordedSource:
         counts = reasons.fillna(DropReason.SKIPPED.value).value_counts()
         listed = ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
         note = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
-        if any(reason.value in counts for reason in _WHEN_SLOW):
+        if any(reason.value in counts for reason in _LONG_TAIL_DROP_REASONS):
             note += (
                 "; those are mostly the longest, so the tail is missing and this workload is shorter than the "
                 "real one; record a run that drops none"

@@ -208,7 +208,7 @@ def link_prefixes(
             else:
                 context = int(prompt[parent] + output[parent])
                 tokens = min(wanted * block_tokens, int(prompt[row]), context)
-                prefix = _taken(prefixes[parent], parent, tokens)
+                prefix = _prefix_from_parent(prefixes[parent], parent, tokens)
         prefixes.append(prefix)
         if size not in latest:
             insort(sizes, size)
@@ -218,7 +218,7 @@ def link_prefixes(
     return prefixes
 
 
-def _taken(inherited: Prefix, parent: int, tokens: int) -> Prefix:
+def _prefix_from_parent(inherited: Prefix, parent: int, tokens: int) -> Prefix:
     """Return the first `tokens` tokens of request `parent`: its inherited prefix, then its own tokens."""
     parts: list[tuple[int, int]] = []
     for chain, length in inherited:

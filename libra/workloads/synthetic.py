@@ -73,7 +73,7 @@ def draw_turns(
     mix = np.cumsum([tool.mix for tool in preset.tools[:-1]])
     tool = np.minimum(np.searchsorted(mix, rng.random(len(owner)), side="right"), end_tool - 1)
     tool[last] = end_tool
-    output_tokens, remaining = _split(preset, rng, tool, output, first, owner)
+    output_tokens, remaining = _split_output(preset, rng, tool, output, first, owner)
     status = _statuses(preset, rng, tool, remaining, failure_lengthens)
     r = preset.payload_correlation
     payload_z = math.sqrt(r) * payload_latent[owner] + math.sqrt(1 - r) * rng.standard_normal(len(owner))
@@ -93,10 +93,10 @@ def draw_turns(
     grown = np.cumsum(output_tokens + payload) - (output_tokens + payload)
     prompt = first_prompt[owner] + grown - grown[first[:-1]][owner]
     turns = Turns(first, prompt, output_tokens, prompt, tool, latency, status, payload)
-    return _finish(_cut(turns, max_context_tokens))
+    return _with_prefix_tokens(_truncate_to_context(turns, max_context_tokens))
 
 
-def _split(
+def _split_output(
     preset: Preset, rng: np.random.Generator, tool: Ints, output: Ints, first: Ints, owner: Ints
 ) -> tuple[Ints, Ints]:
     """Split each trajectory's output among its turns, and return each turn's and the remaining tokens."""
@@ -141,7 +141,7 @@ def _statuses(
     return np.where(u_bad < chance, failed, _SUCCESS).astype(np.int64)
 
 
-def _cut(turns: Turns, max_context_tokens: int) -> Turns:
+def _truncate_to_context(turns: Turns, max_context_tokens: int) -> Turns:
     """Truncate trajectories at the context limit, moving each episode-ending call to the last kept turn."""
     fits: npt.NDArray[np.bool_] = turns.prompt_tokens + turns.output_tokens <= max_context_tokens
     if fits.all():
@@ -169,7 +169,7 @@ def _cut(turns: Turns, max_context_tokens: int) -> Turns:
     )
 
 
-def _finish(turns: Turns) -> Turns:
+def _with_prefix_tokens(turns: Turns) -> Turns:
     """Fill in `prefix_tokens` with the previous turn's context length.
 
     A first turn gets its whole prompt, which the group shares.
@@ -197,7 +197,7 @@ _DRIFT_KNOTS = 257
 """The number of points in the run at which the length multiplier is solved. It is interpolated linearly
 between them.
 """
-_LARGEST_MEAN = 0.9
+_MAX_MEAN_FRACTION = 0.9
 """The largest allowed mean output length, as a fraction of the output capacity. Above it, nearly every
 trajectory would be truncated, so the mean would say little.
 """
@@ -382,7 +382,7 @@ class SyntheticSource:
     def _draw(self, index: int) -> Chunk:
         n_samples = self._n_samples
         group_id, prompt_id, block = self._groups(index)
-        shared = self._shared(block)[prompt_id - block * GROUPS_PER_CHUNK]
+        shared = self._prompt_latents(block)[prompt_id - block * GROUPS_PER_CHUNK]
         latent = self._latents(index, shared)
         first_prompt = _tokens(self._preset.first_prompt_tokens.at(shared[:, 0]))
         rng = stream(self._seed, "workload.trajectory", index, *self._redraw)
@@ -442,7 +442,7 @@ class SyntheticSource:
 
     def difficulties(self) -> list[float]:
         """Return each prompt's difficulty quantile, from 0 (most often rewarded) to 1 (least often)."""
-        latents = np.concatenate([self._shared(block)[:, 4] for block in range(self._num_blocks)])
+        latents = np.concatenate([self._prompt_latents(block)[:, 4] for block in range(self._num_blocks)])
         return [NormalDist().cdf(latent) for latent in latents[: self._config.num_prompts].tolist()]
 
     def _groups(self, index: int) -> tuple[Ints, Ints, int]:
@@ -462,7 +462,7 @@ class SyntheticSource:
         size = min(GROUPS_PER_CHUNK, num_prompts - block * GROUPS_PER_CHUNK)
         return start + np.arange(size), block * GROUPS_PER_CHUNK + np.arange(size), block
 
-    def _shared(self, block: int) -> Floats:
+    def _prompt_latents(self, block: int) -> Floats:
         """Return the standard normal latent variables for a block of prompts, with shape [64, 5].
 
         The columns are first prompt length, turn count, output length, tool result size and reward.
@@ -541,21 +541,21 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
     cap = config.max_context_tokens or preset.max_context_tokens
     room = cap - preset.first_prompt_tokens.median - (preset.turns.mean() - 1) * payload
     means = np.linspace(drift.from_mean_tokens, drift.to_mean_tokens, _DRIFT_KNOTS)
-    if means.max() > _LARGEST_MEAN * room:
+    if means.max() > _MAX_MEAN_FRACTION * room:
         raise UserError(
             f"a mean of {means.max():.0f} output tokens does not fit a context of {cap} tokens",
             key="workload.drift",
             fix=(
-                f"stay below {max(0.0, _LARGEST_MEAN * room):.0f} or raise ",
+                f"stay below {max(0.0, _MAX_MEAN_FRACTION * room):.0f} or raise ",
                 Key("workload.max_context_tokens"),
             ),
         )
     room = min(room, config.max_new_tokens or room)
-    if means.max() > _LARGEST_MEAN * room:
+    if means.max() > _MAX_MEAN_FRACTION * room:
         raise UserError(
             f"a mean of {means.max():.0f} output tokens does not fit a response limit of {room:.0f}",
             key="workload.drift",
-            fix=(f"stay below {_LARGEST_MEAN * room:.0f} or raise ", Key("workload.max_new_tokens")),
+            fix=(f"stay below {_MAX_MEAN_FRACTION * room:.0f} or raise ", Key("workload.max_new_tokens")),
         )
     return preset.trajectory_output_tokens.scale_for(means, tail_weight=config.tail_weight, ceiling=room)
 

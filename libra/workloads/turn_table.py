@@ -290,14 +290,14 @@ def read_facts(
         beside: A per-trajectory table for columns that `table` lacks. If None, look for one in the same
             folder.
     """
-    own = _OwnColumns(table, turns)
+    own = _TrajectoryColumns(table, turns)
     other = facts_beside(table.path) if beside is None else beside
     wanted = ("trajectory_id", *TASK_COLUMNS, *REWARD_COLUMNS, *SOURCE_COLUMNS * by_source)
     second = None if other is None else read_table(other, wanted)
     if second is not None:
         second.require("trajectory_id")
     notes: list[str] = []
-    tasks = own.text(TASK_COLUMNS) or _looked_up(second, turns.names, TASK_COLUMNS)
+    tasks = own.text(TASK_COLUMNS) or _look_up_column(second, turns.names, TASK_COLUMNS)
     if tasks is None:
         prompt_id = np.arange(len(turns.names))
         notes.append(_NO_TASKS)
@@ -305,20 +305,20 @@ def read_facts(
         index: dict[str, int] = {}
         codes = [index.setdefault(task or f"\0{row}", len(index)) for row, task in enumerate(tasks)]
         prompt_id = np.array(codes, dtype=np.int64)
-    sources = own.text(SOURCE_COLUMNS) or _looked_up(second, turns.names, SOURCE_COLUMNS * by_source)
+    sources = own.text(SOURCE_COLUMNS) or _look_up_column(second, turns.names, SOURCE_COLUMNS * by_source)
     if sources is not None:
         sources = tuple(name.strip() for name in sources)
         prompt_id = prompts_by_source(prompt_id, sources, notes)
     reward = own.rewards(notes)
     if reward is None:
-        reward = _looked_up_rewards(second, turns.names)
+        reward = _look_up_rewards(second, turns.names)
     missing = int(np.isnan(reward).sum())
     if missing:
         notes.append(f"{missing} trajectories without reward")
     return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), tasks is not None, sources)
 
 
-class _OwnColumns:
+class _TrajectoryColumns:
     """A reader for the per-trajectory values stored in the turn table itself."""
 
     def __init__(self, table: Table, turns: TurnColumns) -> None:
@@ -380,7 +380,7 @@ def facts_beside(path: Path) -> Path | None:
     return next((path.parent / name for name in names if (path.parent / name).is_file()), None)
 
 
-def _lookup(table: Table) -> dict[str, int]:
+def _rows_by_trajectory_id(table: Table) -> dict[str, int]:
     rows: dict[str, int] = {}
     for row, name in enumerate(table.text("trajectory_id")):
         if name in rows:
@@ -392,22 +392,24 @@ def _lookup(table: Table) -> dict[str, int]:
     return rows
 
 
-def _looked_up(table: Table | None, names: Sequence[str], columns: tuple[str, ...]) -> Sequence[str] | None:
+def _look_up_column(
+    table: Table | None, names: Sequence[str], columns: tuple[str, ...]
+) -> Sequence[str] | None:
     column = None if table is None else table.first_of(*columns)
     if table is None or column is None:
         return None
-    rows, cells = _lookup(table), table.columns[column]
+    rows, cells = _rows_by_trajectory_id(table), table.columns[column]
     for name in names:
         if name not in rows:
             raise UserError(f"{table.path}: no row for trajectory {name}; add it")
     return [cells[rows[name]] for name in names]
 
 
-def _looked_up_rewards(table: Table | None, names: Sequence[str]) -> Floats:
+def _look_up_rewards(table: Table | None, names: Sequence[str]) -> Floats:
     column = None if table is None else table.first_of(*REWARD_COLUMNS)
     if table is None or column is None:
         return np.full(len(names), np.nan)
-    rows = _lookup(table)
+    rows = _rows_by_trajectory_id(table)
     values = np.append(table.scores(column), np.nan)
     return values[[rows.get(name, -1) for name in names]]
 

@@ -13,7 +13,7 @@ from libra.record.results._plots import style
 from sim._benchmark.suite import BASELINE
 
 _WIDTH_IN: Final = 10.5
-_COMPARED, _APART, _OWN = style.PALETTE[0], style.PALETTE[4], style.PALETTE[2]
+_COMPARED, _EXCLUDED, _OWN = style.PALETTE[0], style.PALETTE[4], style.PALETTE[2]
 
 
 @style.styled
@@ -38,7 +38,7 @@ def plot_ratios(frame: Frame, axes: Any = None, own: Collection[str] = ()) -> Fi
         ax.set(title=str(scenario), xlabel=f"Throughput over {BASELINE}")
     handles = [
         Line2D([], [], marker="o", color=_COMPARED),
-        Line2D([], [], marker="o", color=_APART, fillstyle="none"),
+        Line2D([], [], marker="o", color=_EXCLUDED, fillstyle="none"),
     ]
     labels = ["Compared, with its 95 % interval", "Not compared, for the reason given"]
     if own:
@@ -52,8 +52,8 @@ def _panel(ax: Any, rows: list[dict[Any, Any]], own: Collection[str]) -> None:
     ax.axvline(1, color=style.IDLE, linewidth=1)
     labels: list[str] = []
     for place, row in enumerate(rows):
-        why = _why_apart(row)
-        colour, marker = (_OWN, "D") if row["method"] in own else (_APART if why else _COMPARED, "o")
+        why = _exclusion_reason(row)
+        colour, marker = (_OWN, "D") if row["method"] in own else (_EXCLUDED if why else _COMPARED, "o")
         ax.hlines(place, row["speedup_low"], row["speedup_high"], color=colour, linewidth=1.2)
         ax.plot(
             row["speedup"], place, marker, color=colour, fillstyle="none" if why else "full", markersize=5
@@ -66,7 +66,7 @@ def _panel(ax: Any, rows: list[dict[Any, Any]], own: Collection[str]) -> None:
     ax.set_ylim(-0.7, max(1, len(rows)) - 0.3)
 
 
-def _why_apart(row: dict[Any, Any]) -> str:
+def _exclusion_reason(row: dict[Any, Any]) -> str:
     if not row["is_ranked"]:
         return "not ranked"
     if row["is_oracle"]:

@@ -16,7 +16,7 @@ from sim.results.stats import difference_of_pairs
 
 THROUGHPUT: Final = "trained_tokens_per_s"
 COMPARED: Final = [THROUGHPUT, *OUTCOME]
-_ROUNDING: Final = 1e-9
+_RELATIVE_TOLERANCE: Final = 1e-9
 """The relative tolerance for floating-point differences between machines."""
 
 
@@ -47,7 +47,7 @@ def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
 def are_same_runs(own: Frame, rival: Frame) -> bool:
     """Return whether two methods took the same time for the same work on all of `own`'s seeds, up to rounding."""
     first, second = (runs.reindex(index=own.index, columns=COMPARED).to_numpy(float) for runs in (own, rival))
-    return np.allclose(first, second, rtol=_ROUNDING, atol=0, equal_nan=True)
+    return np.allclose(first, second, rtol=_RELATIVE_TOLERANCE, atol=0, equal_nan=True)
 
 
 def _pairs(own: Frame, rival: Frame) -> list[tuple[Metrics, Metrics]]:

@@ -173,7 +173,7 @@ class BenchmarkResult:
         fair = _comparable(frame)
         shares = [self._bound_share(*key) for key in zip(fair["method"], fair["scenario"], strict=True)]
         frame["bound_share"] = pd.Series(shares, fair.index, dtype=float)
-        highest = _highest(frame)
+        highest = _fastest_by_scenario(frame)
         frame["verdict"] = [
             self._verdict(row, highest.get(row["scenario"])) for row in frame.to_dict("records")
         ]
@@ -181,7 +181,7 @@ class BenchmarkResult:
 
     def _row(self, outcome: Outcome) -> dict[str, Any]:
         means = outcome.runs.reindex(columns=AVERAGED).mean()
-        untrained = _untrained(means.to_dict(), outcome.scenario)
+        untrained = _untrained_fraction(means.to_dict(), outcome.scenario)
         distortion, is_undistorted = benchmark_distortion(means["length_bias"], untrained)
         ratio = self._ratio(outcome.method, {outcome.scenario.name: BASELINE}) or Ratio(
             nan, nan, nan, "undecided"
@@ -334,7 +334,7 @@ class BenchmarkResult:
         parts: list[Frame] = []
         for _, track in self.frame.groupby("track", sort=False):
             own = [*self._own.names, self._own.control]
-            names = dict.fromkeys([*own, *self._rivals(track).values(), DEFAULTS, BASELINE])
+            names = dict.fromkeys([*own, *self._best_references(track).values(), DEFAULTS, BASELINE])
             parts += [track[track["method"] == name] for name in names]
         return pd.concat(parts)
 
@@ -367,9 +367,9 @@ class BenchmarkResult:
                 f"{best[THROUGHPUT]:,.0f} tokens/s."
             )
 
-    def _rivals(self, track: Frame) -> dict[str, str]:
+    def _best_references(self, track: Frame) -> dict[str, str]:
         """Return the best reference method in each scenario."""
-        return _highest(track[~track["method"].isin([*self._own.names, self._own.control])])
+        return _fastest_by_scenario(track[~track["method"].isin([*self._own.names, self._own.control])])
 
     def _conclusions(self) -> list[str]:
         """Return sentences on how the user's method ranks, and how it differs from the best reference methods."""
@@ -380,7 +380,7 @@ class BenchmarkResult:
         own = self._own
         return [
             *verdicts,
-            *text.entry_lines(own.names, own.switches, own.differences, self._rivals(self.frame)),
+            *text.entry_lines(own.names, own.switches, own.differences, self._best_references(self.frame)),
         ]
 
     def _verdict_on(self, entry: str, track: Frame) -> Iterator[str]:
@@ -392,7 +392,7 @@ class BenchmarkResult:
         is_repeat = entry == self._own.matched and self._own.switches.keys().isdisjoint(scenarios)
         if is_repeat or (ratios := self.over_best(entry).reindex(scenarios)).isna().any():
             return
-        own, rivals = track[track["method"] == entry], self._rivals(track)
+        own, rivals = track[track["method"] == entry], self._best_references(track)
         name = track["track"].iloc[0]
         lead = f"{in_words(name).capitalize()}: " if name else ""
         is_controlled = entry == self._own.names[0] or self._own.switches.keys().isdisjoint(scenarios)
@@ -481,7 +481,7 @@ class BenchmarkResult:
         return write_page(folder, page.page("Benchmark", sections), files)
 
     def _featured(self, scenario: str) -> str:
-        return self.entry or _highest(self.frame).get(scenario, BASELINE)
+        return self.entry or _fastest_by_scenario(self.frame).get(scenario, BASELINE)
 
     def _records(self, methods: Sequence[str], scenario: str) -> dict[str, Run]:
         outcomes = {each.method: each for each in self._outcomes if each.scenario.name == scenario}
@@ -495,7 +495,7 @@ class BenchmarkResult:
 
 def best_references(outcomes: Sequence[Outcome]) -> list[Outcome]:
     """Return the outcome of the fastest comparable method in each scenario."""
-    best = _highest(BenchmarkResult(outcomes, "", Path()).frame)
+    best = _fastest_by_scenario(BenchmarkResult(outcomes, "", Path()).frame)
     return [each for each in outcomes if best.get(each.scenario.name) == each.method]
 
 
@@ -512,14 +512,14 @@ def _comparable(frame: Frame) -> Frame:
     return frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"] & ~frame["changes_setup"]]
 
 
-def _highest(frame: Frame) -> dict[str, str]:
+def _fastest_by_scenario(frame: Frame) -> dict[str, str]:
     """Return the fastest comparable method of each scenario."""
     fair = _comparable(frame)
     best = fair.loc[fair.groupby("scenario")[THROUGHPUT].idxmax()]
     return dict(zip(best["scenario"], best["method"], strict=True))
 
 
-def _untrained(means: Mapping[str, float], scenario: Scenario) -> float:
+def _untrained_fraction(means: Mapping[str, float], scenario: Scenario) -> float:
     """Return the fraction of samples that were never trained on.
 
     In scenarios with a `track`, dropped samples count even if replaced, since resampling cuts the long tail.

@@ -73,12 +73,12 @@ def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
                 f"it had {state.num_active} trajectories in flight, above max_concurrent_rollouts={most}, "
                 f"{_at(step.now_s)}"
             )
-        if not is_too_far and _starts_too_much(state, experiment):
+        if not is_too_far and _exceeds_batches_ahead(state, experiment):
             is_too_far = True
             yield f"it started more than max_batches_ahead={experiment.batches_ahead:g} allows, {_at(step.now_s)}"
 
 
-def _starts_too_much(state: ClusterState, experiment: ExperimentConfig) -> bool:
+def _exceeds_batches_ahead(state: ClusterState, experiment: ExperimentConfig) -> bool:
     """Return whether more groups have been started than `max_batches_ahead` allows.
 
     Only the admission policy enforces this limit. It counts from the published weights, which one replica may

@@ -154,7 +154,7 @@ class _Runner:
         setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
         recorded = [self.record(case, seed) for seed in runs.index]
         broken = (_broken_rules(run, scenario.setups_of(self._method)[setup], resolved) for run in recorded)
-        runs = runs.join(pd.DataFrame([self._further_figures(run, scenario) for run in recorded], runs.index))
+        runs = runs.join(pd.DataFrame([self._extra_metrics(run, scenario) for run in recorded], runs.index))
         first = self.record(case, runs.index[0])  # Reopened, so that the outcome keeps no loaded tables.
         return outcome(
             "finished",
@@ -172,7 +172,7 @@ class _Runner:
             record=lambda: first,
         )
 
-    def _further_figures(self, run: Run, scenario: Scenario) -> dict[str, float]:
+    def _extra_metrics(self, run: Run, scenario: Scenario) -> dict[str, float]:
         """Return metrics beyond the run's summary: length spread, reordering and the baseline's throughput bound."""
         figures = {"step_length_spread": records.step_length_spread(run), **records.reordering(run)}
         if self._method == BASELINE:

@@ -90,9 +90,9 @@ def benchmark(
 
     fixed, label = _scenarios(suite, experiment, best_static)
     known = fixed if seeds is None else suites.with_seeds(fixed, seeds)
-    chosen = [known[each] for each in _some_of(list(known), scenarios, "scenario")]
+    chosen = [known[each] for each in _select_names(list(known), scenarios, "scenario")]
     methods = suites.references_for(chosen)
-    names = list(dict.fromkeys([BASELINE, *_some_of(list(methods), references, "reference")]))
+    names = list(dict.fromkeys([BASELINE, *_select_names(list(methods), references, "reference")]))
     roles: dict[Role, Policy | None] = {
         "routing": policy,
         "admission": admission,
@@ -123,13 +123,13 @@ def benchmark(
     if suite == "v2" and known == fixed and not fresh:
         stored, note = shipped.reproduced(simulations, known, chosen, names)
         notes.append(note)
-    notes += _earlier_costs(chosen)
+    notes += _legacy_cost_notes(chosen)
     outcomes: list[Outcome] = []
     for method in names:
         outcomes += stored.get(method) or simulations.outcomes(
             method, suites.accepted_setups(method, methods[method], known.values()), chosen
         )
-    notes += _left_out(fixed, chosen, [each for each in methods if each not in names])
+    notes += _partial_run_notes(fixed, chosen, [each for each in methods if each not in names])
     arguments = {
         "admission": admission,
         "planner": planner,
@@ -180,14 +180,14 @@ def _scenarios(
     return scenarios, label
 
 
-def _earlier_costs(chosen: Sequence[Scenario]) -> list[str]:
+def _legacy_cost_notes(chosen: Sequence[Scenario]) -> list[str]:
     """Return a note if any scenario uses the older cost settings of the precomputed reference results."""
     costs = {key: value for each in chosen for key, value in each.costs.items()}
     settings = ", ".join(f"{key}={str(value).lower()}" for key, value in costs.items())
     return [f"All methods have the earlier costs of the shipped results: {settings}."] if costs else []
 
 
-def _left_out(
+def _partial_run_notes(
     fixed: Mapping[str, Scenario], chosen: Sequence[Scenario], references: Sequence[str]
 ) -> Iterator[str]:
     """Yield a note if this benchmark call omits scenarios or reference methods, or changes the seeds.
@@ -203,7 +203,7 @@ def _left_out(
         yield f"This is not the whole benchmark: it {'; it '.join(changes)}."
 
 
-def _some_of(known: list[str], given: Iterable[str] | None, what: str) -> list[str]:
+def _select_names(known: list[str], given: Iterable[str] | None, what: str) -> list[str]:
     if given is None:
         return known
     names = [given] if isinstance(given, str) else list(given)

@@ -20,7 +20,7 @@ from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
 from sim.runner.provenance import provenance
 
-_IMPLIED: Final = ("method", "scenario", "runs", "record")
+_UNSTORED_FIELDS: Final = ("method", "scenario", "runs", "record")
 _CODE: Final = "code_hash"
 
 
@@ -47,9 +47,9 @@ def write(outcomes: Iterable[Outcome]) -> None:
     """
     scenarios = suite.read_scenarios("v2").values()
     references = suite.references_for(scenarios)
-    stamp = {_CODE: provenance().code_hash}
+    version_tag = {_CODE: provenance().code_hash}
     stored = _stored() | {
-        _key(each.method, each.scenario, references): _row(each) | stamp for each in outcomes
+        _key(each.method, each.scenario, references): _row(each) | version_tag for each in outcomes
     }
     keys = [_key(method, each, references) for method in references for each in scenarios]
     lines = [f"{json.dumps(key)}: {json.dumps(stored[key])}" for key in keys if key in stored]
@@ -127,11 +127,11 @@ def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], cod
     probes: list[Outcome] = []
     for method in (each for each in methods if each != BASELINE):
         finished = [each for each in stored.get(method, ()) if each.status == "finished"]
-        doubted = [
+        outdated = [
             each for each in finished if rows[_key(method, each.scenario, references)].get(_CODE) != code_hash
         ]
-        if doubted:
-            probes.append(max(doubted, key=distance))
+        if outdated:
+            probes.append(max(outdated, key=distance))
     return probes
 
 
@@ -183,7 +183,11 @@ def _key(method: str, scenario: Scenario, references: Mapping[str, Any]) -> str:
 
 
 def _row(outcome: Outcome) -> dict[str, Any]:
-    row = {each.name: getattr(outcome, each.name) for each in fields(outcome) if each.name not in _IMPLIED}
+    row = {
+        each.name: getattr(outcome, each.name)
+        for each in fields(outcome)
+        if each.name not in _UNSTORED_FIELDS
+    }
     runs = outcome.runs.filter([*COMPARED, *AVERAGED]).to_dict("list")
     return row | {"runs": runs}
 

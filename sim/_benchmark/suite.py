@@ -247,7 +247,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
                 # With the run's seed, a policy could regenerate the workload and learn every length.
                 fill(document, {_POLICY_SEED: 0}, scenario.name)
                 _keep_queue_limit(document, scenario, own)
-                _sync_within_bound(document, settings, name)
+                _cap_sync_interval(document, settings, name)
                 resolved.append(_resolved(document, scenario, is_baseline=name == BASELINE))
             except UserError as error:
                 reasons[setup] = str(error)
@@ -283,7 +283,7 @@ def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str
         document.replace(_QUEUE, value_at(Document(dict(setup)), _QUEUE), scenario.name)
 
 
-def _sync_within_bound(document: Document, settings: Mapping[str, Any], name: str) -> None:
+def _cap_sync_interval(document: Document, settings: Mapping[str, Any], name: str) -> None:
     """Cap the weight sync interval to fit a method that lowers the staleness bound, as the baseline does."""
     bound = settings.get(STALENESS)
     if type(bound) is int and given_size(document, "sync_interval") > bound + 1:

@@ -93,7 +93,7 @@ def overviews(
     for is_ranked, title in titles.items():
         if len(part := frame[frame["is_ranked"] == is_ranked]):
             table = _overview(title, part, means)
-            yield _with_age(table, part) if with_age else table
+            yield _with_staleness_columns(table, part) if with_age else table
 
 
 def details(frame: Frame, *, with_throughput: bool = False, is_ordered: bool = False) -> Iterator[Table]:
@@ -140,7 +140,7 @@ def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
     return rows
 
 
-def _with_age(table: Table, frame: Frame) -> Table:
+def _with_staleness_columns(table: Table, frame: Frame) -> Table:
     head, *rows = table
     extended = [[*head, "Mean age", "Length bias"]]
     for cells, (_, own) in zip(rows, frame.groupby("method", sort=False), strict=True):
@@ -201,8 +201,8 @@ def remarks(frame: Frame) -> Iterator[str]:
             ("never_acted", "is marked ~"),
         ):
             for line in row[column].splitlines():
-                said = line.removeprefix(f"{row['scenario']}: ")
-                places.setdefault((row["method"], what, said), []).append(row["scenario"])
+                message = line.removeprefix(f"{row['scenario']}: ")
+                places.setdefault((row["method"], what, message), []).append(row["scenario"])
     for (method, what, line), scenarios in places.items():
         yield f"{method} {what} in {', '.join(scenarios)}: {line}"
 

@@ -10,7 +10,7 @@ from libra.record.host import HostClock
 from sim.runner.simulation import simulate
 from sim.sweeps._removable import check_removable
 
-_MAX_TWINS: Final = 4
+_MAX_COUNTERFACTUAL_RUNS: Final = 4
 """The limit on counterfactual reruns, each of which takes as long as the run itself."""
 
 
@@ -35,7 +35,7 @@ def simulate_into(
         overwrite=fresh,
         host=HostClock().info,
         on_problem=problems.append,
-        max_twins=_MAX_TWINS,
+        max_twins=_MAX_COUNTERFACTUAL_RUNS,
         **options,
     )
     return reason, figures, problems

@@ -179,10 +179,10 @@ class _Check:
         after = _shared_state(own)
         if changed := [name for name in after if after[name] != before.get(name)]:
             raise self._failure("an ordinary run", _shared_state_problem(changed[0], own))
-        self._repeat(first)
+        self._check_determinism(first)
         with suppress(EnoughSeen):
             self._simulate("a guarded run", self._resolved({"sim.debug": True}))
-        self._disturb(first.steps[-1].now_s)
+        self._run_with_faults(first.steps[-1].now_s)
         if self._checkpoint.is_taken:
             self._simulate("a resumed run", resolved, self._checkpoint, resumes=True)
         for entry in own:
@@ -217,7 +217,7 @@ class _Check:
                 stacklevel=4,
             )
 
-    def _repeat(self, first: Watch) -> None:
+    def _check_determinism(self, first: Watch) -> None:
         """Rerun the simulation with the same seed, and raise PolicyError if any action differs."""
         second = self._simulate("a second run", self._resolved({}))
         for was, becomes in zip(first.steps, second.steps, strict=False):
@@ -230,7 +230,7 @@ class _Check:
                         f"{pair[0]}; use no clock, no id(), no order of a set of objects and no randomness but rng",
                     )
 
-    def _disturb(self, duration_s: float) -> None:
+    def _run_with_faults(self, duration_s: float) -> None:
         name = "a run with faults"
         faults: dict[str, Any] = {
             "sim.faults.replica_loss.mean_time_between_losses_s": duration_s / _LOSSES_PER_REPLICA,
@@ -298,7 +298,7 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
     return state
 
 
-def _who_draws(classes: list[type[Any]]) -> str:
+def _find_global_rng_user(classes: list[type[Any]]) -> str:
     """Return the name and source location of the first method that uses `random` or `numpy.random`."""
     for cls in classes:
         for method in filter(inspect.isfunction, vars(cls).values()):
@@ -313,7 +313,8 @@ def _shared_state_problem(name: str, entries: list[PolicyEntry]) -> str:
     classes = [cls for entry in entries for cls in code_of(entry.policy).classes]
     if name == _GENERATORS:
         return (
-            f"nondeterminism: {_who_draws(classes)} drew from random or numpy.random; use the rng that its "
+            f"nondeterminism: {_find_global_rng_user(classes)} drew from random or numpy.random; use the rng "
+            "that its "
             "constructor gets"
         )
     place = next((place_of_class(cls) for cls in classes if name.startswith(f"{cls.__name__}.")), "")

@@ -119,7 +119,7 @@ class _Adviser:
         found = {0: next((each for each in study.modes(own.staleness) if each.colocate == own.colocate), own)}
         setups: dict[int, tuple[Any, Any]] = {}
         for mode, space, setup in self.search_modes(on_stage):
-            options.append(self._described(study, space, setup, _name(mode)))
+            options.append(self._build_option_with_changes(study, space, setup, _name(mode)))
             found[len(options) - 1], setups[len(options) - 1] = mode, (space, setup)
         if not any(each.step_s for each in options):
             place = self._inputs.request.file or "the job"
@@ -146,7 +146,9 @@ class _Adviser:
             options += self._executor_row()
         on_stage("other cluster sizes", 0.9)
         curves = dict.fromkeys((advised, self._fastest(options, 1000)))
-        scaling = [point for i in curves for point in self._curve(options[i], found[i], setups.get(i))]
+        scaling = [
+            point for i in curves for point in self._scaling_curve(options[i], found[i], setups.get(i))
+        ]
         if cut := self._cut_short:
             rows = " and ".join(cut) if len(cut) < 3 else f"{len(cut)} rows"
             prepared.assumptions.append(f"the search ended at its budget for {rows}")
@@ -176,22 +178,22 @@ class _Adviser:
             return self._fastest(options, bound)
         fixed_s = self._timer.unexplained_s
         own = {i: each for i, each in setups.items() if options[i].staleness <= bound}
-        doubtful = [
+        marginal = [
             i
             for i, (space, setup) in own.items()
             if (given_s - fixed_s) / ((options[i].step_s or 0.0) - fixed_s)
             < (LEAST_MEMORY_GAIN if space.takes_more_memory(setup) else LEAST_GAIN)
         ]
-        unwanted = doubtful if options[0].fits else [0] * bool(own)
+        unwanted = marginal if options[0].fits else [0] * bool(own)
         advised = self._fastest(
             [replace(each, step_s=None) if i in unwanted else each for i, each in enumerate(options)], bound
         )
         if study.pricing.job.unpriced_memory:
-            self._warn_of_barred(study, options[advised])
+            self._warn_of_excluded_setup(study, options[advised])
         if (source := self._inputs.source) and (changes := study.pricing.job.with_vllm):
             with suppress(UserError):
                 tree = study.pricing.experiment(source.framework.read(source.settings.changed(changes)))
-                self._list(shown(source, changes), Document(tree), options[0], "it needs vLLM")
+                self._warn_if_faster(shown(source, changes), Document(tree), options[0], "it needs vLLM")
         if advised:
             steps_s = given_s - fixed_s, (options[advised].step_s or 0.0) - fixed_s
             simulated, scale = study.shares(setups[advised][1], steps_s), steps_s[0] / given_s
@@ -202,15 +204,15 @@ class _Adviser:
             )
         return advised
 
-    def _warn_of_barred(self, study: FrameworkStudy, advised: Option) -> None:
+    def _warn_of_excluded_setup(self, study: FrameworkStudy, advised: Option) -> None:
         """Warn if a setup is faster but was excluded because its extra engine memory cannot be checked."""
         with suppress(UserError):
             space = study.space(study.pricing.job.deployment.mode, advised.gpus, any_memory=True)
             if space.takes_more_memory(setup := space.first(1)[0]):
                 why = "its memory is not estimated; try whether it fits"
-                self._list(study.describe(space, setup)[0], _document(space, setup), advised, why)
+                self._warn_if_faster(study.describe(space, setup)[0], _document(space, setup), advised, why)
 
-    def _list(self, changes: list[str], document: Document, rival: Option, why: str) -> None:
+    def _warn_if_faster(self, changes: list[str], document: Document, rival: Option, why: str) -> None:
         step_s = self._timer.times(document).step_s + self._timer.unexplained_s
         if LEAST_MEMORY_GAIN * step_s < (rival.step_s or 0.0):
             text = f"{'  '.join(changes)} takes a simulated {step_s:,.0f} s a step, {NOT_ADVISED} {why}"
@@ -296,7 +298,7 @@ class _Adviser:
         if isinstance(space, FrameworkSpace) and space.mode.staleness > self._job["staleness"] + 1:
             # Skip the search: this mode is never recommended, and is the slowest to simulate.
             with suppress(UserError):
-                return self._frugal(space, space.first(1)[0])
+                return self._revert_memory_changes(space, space.first(1)[0])
         timer, first = (
             (self._timer.coarse(), _FAMILIES) if label == EXECUTOR else (self._timer.brief(), _FIRST)
         )
@@ -318,9 +320,9 @@ class _Adviser:
             other = space.with_given_tp(best)
             if other and self._step_s(space, other) <= LEAST_TP_GAIN * self._step_s(space, best):
                 best = other
-        return self._frugal(space, best)
+        return self._revert_memory_changes(space, best)
 
-    def _frugal(self, space: FrameworkSpace, best: Deployment) -> Deployment:
+    def _revert_memory_changes(self, space: FrameworkSpace, best: Deployment) -> Deployment:
         """Revert engine changes that use more memory for a speedup within the simulation error."""
         best_s = self._step_s(space, best)
         for fields in (("memory_share",), ("eager", "graph_limit")):
@@ -330,7 +332,7 @@ class _Adviser:
                     best = other
         return best
 
-    def _described(self, study: Study, space: Any, setup: Any, name: str) -> Option:
+    def _build_option_with_changes(self, study: Study, space: Any, setup: Any, name: str) -> Option:
         """Build the `Option` for a setup, with its config changes, and register its output file."""
         changes, render = study.describe(space, setup)
         option = self._option(name, study.framework, document := _document(space, setup))
@@ -353,13 +355,13 @@ class _Adviser:
             space = study.space(Mode(False, job["staleness"]), job["gpus"], any_placement=True)
             budget = max(0.15 * self.budget, 0.9 * self.budget - self._timer.work)
             setup = self._best(study, space, EXECUTOR, budget)
-            option = self._described(study, space, setup, EXECUTOR)
+            option = self._build_option_with_changes(study, space, setup, EXECUTOR)
         except UserError as error:
             self._prepared.assumptions.append(f"{EXECUTOR} is left out: {str(error)[:160]}")
             return []
         return [replace(option, changes=[f"libra executor run {option.file}"])]
 
-    def _curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
+    def _scaling_curve(self, option: Option, mode: Mode, found: tuple[Any, Any] | None) -> list[Option]:
         """Return a scaling curve: the option, plus the best predicted setup at other cluster sizes.
 
         Args:

@@ -95,7 +95,7 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
     prepared.timer.unexplained_s = logged.timer.unexplained_s - simulated_s
     if isinstance(prepared.study, FrameworkStudy) and isinstance(logged.study, FrameworkStudy):
         prepared.study.pricing.factors.update(logged.study.pricing.factors)
-    prepared.warnings += [*_contradictions(log, logged.job, prepared.job), *_misfits(fit)]
+    prepared.warnings += [*_log_mismatch_warnings(log, logged.job, prepared.job), *_poor_fit_warnings(fit)]
     return prepared
 
 
@@ -141,7 +141,7 @@ def _by_generation(log: Log, count: int) -> Log:
     return replace(log, steps_s=steps_s, step_s=median(steps_s) if steps_s else None)
 
 
-def _contradictions(log: Log, logged: dict[str, Any], job: dict[str, Any]) -> list[str]:
+def _log_mismatch_warnings(log: Log, logged: dict[str, Any], job: dict[str, Any]) -> list[str]:
     """Return a warning for each difference in lengths, GPUs or model between the job and the logged run."""
     sizes = {
         "response tokens": "mean_response_tokens",
@@ -173,7 +173,7 @@ def _findings(fit: dict[str, Any]) -> list[str]:
     ]
 
 
-def _misfits(fit: dict[str, Any]) -> list[str]:
+def _poor_fit_warnings(fit: dict[str, Any]) -> list[str]:
     """Return a warning about stages whose logged and expected times differ by more than `MOST_FACTOR`."""
     ratios = {
         row["stage"]: row["logged_s"] / row["expected_s"]

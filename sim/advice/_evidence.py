@@ -37,7 +37,7 @@ LEAST_TP_GAIN: Final = 1.1
 """The minimum speedup for recommending a different rollout TP size."""
 LEAST_MEMORY_GAIN: Final = 1.08
 """The minimum speedup for a change that uses more memory. It is about the median error of a ratio."""
-_WIDER: Final = 2.0
+_UNMODELLED_FACTOR: Final = 2.0
 """The assumed factor by which an unmodelled feature may lengthen or shorten a step."""
 _MINOR: Final = re.compile(
     r"validation|evaluation|checkpoints|fused kernels|kernel\W|engine options|interleaved|partial FSDP|"
@@ -89,9 +89,9 @@ class Evidence:
 
     def step_range(self, step_s: float) -> Range:
         """Return the prediction interval around a simulated step time."""
-        low, high = self.measured[0] if self.measured else _around(self.percent)
-        low /= _WIDER if any(not _ONLY_SLOWER.match(each) for each in self.doubts) else 1
-        high *= _WIDER if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
+        low, high = self.measured[0] if self.measured else _error_factors(self.percent)
+        low /= _UNMODELLED_FACTOR if any(not _ONLY_SLOWER.match(each) for each in self.doubts) else 1
+        high *= _UNMODELLED_FACTOR if any(not _ONLY_FASTER.match(each) for each in self.doubts) else 1
         return low * step_s, high * step_s
 
     def ratio_range(self, ratio: float) -> Range:
@@ -99,7 +99,7 @@ class Evidence:
 
         Unmodelled features may add or remove half of the change.
         """
-        low, high = self.measured[1] if self.measured else _around(self.margin_percent)
+        low, high = self.measured[1] if self.measured else _error_factors(self.margin_percent)
         if self.measured and ratio > 1:
             low, high = 1 / high, 1 / low
         scale = scale_of(ratio) if self.measured else 1.0
@@ -115,7 +115,7 @@ def scale_of(ratio: float) -> float:
     return 1 + abs(math.log(ratio))
 
 
-def _around(percent: float) -> Range:
+def _error_factors(percent: float) -> Range:
     """Return the low and high multipliers on a prediction that is within `percent` of the true value."""
     return 1 / (1 + percent / 100), 1 / (1 - min(0.75, percent / 100))
 

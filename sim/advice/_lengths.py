@@ -22,17 +22,17 @@ from libra.workloads.table import Ints
 from sim.advice._readers.logs import Log
 
 LENGTHS_FILE: Final = "lengths.csv"
-_NUM_DRAWN: Final = 4096
+_NUM_SAMPLED: Final = 4096
 _SIGMA: Final = 0.8
-_RUNAWAY_SHARE: Final = 1 / 200
+_TRUNCATED_FRACTION: Final = 1 / 200
 _PROMPT_TOKENS: Final = 200
-"""The default prompt length. Like `_SIGMA` and `_RUNAWAY_SHARE`, it was also assumed when validating the cost
+"""The default prompt length. Like `_SIGMA` and `_TRUNCATED_FRACTION`, it was also assumed when validating the cost
 profiles on published runs.
 """
-_USUAL_TURNS: Final = 2
+_DEFAULT_TURNS: Final = 2
 _RESULT_TOKENS: Final = 128
 """The assumed length of a tool result. If the job limits that length, half the limit is assumed instead."""
-_MOST_TURNS: Final = 200
+_MAX_TURNS: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ def from_means(
         )
     if not prompt:  # Shrink the assumed prompt so that the mean response fits in the context.
         prompt_tokens = max(1, min(prompt_tokens, context - math.ceil(mean)))
-    cap, num_groups = min(limit, context - prompt_tokens), max(1, _NUM_DRAWN // n_samples)
+    cap, num_groups = min(limit, context - prompt_tokens), max(1, _NUM_SAMPLED // n_samples)
     turns, result_tokens = _turns(means, job.turns if job else Turns(), min(mean, cap), cap, notes)
     if means.response is None:  # A logged response length includes tool results.
         mean -= (turns - 1) * result_tokens
@@ -104,7 +104,7 @@ def from_means(
     logged_mean = mean if means.response is None else log and log.response_tokens
     batch_size = (job.generated or job.batch_size) if job and logged_mean else 0
     sigma, share = _spread(log, min(logged_mean or mean, cap), cap, batch_size)
-    outputs = _drawn(num_groups, n_samples, min(mean, cap), cap, share, sigma)
+    outputs = _sample_lengths(num_groups, n_samples, min(mean, cap), cap, share, sigma)
     notes.append(
         f"response lengths are log-normal (sigma {sigma:.2g}), and {np.mean(outputs == cap):.1%} reach the limit"
     )
@@ -123,11 +123,11 @@ def _turns(means: Means, allowed: Turns, mean: float, cap: int, notes: list[str]
     """Return the mean turn count and the tool result length, appending any assumptions to `notes`."""
     turns = means.turns or (means.log.turns if means.log else None)
     if turns is None and allowed.most != 1:
-        turns = min(_USUAL_TURNS, allowed.most or _USUAL_TURNS)
+        turns = min(_DEFAULT_TURNS, allowed.most or _DEFAULT_TURNS)
         notes.append(f"a trajectory takes {turns:g} turns (--mean-turns)")
     if turns is None or turns <= 1:
         return 1.0, 0
-    if turns > min(mean, _MOST_TURNS):
+    if turns > min(mean, _MAX_TURNS):
         raise UserError(
             f"{turns:g} turns are too many for responses of {mean:,.0f} tokens; give fewer or a trace"
         )
@@ -155,7 +155,7 @@ def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[fl
 
     `batch_size` is that of the logged run, or 0 to skip fitting sigma.
     """
-    share = _RUNAWAY_SHARE if log is None or log.truncated_share is None else log.truncated_share
+    share = _TRUNCATED_FRACTION if log is None or log.truncated_share is None else log.truncated_share
     if not (log and log.longest_tokens and batch_size > 1):
         return _SIGMA, share
     if log.longest_tokens >= cap:
@@ -167,7 +167,7 @@ def _spread(log: Log | None, mean: float, cap: int, batch_size: int) -> tuple[fl
     return min(2 * _SIGMA, z - math.sqrt(max(0.0, spread))), 0.0
 
 
-def _drawn(
+def _sample_lengths(
     num_groups: int, n_samples: int, mean: float, cap: int, runaway_share: float, sigma: float
 ) -> Ints:
     """Return log-normal lengths at evenly spaced quantiles, with half of the variance shared per group."""

@@ -56,12 +56,12 @@ _ACCEPTANCE: Final = {
 }
 _UNKNOWN_MODEL: Final = "an unknown model"
 _DRAFTS: Final = ("multi-token prediction", "speculative decoding")
-_UNPRICED_MEMORY: Final = ("a teacher", "a reward model", "images", "LoRA", "quantised weights", *_DRAFTS)
+_UNMODELLED_MEMORY: Final = ("a teacher", "a reward model", "images", "LoRA", "quantised weights", *_DRAFTS)
 _RESUMING: Final = {"all steps count (--steps), although the job resumes": r"resume_from_|load_checkpoint_"}
 _DEFAULT_STEPS: Final = 100
-_USUAL_GPUS: Final = ("H100", "H200", "B200")
+_DEFAULT_GPUS: Final = ("H100", "H200", "B200")
 """The GPU types tried if `--gpu` is omitted. The first on which the job fits is assumed."""
-_TRUSTED: Final = 1.25
+_MEMORY_TOLERANCE: Final = 1.25
 """A job known to have run is assumed to fit if its memory estimate is at most this multiple of GPU memory."""
 _NO_FILE: Final = {
     "batch_size": 1024,
@@ -160,25 +160,28 @@ def _prepare_framework(
     inputs: Inputs, source: Source, scratch: Path, on_work: Callable[[int], object]
 ) -> Prepared:
     request, framework, log, logged = inputs.request, source.framework, inputs.log, inputs.logged
-    job = _job_on(source, request.gpus)
+    job = _resize_job(source, request.gpus)
     model = _model(job, source, inputs)
     models = (model, scorer_of(job.critic, job, model), scorer_of(job.reward_model, job, model))
     guesses = [each.note for each in models if each and each.is_guess]
     not_modelled = source.settings.matching(framework.NOT_MODELLED)
-    unpriced = [each for each in not_modelled if each.partition(" (")[0] in _UNPRICED_MEMORY]
+    unpriced = [each for each in not_modelled if each.partition(" (")[0] in _UNMODELLED_MEMORY]
     job = replace(job, unpriced_memory=(*unpriced, *[_UNKNOWN_MODEL] * bool(guesses)))
     if job.filters:  # Without a log, assume that half of the groups have equal rewards.
         usual = math.ceil(2 * job.batch_size / (job.generated or job.batch_size))
         job = replace(job, rounds=(log and log.rounds) or usual)
     if job.turns.mini_batch:
-        job, inputs = _by_turns(job, request), replace(inputs, request=replace(request, mean_turns=1))
+        job, inputs = (
+            _with_turns_as_samples(job, request),
+            replace(inputs, request=replace(request, mean_turns=1)),
+        )
     lengths = _lengths(inputs, job.n_samples, (job.max_new_tokens, job.max_model_len), scratch, job)
     assert lengths is not None
     timer, trace_notes = _timer(lengths.workload, job.n_samples, on_work, is_drawn=bool(lengths.table))
     if job.step_tokens:
         groups = max(1, round(job.step_tokens / timer.sizes.context_tokens.mean() / job.n_samples))
         job = replace(job, batch_size=groups * job.n_samples, generated=0)
-    pricing, study = _on_some_gpu(source, job, models, inputs, timer)
+    pricing, study = _choose_gpu(source, job, models, inputs, timer)
     if pricing.served.weight_dtype == "int4":
         not_modelled = [each for each in not_modelled if not each.startswith("INT4")]
     not_modelled += pricing.unpriced()
@@ -203,7 +206,7 @@ def _prepare_framework(
         *(log.notes if log else ()),
     ]
     caveats = pricing.served.caveats(job.max_model_len)
-    warnings = [*source.warnings, *guesses, *caveats, *_doubts(pricing, study, log)]
+    warnings = [*source.warnings, *guesses, *caveats, *_job_warnings(pricing, study, log)]
     facts = _facts(framework.NAME, settings.release.name, pricing.model.name, pricing.gpu.name, timer.sizes)
     facts |= _job_facts(pricing, study, log) | {"steps": steps}
     used = {key: value or "given" for key, value in settings.used.items()}
@@ -230,7 +233,7 @@ def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
     if inputs.request.gpu is not None:
         return [_gpu_name(inputs.request.gpu)]
     recorded = inputs.log and inputs.log.recorded and inputs.log.recorded.hardware
-    return [recorded] if recorded else _USUAL_GPUS
+    return [recorded] if recorded else _DEFAULT_GPUS
 
 
 def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | None) -> Evidence:
@@ -253,7 +256,7 @@ def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | N
     return evidence
 
 
-def _by_turns(job: Job, request: Request) -> Job:
+def _with_turns_as_samples(job: Job, request: Request) -> Job:
     """Resize the batches of a job that trains on each turn as a separate sample.
 
     Each turn takes one generation batch, and one train step covers all of them.
@@ -285,7 +288,7 @@ def _by_turns(job: Job, request: Request) -> Job:
     )
 
 
-def _doubts(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[str]:
+def _job_warnings(pricing: Pricing, study: FrameworkStudy, log: Log | None) -> list[str]:
     """Return warnings if the job may run out of memory, or its log shows extra generation batches."""
     warnings, job, gpu_gib = list[str](), pricing.job, pricing.gpu.memory_gib
     if study.trainers.given_gib and not study.trainers.fits:
@@ -364,7 +367,7 @@ def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: P
             prepared.warnings.append("--acceptance has no effect without Libra's executor")
 
 
-def _job_on(source: Source, num_gpus: int | None) -> Job:
+def _resize_job(source: Source, num_gpus: int | None) -> Job:
     """Resize `source.settings` in place to `num_gpus`, if given, and return the parsed job."""
     framework = source.framework
     job = framework.read(source.settings)
@@ -381,7 +384,7 @@ def _job_on(source: Source, num_gpus: int | None) -> Job:
     return framework.read(source.settings)
 
 
-def _on_some_gpu(
+def _choose_gpu(
     source: Source,
     job: Job,
     models: tuple[PricedModel, PricedModel | None, PricedModel | None],
@@ -408,7 +411,10 @@ def _on_some_gpu(
             pricing.unexplained_gib = max(0.0, (_logged_gib(pricing, inputs.log) or 0.0) - estimate.total_gib)
         study, engines = FrameworkStudy(source, pricing, timer, has_run=has_run), job.deployment.engines
         has_room = pricing.holds_longest(engines)
-        if has_room and study.trainers.given_gib <= (_TRUSTED if has_run else 1) * pricing.gpu.memory_gib:
+        if (
+            has_room
+            and study.trainers.given_gib <= (_MEMORY_TOLERANCE if has_run else 1) * pricing.gpu.memory_gib
+        ):
             return pricing, study
         tried.append((has_room, pricing, study))
     return max(tried, key=lambda each: each[0])[1:]
@@ -431,7 +437,7 @@ def _prepare_experiment(
     assumptions = _fill_in(original, inputs)
     apply_overrides(original, inputs.speculation, "--acceptance")
     assumptions += _completed(original, request)
-    lengths = _own_lengths(original, inputs, scratch)
+    lengths = _apply_requested_lengths(original, inputs, scratch)
     sized = original if request.gpus is None else on_gpus(original, request.gpus)
     if is_resized := value_at(sized, "cluster") != value_at(original, "cluster"):
         original = sized
@@ -490,7 +496,7 @@ def _completed(job: Document, request: Request) -> list[str]:
     if request.gpus is not None and value_at(job, "workload.kind") == "environment" and not has_replicas:
         job.replace("cluster", on_gpus(job, request.gpus).tree["cluster"], "--gpus")
         if "hardware_config" not in job.tree:
-            job.replace("hardware_config", _USUAL_GPUS[0], "--gpus")
+            job.replace("hardware_config", _DEFAULT_GPUS[0], "--gpus")
     chosen = complete(job)[:1] if is_smallest_job(job) else []
     return [f"as `libra run` does, it {each.removeprefix('note: ').partition(';')[0]}" for each in chosen]
 
@@ -502,8 +508,8 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
     if request.file is None:
         usual = {key: value for key, value in _NO_FILE.items() if key not in experiment.tree}
         assumed = [f"{', '.join(f'{key}={value}' for key, value in usual.items())} (--set)"] * bool(usual)
-        assumed += [f"the GPU is {_USUAL_GPUS[0]} (--gpu)"] * (request.gpu is None)
-        settings = usual | {"name": "job", "colocate": True, "hardware_config": _USUAL_GPUS[0]}
+        assumed += [f"the GPU is {_DEFAULT_GPUS[0]} (--gpu)"] * (request.gpu is None)
+        settings = usual | {"name": "job", "colocate": True, "hardware_config": _DEFAULT_GPUS[0]}
         sizes = usual | experiment.tree
         batch_size, bound = sizes["batch_size"], sizes["max_head_offpolicyness"]
         if given_batches_ahead(experiment) is not None:
@@ -525,7 +531,7 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
     return assumed
 
 
-def _own_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths | None:
+def _apply_requested_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths | None:
     """Replace the experiment's workload with the requested lengths, if any, within its token limits."""
     key = "workload.simulated" if value_at(experiment, "workload.kind") == "environment" else "workload"
 

@@ -221,9 +221,9 @@ def _check_turns(source: Source, request: Request, log: Log | None) -> None:
     """Raise UserError if the job might be multi-turn, but its number of turns is unknown."""
     job = source.framework.read(source.settings.changed({}))
     has_turns = request.mean_turns or request.workload or (log and log.turns) or job.turns.most != 1
-    for doubt in () if has_turns else source.fork.doubts:
+    for reason in () if has_turns else source.fork.doubts:
         raise UserError(
-            f"{doubt}, so a trajectory could take several turns",
+            f"{reason}, so a trajectory could take several turns",
             fix=("give ", number_of("mean_turns"), ", or 1"),
         )
 

@@ -42,7 +42,7 @@ def shares_of(
     """
     (given_s, wanted_s), trainers = steps_s, trainers or Trainers(pricing, timer)
     before_s, names, shares = given_s, list[str](), dict[str, float]()
-    for name, setup in _path(pricing.job.deployment, wanted):
+    for name, setup in _cumulative_changes(pricing.job.deployment, wanted):
         names.append(name)
         try:
             pricing = trainers.pricing(setup.trainer.switches)
@@ -60,7 +60,7 @@ def shares_of(
     return shares
 
 
-def _path(given: Deployment, wanted: Deployment) -> Iterator[tuple[str, Deployment]]:
+def _cumulative_changes(given: Deployment, wanted: Deployment) -> Iterator[tuple[str, Deployment]]:
     """Yield the name of each change from `given` to `wanted`, with the setup after applying it."""
     setup = replace(wanted, trainer=given.trainer, engines=given.engines)
     if setup != given:

@@ -26,8 +26,8 @@ from sim.advice._steps import StepTimer
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
 """The largest GPU memory fraction to recommend for rollout engines, by whether they are colocated."""
-_MOST_SEQS: Final = 1024
-_MOST_GRAPHS: Final = 512
+_MAX_SEQS: Final = 1024
+_MAX_GRAPH_BATCH: Final = 512
 _PROMISING: Final = 1.1
 """A setup is simulated only if its analytical step time is within this factor of the best."""
 
@@ -63,7 +63,7 @@ class FrameworkSpace:
         self._model = cache(self._step_model)
         self.predicted_s, self._experiment = cache(self._predict), cache(self._experiment_of)
         self._is_frugal = bool(self._job.unpriced_memory) and not any_memory
-        self._placements = [each for own in self._trainer_placements() for each in self._with_sizes(own)]
+        self._placements = [each for own in self._trainer_placements() for each in self._engine_variants(own)]
         if not self._placements:
             raise UserError(f"no trainer and engines fit on {self._num_gpus} {pricing.gpu.name}")
 
@@ -147,10 +147,10 @@ class FrameworkSpace:
             if self.predicted_s(other) <= limit_s:
                 yield change, other
         most, demand = engines.max_num_seqs, self._demand(setup, engines.tp)
-        if self._is_open("max_num_seqs") and demand > most / 2:
-            if most < min(_MOST_SEQS, demand):
+        if self._may_change("max_num_seqs") and demand > most / 2:
+            if most < min(_MAX_SEQS, demand):
                 yield "more sequences", self._with_engines(setup, max_num_seqs=2 * most)
-            if self._room(engines) < most or most > given.engines.max_num_seqs:
+            if self._kv_capacity_seqs(engines) < most or most > given.engines.max_num_seqs:
                 yield "fewer sequences", self._with_engines(setup, max_num_seqs=max(1, most // 2))
         undone = replace(setup, trainer=given.trainer)
         if self.is_safe(undone) and self.predicted_s(undone) <= 1.02 * self.predicted_s(setup):
@@ -164,11 +164,11 @@ class FrameworkSpace:
         given = self._job.deployment.engines
         engines = replace(setup.engines, **{name: getattr(given, name) for name in fields})
         other, is_less = replace(setup, engines=engines), engines.memory_share <= setup.engines.memory_share
-        if other == setup or not (is_less and self._has_room(engines)):
+        if other == setup or not (is_less and self._fits_longest_sequence(engines)):
             return None
         return other if self.predicted_s(other) <= _PROMISING**2 * self.predicted_s(setup) else None
 
-    def _has_room(self, engines: Engines) -> bool:
+    def _fits_longest_sequence(self, engines: Engines) -> bool:
         return self._pricing.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
@@ -186,7 +186,7 @@ class FrameworkSpace:
         """Return no alternative weight sync modes, since the framework's cost profile fixes the mode."""
         return []
 
-    def _is_open(self, setting: str) -> bool:
+    def _may_change(self, setting: str) -> bool:
         """Return whether the search may change this engine setting."""
         is_barred = setting in ("eager", "memory_share") and self._is_frugal
         return not (is_barred or self._job.fixed & {"engines", setting})
@@ -195,8 +195,8 @@ class FrameworkSpace:
         """Return the setup with these engine changes, raising the CUDA graph batch limit if needed."""
         engines = replace(setup.engines, **changes, graph_limit=self._job.deployment.engines.graph_limit)
         batch = min(engines.max_num_seqs, self._demand(setup, engines.tp)) / engines.ranks_in_limit
-        tokens = min(_MOST_GRAPHS, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
-        if self._is_open("eager") and 0 < self._pricing.graph_limit(engines) < tokens:
+        tokens = min(_MAX_GRAPH_BATCH, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
+        if self._may_change("eager") and 0 < self._pricing.graph_limit(engines) < tokens:
             engines = replace(engines, graph_limit=8 * math.ceil(tokens / 8) if engines.is_sglang else 0)
         return replace(setup, engines=engines)
 
@@ -226,7 +226,7 @@ class FrameworkSpace:
                 rollout_gpus = num_gpus if mode.colocate else num_gpus - train_gpus
                 yield Deployment(mode, train_gpus, rollout_gpus, trainer, given.engines)
 
-    def _with_sizes(self, setup: Deployment) -> Iterator[Deployment]:
+    def _engine_variants(self, setup: Deployment) -> Iterator[Deployment]:
         """Yield the setup at each rollout TP size that fits, raising memory and sequence limits that bind."""
         job, given, ceiling = self._job, self._job.deployment.engines, self.ceiling(setup)
         found = False
@@ -234,16 +234,20 @@ class FrameworkSpace:
             is_needless = tp > max(job.gpus_per_node, given.tp) and found
             if is_needless or setup.rollout_gpus % tp or not (tp == given.tp or self._can_shard(tp)):
                 continue
-            eager = given.eager and not self._is_open("eager")
+            eager = given.eager and not self._may_change("eager")
             engines = replace(given, tp=tp, memory_share=min(given.memory_share, ceiling), eager=eager)
-            demand = min(self._demand(setup, tp), max(_MOST_SEQS, given.max_num_seqs))
-            is_short = self._room(engines) < self._peak * demand or not self._has_room(engines)
-            if is_short and self._is_open("memory_share"):
+            demand = min(self._demand(setup, tp), max(_MAX_SEQS, given.max_num_seqs))
+            is_short = self._kv_capacity_seqs(
+                engines
+            ) < self._peak * demand or not self._fits_longest_sequence(engines)
+            if is_short and self._may_change("memory_share"):
                 engines = replace(engines, memory_share=ceiling)
-            useful = min(demand, _MOST_SEQS / 2 + 1, self._room(engines) / 1.2)
-            while self._is_open("max_num_seqs") and engines.max_num_seqs < useful:
+            useful = min(demand, _MAX_SEQS / 2 + 1, self._kv_capacity_seqs(engines) / 1.2)
+            while self._may_change("max_num_seqs") and engines.max_num_seqs < useful:
                 engines = replace(engines, max_num_seqs=2 * engines.max_num_seqs)
-            if self._has_room(engines) and self._trainers.holds(sized := replace(setup, engines=engines)):
+            if self._fits_longest_sequence(engines) and self._trainers.holds(
+                sized := replace(setup, engines=engines)
+            ):
                 found = True
                 yield self._with_engines(sized)
 
@@ -264,7 +268,7 @@ class FrameworkSpace:
         """Return the largest GPU memory fraction that rollout engines may use in this setup."""
         job, given, pricing = self._job, self._job.deployment, self._trainers.pricing(setup.trainer.switches)
         is_shared = job.shares_gpus(setup.mode)
-        share = _ENGINE_SHARES[is_shared] if self._is_open("memory_share") else given.engines.memory_share
+        share = _ENGINE_SHARES[is_shared] if self._may_change("memory_share") else given.engines.memory_share
         if not is_shared:
             return max(share, given.engines.memory_share)
         layout = self._trainers.layout(setup.trainer, setup.train_gpus)
@@ -285,7 +289,7 @@ class FrameworkSpace:
         of_replica = trajectories_in_flight(self._job, setup) * tp / setup.rollout_gpus
         return of_replica * engines.ranks_in_limit / engines.dp
 
-    def _room(self, engines: Engines) -> float:
+    def _kv_capacity_seqs(self, engines: Engines) -> float:
         """Return the KV cache capacity, in average sequences, of the ranks that share a `max_num_seqs` limit."""
         pricing = self._pricing
         held_tokens = self._context_tokens + pricing.served.state_tokens(engines.tp)

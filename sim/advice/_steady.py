@@ -30,11 +30,11 @@ def steady_groups(
     batches = rng.permutation(ranks).reshape(num_batches, whole)
     if part < whole:
         waits = experiment.max_head_offpolicyness <= experiment.batches_ahead + 1
-        batches = rng.permuted(_thinned(batches, part, keeps_longest=waits), axis=1)
+        batches = rng.permuted(_subsample(batches, part, keeps_longest=waits), axis=1)
     return rising[batches.ravel()]
 
 
-def _thinned(batches: Ints, count: int, *, keeps_longest: bool) -> Ints:
+def _subsample(batches: Ints, count: int, *, keeps_longest: bool) -> Ints:
     """Subsample each batch to `count` evenly spaced length ranks.
 
     `keeps_longest` retains the longest, which sets the step time if the trainer waits for whole batches.

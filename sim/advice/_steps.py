@@ -205,7 +205,7 @@ class StepTimer:
         """Estimate the number of turns that `times` would simulate, which is 0 if the result is cached."""
         if self._key(document, experiment) in self._known:
             return 0
-        _, batch_size = self._thinned(experiment)
+        _, batch_size = self._simulated_size(experiment)
         num_batches = self._window(experiment)[1] + experiment.batches_ahead
         return round(num_batches * batch_size * self._turns)
 
@@ -221,7 +221,7 @@ class StepTimer:
             self._known[key] = self._simulate(document)
         return self._known[key]
 
-    def _thinned(self, experiment: ExperimentConfig) -> tuple[int, int]:
+    def _simulated_size(self, experiment: ExperimentConfig) -> tuple[int, int]:
         """Return the replica count and batch size to simulate, scaled down for large batches."""
         degrees, batch_size = experiment.heterogeneous_rollout.tp_list(), experiment.batch_size
         # With staleness, several batches are in flight together, so each needs fewer trajectories.
@@ -241,7 +241,7 @@ class StepTimer:
     def _num_batches(self, experiment: ExperimentConfig) -> int:
         """Return the number of distinct batches to simulate before the trajectories repeat."""
         if experiment.batches_ahead:
-            affordable = int(_STEADY_TURNS / self._turns / self._thinned(experiment)[1])
+            affordable = int(_STEADY_TURNS / self._turns / self._simulated_size(experiment)[1])
             return max(_BRIEF_STEPS, min(self._most_steps, affordable))
         return next((count for count in (6, 2) if count * experiment.batch_size <= self._sample), 1)
 
@@ -265,13 +265,13 @@ class StepTimer:
             raise UserError(f"the job's staleness has no useful bound; set {key} to 64 or less")
         apply_overrides(document, self._overrides(given), "the advice")
         whole = part = resolved_of(document)
-        count, batch_size = self._thinned(experiment)
+        count, batch_size = self._simulated_size(experiment)
         share = batch_size / experiment.batch_size
         if share < 1:
-            part = resolved_of(_with_share(document, whole, share))
+            part = resolved_of(_scaled_config(document, whole, share))
         first, last = self._window(experiment)
         workload = self._workload(experiment, batch_size)
-        world = _priced(build_world(whole, workload=workload), count, share, self.calibration)
+        world = _scaled_backend(build_world(whole, workload=workload), count, share, self.calibration)
         window = _Window(first, last, batch_size)
         watch = SizeWatch(given.experiment, share) if experiment.cost.fitted_sizes else None
         with suppress(_WindowClosed):
@@ -325,7 +325,7 @@ def can_be_thinned(experiment: ExperimentConfig) -> bool:
     return is_uniform and not has_roles
 
 
-def _with_share(document: Document, whole: Resolved, share: float) -> Document:
+def _scaled_config(document: Document, whole: Resolved, share: float) -> Document:
     experiment, document = whole.experiment, document.copy()
     in_flight = max(experiment.n_samples, round(share * experiment.max_concurrent_rollouts))
     sizes = {"batch_size": round(share * experiment.batch_size), "max_concurrent_rollouts": in_flight}
@@ -341,7 +341,7 @@ def _with_share(document: Document, whole: Resolved, share: float) -> Document:
     return document
 
 
-def _priced(world: World, num_replicas: int, share: float, calibration: Calibration) -> World:
+def _scaled_backend(world: World, num_replicas: int, share: float, calibration: Calibration) -> World:
     """Keep only `num_replicas` simulated replicas, with calibrated training times for the full batch."""
     step_s, part_s, shared_s = world.train_step_s, world.train_part_s, world.train_shared_s
 

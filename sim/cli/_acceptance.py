@@ -59,7 +59,7 @@ def acceptance(args: argparse.Namespace) -> int:
     if args.out:
         check_writable(args.out)
     if args.method is None and (counted := counted_acceptance(args.rollouts)):
-        return _of_trained_draft(args, counted)
+        return _report_trained_draft(args, counted)
     reader = RolloutReader(args.rollouts, args.tokenizer)
     config = _proposer(args, value_at(reader.run_config, KEY))
     rollouts = list(islice(reader, args.limit))
@@ -89,7 +89,7 @@ def acceptance(args: argparse.Namespace) -> int:
     return _write(args, {name: getattr(config, name) for name in _OPTIONS}, measured)
 
 
-def _of_trained_draft(args: argparse.Namespace, config: SpeculationConfig) -> int:
+def _report_trained_draft(args: argparse.Namespace, config: SpeculationConfig) -> int:
     for name in (*_OPTIONS, "tokenizer"):
         if getattr(args, name) is not None:
             raise UserError(

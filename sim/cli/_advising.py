@@ -86,7 +86,7 @@ def advise_verb(args: argparse.Namespace) -> int:
     inputs = read_inputs(Request(**{name: getattr(args, name) for name in names}, sets=sets))
     folder = args.out or Path("runs") / f"{args.file.stem if args.file else 'job'}-advice"
     if args.json is not None:
-        _check_json(args.json, inputs)
+        _check_json_output(args.json, inputs)
     if args.owns_process:
         # This command multiplies no large matrices, and idle OpenBLAS threads busy-wait at startup.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -100,7 +100,7 @@ def advise_verb(args: argparse.Namespace) -> int:
     advice = advice_for(inputs, progress=True)
     advice.write(folder)
     if args.json is not None:
-        _check_json(args.json, inputs)
+        _check_json_output(args.json, inputs)
         write_whole(args.json, advice.to_json())
     print(advice)
     if args.owns_process:
@@ -108,7 +108,7 @@ def advise_verb(args: argparse.Namespace) -> int:
     return 0
 
 
-def _check_json(path: Path, inputs: Inputs) -> None:
+def _check_json_output(path: Path, inputs: Inputs) -> None:
     """Raise UserError if `--json` would overwrite anything but an empty file or earlier advice."""
     check_writable(path)
     if not path.exists():

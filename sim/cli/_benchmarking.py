@@ -72,10 +72,10 @@ def add_arguments(verbs: Any) -> None:
     add(
         "--details", action="store_true", help="print all methods and notes, and not only what concerns yours"
     )
-    parser.set_defaults(verb=_benchmark_verb)
+    parser.set_defaults(verb=_benchmark_command)
 
 
-def _benchmark_verb(args: argparse.Namespace) -> int:
+def _benchmark_command(args: argparse.Namespace) -> int:
     """Run the benchmark, print and save its results, and return 1 if the user's method ever failed."""
     if args.jobs < 0:
         raise UserError(f"--jobs {args.jobs}: must be at least 1")

@@ -71,18 +71,18 @@ def add_arguments(verbs: Any) -> None:
 
 def route_accuracy(args: argparse.Namespace) -> int:
     """Print the accuracy of remaining-length predictions on a trace or a preset workload."""
-    edges = None if args.edges is None else _rising("--edges", args.edges)
-    limits = _rising("--payload-limits", args.payload_limits, exactly=2)
+    edges = None if args.edges is None else _parse_increasing("--edges", args.edges)
+    limits = _parse_increasing("--payload-limits", args.payload_limits, exactly=2)
     preset = args.preset
     if (preset is None) == (args.trace is None):
         raise UserError("give one TRACE, or one preset by --preset NAME")
     if preset is None and args.trace in preset_names() and not Path(args.trace).exists():
         preset = args.trace
     if preset is not None:
-        _refuse(args, ("prompt_from",), "a preset knows its prompts")
+        _reject_options(args, ("prompt_from",), "a preset knows its prompts")
         content = _curve(args, preset, edges, (limits[0], limits[1]))
     else:
-        _refuse(args, _PRESET_ONLY, "it belongs to a preset")
+        _reject_options(args, _PRESET_ONLY, "it belongs to a preset")
         asked = read_trace(Path(args.trace), args.prompt_from)
         content = _table(args.trace, asked, edges, (limits[0], limits[1]))
     if args.json is not None:
@@ -102,9 +102,9 @@ def _table(
         f"{table.num_asked:,} tool returns; {_edges_text(table.edges, table.shares)}"
     )
     rows = [["told by", "hit %", "+-", "agree %", "hit when agreed %"]]
-    for told_by, each in table.scores.items():
+    for predictor, each in table.scores.items():
         figures = (each.hit, each.hit_error, each.agree, each.hit_agreed)
-        rows.append([told_by, *(_percent(figure) for figure in figures)])
+        rows.append([predictor, *(_percent(figure) for figure in figures)])
     print(*columns_of_text(rows, left=1, max_cell=40), sep="\n")
     for note in asked.notes:
         print(f"note: {note}; --prompt-from can take prompts from names")
@@ -181,7 +181,7 @@ def _progress(unit: str) -> Any:
     return Bar(unit=unit, disable=not sys.stderr.isatty(), leave=False, file=sys.stderr)
 
 
-def _refuse(args: argparse.Namespace, names: tuple[str, ...], why: str) -> None:
+def _reject_options(args: argparse.Namespace, names: tuple[str, ...], why: str) -> None:
     for name in names:
         if getattr(args, name) is not None:
             raise UserError(f"--{name.replace('_', '-')}: has no effect here, {why}; leave it out")
@@ -197,7 +197,7 @@ def _numbers(option: str, text: str) -> list[float]:
     return numbers
 
 
-def _rising(option: str, text: str, exactly: int | None = None) -> tuple[float, ...]:
+def _parse_increasing(option: str, text: str, exactly: int | None = None) -> tuple[float, ...]:
     numbers = _numbers(option, text)
     if exactly is not None and len(numbers) != exactly:
         raise UserError(f"{option} {text}: write {exactly} numbers")

@@ -75,7 +75,7 @@ def check(args: argparse.Namespace) -> int:
     print(f"{summary.path}: a good trace of kind {summary.kind} (format: {summary.format})")
     print(*summary.overview, *(f"warning: {line}" for line in summary.warnings), sep="\n")
     for name, figure in summary.figures.items():
-        print(f"  {name:32s} {_figure_text(figure)}")
+        print(f"  {name:32s} {_format_metric(figure)}")
     for problem in summary.problems:
         if problem not in summary.warnings:
             print(f"  note: {problem}")
@@ -117,10 +117,10 @@ def _pair(text: str) -> tuple[str, str]:
     return ours, theirs
 
 
-def _figure_text(figure: object) -> str:
+def _format_metric(figure: object) -> str:
     """Format a number, or a mapping such as percentiles, on one line."""
     if isinstance(figure, dict):
         return "  ".join(
-            f"{key}: {_figure_text(value)}" for key, value in cast(dict[str, object], figure).items()
+            f"{key}: {_format_metric(value)}" for key, value in cast(dict[str, object], figure).items()
         )
     return f"{figure:,.4g}" if isinstance(figure, float) else str(figure)

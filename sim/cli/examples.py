@@ -14,7 +14,7 @@ from libra.core.errors import UserError
 from libra.system import atomic
 
 _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
-_FIRST = {
+_INTRODUCTORY_EXAMPLES = {
     "tutorial": "The job of the tutorial, on a table of synthetic lengths; Qwen3-8B on 8 H100.",
     "coding_agent": "On-policy GRPO of a coding agent, with fitted lengths and tool times; Qwen3-8B on 8 H100.",
     "reasoning": "On-policy GRPO with long-tailed answers, to try a policy on; Qwen3-8B on 8 H100.",
@@ -82,9 +82,11 @@ def described_experiments() -> list[tuple[str, str]]:
     """Return each example job's name and one-line description, with the introductory ones first."""
     rows: list[tuple[str, str]] = []
     named = examples.named_experiments()
-    for name, path in ({name: named[name] for name in _FIRST} | named).items():
+    for name, path in ({name: named[name] for name in _INTRODUCTORY_EXAMPLES} | named).items():
         try:
-            description = str(load_document(path).tree.get("description") or _FIRST.get(name, ""))
+            description = str(
+                load_document(path).tree.get("description") or _INTRODUCTORY_EXAMPLES.get(name, "")
+            )
         except UserError as error:
             description = f"cannot be read: {error}"
         rows.append((name, description.strip().partition("\n")[0]))

@@ -38,8 +38,8 @@ def calibrate_verb(args: argparse.Namespace) -> int:
             raise UserError(
                 "--transfer-from takes no measurements; leave the files out, or calibrate with them"
             )
-        _refuse_unused(args)
-        made = transfer(load_calibration(args.transfer_from), _needed(args, "gpu"), _today(args))
+        _reject_unused_options(args)
+        made = transfer(load_calibration(args.transfer_from), _required_option(args, "gpu"), _today(args))
     else:
         if not args.files:
             raise UserError("no measurements; give grids, a mixed table, a trace or a log of requests (CSV)")
@@ -64,7 +64,7 @@ def _calibrate_run(args: argparse.Namespace) -> int:
         if getattr(args, name):
             flag = "a file of measurements" if name == "files" else f"--{name.replace('_', '-')}"
             raise UserError(f"{flag} has no effect with --run; leave it out")
-    _refuse_unused(args, "--run")
+    _reject_unused_options(args, "--run")
     check_writable(args.out)
     if not may_replace(args.out, _RUN_HEADER):
         raise UserError(
@@ -84,7 +84,7 @@ def _calibrate_run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _refuse_unused(args: argparse.Namespace, flag: str = "--transfer-from") -> None:
+def _reject_unused_options(args: argparse.Namespace, flag: str = "--transfer-from") -> None:
     """Raise UserError if an engine option is given with `flag`, which would silently ignore it."""
     settings = {each.name: each.default for each in fields(Target) if each.default is not MISSING}
     defaults: dict[str, Any] = {**settings, "tp": 1, "engine": "vllm", "model": None, "engine_version": None}
@@ -96,12 +96,12 @@ def _refuse_unused(args: argparse.Namespace, flag: str = "--transfer-from") -> N
 
 def _target(args: argparse.Namespace) -> Target:
     for name in ("gpu", "model", "engine_version"):
-        _needed(args, name)
+        _required_option(args, name)
     known = {each.name for each in fields(Target)} - {"date"}
     return Target(date=_today(args), **{name: getattr(args, name) for name in known})
 
 
-def _needed(args: argparse.Namespace, name: str) -> str:
+def _required_option(args: argparse.Namespace, name: str) -> str:
     value: str | None = getattr(args, name)
     if not value:
         raise UserError(f"--{name.replace('_', '-')} is missing; a calibration must record it")
@@ -247,13 +247,13 @@ def _write_json(path: Path, scored: Score, about: Mapping[str, Any]) -> None:
     content = {
         VERSION_KEY: OUTPUT_VERSION,
         **about,
-        "measured": {name: _known(value) for name, value in scored.measured.items()},
-        "simulated": {name: _known(value) for name, value in scored.simulated.items()},
-        "signed_error": {name: _known(scored.error(name)) for name in ERROR_KEYS},
+        "measured": {name: _finite_or_none(value) for name, value in scored.measured.items()},
+        "simulated": {name: _finite_or_none(value) for name, value in scored.simulated.items()},
+        "signed_error": {name: _finite_or_none(scored.error(name)) for name in ERROR_KEYS},
     }
     write_whole(path, json.dumps(content, indent=2, allow_nan=False) + "\n")
     print(f"json: {path}", file=sys.stderr)
 
 
-def _known(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None

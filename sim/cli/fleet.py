@@ -63,12 +63,12 @@ def fleet(args: argparse.Namespace) -> int:
         print(_resolve(document).shown())
         return 0
     cells = {
-        name: _resolve(cell) for name, cell in _cells(document, args).items()
+        name: _resolve(cell) for name, cell in _configs_by_run(document, args).items()
     }  # Validate every config before running any.
     first = next(iter(cells.values()))
     out = args.out or Path("runs") / f"{first.config.name}-fleet"
     for name in cells:
-        _check_room(out / name, args.fresh)
+        _check_output_directory(out / name, args.fresh)
     results: dict[str, list[FleetFigures]] = {}
     problems: list[str] = []
     warnings: list[str] = []
@@ -94,20 +94,20 @@ def fleet(args: argparse.Namespace) -> int:
     return 1 if problems else 0
 
 
-def _cells(document: Document, args: argparse.Namespace) -> dict[str, Document]:
+def _configs_by_run(document: Document, args: argparse.Namespace) -> dict[str, Document]:
     """Return a config for each allocator and seed, by output folder name ("" for a single run)."""
     allocators = list(dict.fromkeys(args.allocator))
     if len(allocators) < 2 and args.seeds < 2:
-        return {"": _changed(document, *allocators, seed=0 if args.seeds else None)}
+        return {"": _with_overrides(document, *allocators, seed=0 if args.seeds else None)}
     seeds = range(args.seeds) if args.seeds else [document.tree.get("seed", 0)]
     return {
-        f"{kind or 'as configured'},seed={seed}": _changed(document, kind, seed=seed)
+        f"{kind or 'as configured'},seed={seed}": _with_overrides(document, kind, seed=seed)
         for kind in allocators or [""]
         for seed in seeds
     }
 
 
-def _changed(document: Document, allocator: str = "", *, seed: int | None) -> Document:
+def _with_overrides(document: Document, allocator: str = "", *, seed: int | None) -> Document:
     cell = document.copy()
     if allocator:
         apply_overrides(cell, {"fleet.allocator": {"kind": allocator}}, f"--allocator {allocator}")
@@ -133,7 +133,7 @@ def _input_notes(resolved: ResolvedFleet) -> Iterator[str]:
             yield from (f"pipeline {name}: {line}" for line in limits)
 
 
-def _check_room(directory: Path, fresh: bool) -> None:
+def _check_output_directory(directory: Path, fresh: bool) -> None:
     """Raise UserError up front if the run's results could not be written to `directory`."""
     if fresh:
         check_removable(directory, _MARKER)

@@ -25,7 +25,7 @@ from sim.cli._commands import COMMANDS, FIRST_JOB, ONLY_IN_LIBRA, help_page
 from sim.sweeps.config import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "job file (*.yaml), or a name from `list experiments`"
-_ONLY_REAL = ("submit", "preview", "images", "selftest", "status", "stop", "export")
+_EXECUTOR_ONLY_COMMANDS = ("submit", "preview", "images", "selftest", "status", "stop", "export")
 """The executor's commands that the simulator lacks."""
 _DECLARED_ELSEWHERE = {
     "acceptance": "_acceptance",
@@ -76,7 +76,7 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
         return 2
 
 
-def _verb(module: str, function: str) -> Callable[[argparse.Namespace], int]:
+def _lazy_command(module: str, function: str) -> Callable[[argparse.Namespace], int]:
     def call(args: argparse.Namespace) -> int:
         verb = getattr(import_module(f"sim.cli.{module}"), function)
         if args.owns_process:
@@ -116,7 +116,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
 
 
 def _unknown_command(given: str, prog: str) -> str:
-    if given in _ONLY_REAL:
+    if given in _EXECUTOR_ONLY_COMMANDS:
         return f"unknown command {given!r}. Did you mean 'libra executor {given}'?"
     if given in ONLY_IN_LIBRA:
         return f"unknown command {given!r}. Did you mean 'libra {given}'?"
@@ -143,7 +143,7 @@ def _add_run(verbs: Any) -> None:
     run.add_argument(
         "--traceback", action="store_true", help="show the whole traceback of a policy that fails"
     )
-    run.set_defaults(verb=_verb("_one_run", "run"))
+    run.set_defaults(verb=_lazy_command("_one_run", "run"))
 
 
 def _add_plan(verbs: Any, chosen: str) -> None:
@@ -170,14 +170,14 @@ def _add_report(verbs: Any) -> None:
         metavar="VARIANT",
         help="the variant of a sweep to explain (default: your best policy, or else the largest gain)",
     )
-    report.set_defaults(verb=_verb("inspect", "report"))
+    report.set_defaults(verb=_lazy_command("inspect", "report"))
 
 
 def _add_compare(verbs: Any) -> None:
     compare = verbs.add_parser("compare")
     compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
     _add_details(compare, "every metric")
-    compare.set_defaults(verb=_verb("inspect", "compare"))
+    compare.set_defaults(verb=_lazy_command("inspect", "compare"))
 
 
 def _add_copy(verbs: Any) -> None:
@@ -189,7 +189,7 @@ def _add_copy(verbs: Any) -> None:
         metavar="DIR",
         help="folder to copy into (default: experiments; . for examples with code)",
     )
-    copy.set_defaults(verb=_verb("examples", "copy"))
+    copy.set_defaults(verb=_lazy_command("examples", "copy"))
 
 
 def _add_list(verbs: Any) -> None:
@@ -208,7 +208,7 @@ def _add_list(verbs: Any) -> None:
     listing.add_argument(
         "--all", action="store_true", help="list every example job, instead of the main ones"
     )
-    listing.set_defaults(verb=_verb("inspect", "listing"))
+    listing.set_defaults(verb=_lazy_command("inspect", "listing"))
 
 
 def _add_replay(verbs: Any) -> None:
@@ -224,7 +224,7 @@ def _add_replay(verbs: Any) -> None:
         action="store_true",
         help="execute the policy classes that a run from a notebook or script has saved in its folder",
     )
-    replay.set_defaults(verb=_verb("inspect", "replay"))
+    replay.set_defaults(verb=_lazy_command("inspect", "replay"))
 
 
 def _add_calibrate(verbs: Any) -> None:
@@ -291,7 +291,7 @@ def _add_calibrate(verbs: Any) -> None:
         help="fit to every second request of a log and report errors on the others",
     )
     add("--date", help="date to record in the calibration (default: today)")
-    calibrate.set_defaults(verb=_verb("fidelity", "calibrate_verb"))
+    calibrate.set_defaults(verb=_lazy_command("fidelity", "calibrate_verb"))
 
 
 _ARMS = {
@@ -325,7 +325,7 @@ def _add_sweep(verbs: Any) -> None:
     )
     sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
     _add_details(sweep, "more metrics, GPU time, bottlenecks and notes")
-    sweep.set_defaults(verb=_verb("running", "sweep"))
+    sweep.set_defaults(verb=_lazy_command("running", "sweep"))
 
 
 def _add_search(verbs: Any, chosen: str) -> None:
@@ -403,7 +403,7 @@ def _add_validate(verbs: Any) -> None:
     )
     add("--out", type=Path, help="folder for validation.json and the simulated RUN")
     add("--max-error", type=float, metavar="PCT", help="exit 1 if the makespan is off by more than this (%%)")
-    validate.set_defaults(verb=_verb("fidelity", "validate_verb"))
+    validate.set_defaults(verb=_lazy_command("fidelity", "validate_verb"))
 
 
 def _add_experiment(parser: argparse.ArgumentParser) -> None:

@@ -39,18 +39,18 @@ _ARGUMENT = re.compile(r"\b(polic|admission|planner|training)(?:y|ies|s)?=(?=[: 
 def sweep(args: argparse.Namespace) -> int:
     """Run the simulations of a sweep that have not finished yet, then print and write its report."""
     args.experiment = _quickstart(args.experiment, args.out)
-    document, said = gather(args)
-    _put_arms(document, args)
+    document, load_notes = gather(args)
+    _apply_variant_options(document, args)
     directory = args.out or Path("runs") / sweep_name(document)
     begun = Begun() if args.fresh else Begun.read(directory, document)
     if begun.is_earlier:
-        document, said = gather(args, priced_only=True)
-        _put_arms(document, args)
+        document, load_notes = gather(args, priced_only=True)
+        _apply_variant_options(document, args)
     document = begun.identified(document)
     grid = expand(document, begun)
     resolved = [cell.resolve() for cell in grid.cells]  # Validate every config before running any.
     notes = notes_for(args)
-    notes.add([*said, *grid.notes])
+    notes.add([*load_notes, *grid.notes])
     if args.show_config:
         return show_config(resolved[0])
     first, stride = _shard(args.shard)
@@ -89,7 +89,7 @@ def sweep(args: argparse.Namespace) -> int:
     return 1 if outcome.num_failed or cut_off else 0
 
 
-def _put_arms(document: Document, args: argparse.Namespace) -> None:
+def _apply_variant_options(document: Document, args: argparse.Namespace) -> None:
     """Apply `--policy`, `--admission`, `--planner`, `--training` and `--seeds` to the sweep config.
 
     A program that builds `args` itself may omit any of them.

@@ -62,13 +62,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def search_verb(args: argparse.Namespace) -> int:
     """Find the job's fastest setup, confirm it on new seeds, and print and save it."""
-    document, said = gather(args)
+    document, load_notes = gather(args)
     given: dict[str, Any] = {"allow_other_data": False, "choices": True, **vars(args)}
     options = SearchOptions(**{each.name: given[each.name] for each in fields(SearchOptions)})
     if begun_search(document, options).is_earlier:
-        document, said = gather(args, priced_only=True)
+        document, load_notes = gather(args, priced_only=True)
     notes = notes_for(args)
-    notes.add(said)
+    notes.add(load_notes)
     original, space = prepared_search(document, options, notes.add)
     if args.show_config:
         return show_config(space.given)

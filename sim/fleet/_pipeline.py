@@ -165,7 +165,7 @@ class PooledPipeline:
             self._later(self._park_s, then)
 
         return PoolPort(
-            tell=self._tell,
+            tell=self._send,
             now_s=self._now_s,
             later=self._later,
             serving_gpu_s=lambda: timeline.serving_gpu_s(self.name, self._now_s()),
@@ -231,13 +231,13 @@ class PooledPipeline:
         return to_seconds(self._clock.now)
 
     def _later(self, seconds: float, then: Then) -> None:
-        self._clock.call_later(to_ticks(seconds), lambda: then() if self._is_heard() else None)
+        self._clock.call_later(to_ticks(seconds), lambda: then() if self._is_responsive() else None)
 
-    def _is_heard(self) -> bool:
+    def _is_responsive(self) -> bool:
         return self.is_live and not self._is_silent
 
-    def _tell(self, event: ev.FleetEvent) -> None:
-        if self._is_heard():
+    def _send(self, event: ev.FleetEvent) -> None:
+        if self._is_responsive():
             self._tell_pool(event)
 
     def _step_times(self, step: int) -> StepTimes:
@@ -245,7 +245,7 @@ class PooledPipeline:
             self.steps[step] = StepTimes(step, self._experiment.batch_size, demand_s=self._now_s())
         return self.steps[step]
 
-    def _breaks(self, breakage: Breakage) -> bool:
+    def _has_fault(self, breakage: Breakage) -> bool:
         fault = self._plan.fault
         return fault is not None and fault.breakage is breakage and self.num_trained >= fault.step
 
@@ -253,8 +253,8 @@ class PooledPipeline:
 
     def start(self) -> None:
         """Join the pool, and bring up the trainer and then the engines."""
-        self._tell(ev.PipelineRegistered(self.spec))
-        self._tell(ev.PipelineAdmitted(self.name))
+        self._send(ev.PipelineRegistered(self.spec))
+        self._send(ev.PipelineAdmitted(self.name))
         times = self._times
         engines = partial(self._build, Role.ACTOR_INFER, times.build_engines_s, self._begin)
         self._build(Role.ACTOR_TRAIN, times.build_trainer_s + times.publish_s, engines)
@@ -293,7 +293,7 @@ class PooledPipeline:
             return
         self.reason = error or self.view.failure
         self.standing = Standing.FAILED if self.reason else Standing.FINISHED
-        self._tell(
+        self._send(
             ev.PipelineFailed(self.name, self.reason)
             if self.reason
             else ev.PipelineClosed(self.name, "ended")
@@ -329,14 +329,14 @@ class PooledPipeline:
             then()
 
         self._grants[role] = granted
-        self._tell(self._requests.request(role, priority))
+        self._send(self._requests.request(role, priority))
 
     def granted(self, command: ev.GrantGpus) -> None:
         """Resume the work that was waiting for the granted GPUs."""
         self._later(0.0, self._grants.pop(command.role))
 
     def _release(self, role: Role, then: Then) -> None:
-        self._tell(self._requests.release(role))
+        self._send(self._requests.release(role))
         then()
 
     def _before_training(self, compute: Then) -> None:
@@ -344,9 +344,9 @@ class PooledPipeline:
         delay_s = 0.0 if self._protocol.holds_gpus else self._unpark_s
 
         def begin() -> None:
-            if self._breaks(Breakage.RAISING):
+            if self._has_fault(Breakage.RAISING):
                 self._end(EndReason.FAILED, f"train step {self.num_trained} broke (sim.faults)")
-            elif self._breaks(Breakage.SILENT):
+            elif self._has_fault(Breakage.SILENT):
                 self._is_silent = True
                 self._halt(EndReason.FAILED)
             else:
@@ -367,7 +367,7 @@ class PooledPipeline:
 
     def wake(self, rank: int, ended: Ended) -> None:
         """Wake a rollout replica on the pool's command, and call `ended` once it serves."""
-        if not self._breaks(Breakage.DEAF):
+        if not self._has_fault(Breakage.DEAF):
             self._later(0.0, partial(self._ranks.wake, rank, self._unless_silent(ended)))
 
     def sleep(self, rank: int, ended: Ended) -> None:
@@ -413,7 +413,7 @@ class PooledPipeline:
         if self.standing is Standing.RUNNING:
             self._protocol.report_loads()
         if self._plan.fleet.lease_s:
-            self._tell(ev.Heartbeat(self.name))
+            self._send(ev.Heartbeat(self.name))
 
     def waits_for(self) -> str:
         """Describe what the pipeline is doing or waiting for, to explain an unfinished run."""

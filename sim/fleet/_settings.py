@@ -131,12 +131,12 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
         if chosen.entry.kind != DEFAULT_KINDS[role]:
             yield f"{section_key(role)}.{kind_key(role)}={chosen.entry.kind}"
         else:
-            yield from _changed(section_key(role), chosen.config, resolved.document)
+            yield from _overridden_fields(section_key(role), chosen.config, resolved.document)
     if "sim" in resolved.private and resolved.private["sim"].faults != FaultConfig():
         yield "the experiment's own sim.faults"
 
 
-def _changed(section: str, config: Any, document: Document) -> Iterator[str]:
+def _overridden_fields(section: str, config: Any, document: Document) -> Iterator[str]:
     """Yield `section.field=value` for each policy-specific field that the user changed from its default."""
     default = type(config)()
     for each in fields(config):

@@ -87,10 +87,10 @@ class FleetDriver:
         self.left: tuple[str, ...] = ()
         """After an unfinished run, a line for each remaining pipeline that says what it was waiting for."""
         self._timeline: Timeline | None = None  # Needed only by `PooledPipeline`.
-        self.seats = {guest.spec.pipeline_id: self._seat(guest) for guest in guests}
+        self.seats = {guest.spec.pipeline_id: self._make_runner(guest) for guest in guests}
         self._buckets: dict[str, tuple[int, int]] = dict.fromkeys(self.seats, (-1, 0))
 
-    def _seat(self, guest: Guest) -> Seat | PooledPipeline:
+    def _make_runner(self, guest: Guest) -> Seat | PooledPipeline:
         if guest.ordinary is None:
             tenant = guest.make_tenant(self.clock)
             return Seat(guest.spec, guest.loop, tenant, self.emit, self.now_s, guest.holds_s)
@@ -115,7 +115,7 @@ class FleetDriver:
             raise self._defect
         assert self._end_reason is not None  # The time limit always sets a reason.
         if self._end_reason is not EndReason.COMPLETED:
-            self.left = tuple(self._waiting())
+            self.left = tuple(self._describe_unfinished())
         return self._end_reason
 
     def close(self) -> None:
@@ -185,16 +185,16 @@ class FleetDriver:
             case GrantGpus():
                 seat.granted(command)
             case SleepRank(rank=rank, epoch=epoch):
-                ranks.sleep(rank, self._answer(name, ev.RankAsleep(name, rank, epoch)))
+                ranks.sleep(rank, self._ack_callback(name, ev.RankAsleep(name, rank, epoch)))
             case WakeRank(rank=rank, epoch=epoch):
-                ranks.wake(rank, self._answer(name, ev.RankAwake(name, rank, epoch)))
+                ranks.wake(rank, self._ack_callback(name, ev.RankAwake(name, rank, epoch)))
             case StopPipeline(reason=reason):
                 seat.stop(reason)
                 self.clock.call_later(
                     to_ticks(self.config.stop_s), lambda: self.emit(ev.PipelineStopped(name))
                 )
 
-    def _answer(self, name: str, event: ev.FleetEvent) -> Ended:
+    def _ack_callback(self, name: str, event: ev.FleetEvent) -> Ended:
         def ended(error: BaseException | None) -> None:
             if self.seats[name].is_live:
                 self.emit(event if error is None else ev.PipelineFailed(name, str(error)))
@@ -230,7 +230,7 @@ class FleetDriver:
             if isinstance(seat, PooledPipeline):
                 seat.report()
             elif seat.is_live and not (isinstance(seat.tenant, FaultyTenant) and seat.tenant.is_silent):
-                self._tell_progress(name, seat)
+                self._report_progress(name, seat)
                 self.emit(ev.RanksSampled(name, seat.tenant.inflight_tokens()))
         self._on_progress(self.now_s())
         if self.clock.num_pending > self._num_ticks + 1:  # The extra one is the time limit.
@@ -239,12 +239,12 @@ class FleetDriver:
             return self._end(EndReason.STALLED)
         self.clock.call_later(to_ticks(self.config.poll_s), self._poll)
 
-    def _tell_progress(self, name: str, seat: Seat) -> None:
+    def _report_progress(self, name: str, seat: Seat) -> None:
         if not seat.rollouts:
             return
         rollout_id, target = seat.demand
-        under_way = sum(seat.steps[each].num_trajectories for each in seat.rollouts)
-        completed = target - (under_way - seat.tenant.completed())
+        num_running = sum(seat.steps[each].num_trajectories for each in seat.rollouts)
+        completed = target - (num_running - seat.tenant.completed())
         bucket = (rollout_id, NUM_BUCKETS * completed // target)
         if bucket != self._buckets[name] and (completed or self.config.signals_demand):
             self._buckets[name] = bucket
@@ -261,7 +261,7 @@ class FleetDriver:
             self._end_reason = reason
             self.clock.halt()
 
-    def _waiting(self) -> list[str]:
+    def _describe_unfinished(self) -> list[str]:
         view = self.controller.view
         lines: list[str] = []
         for name, seat in self.seats.items():

@@ -82,28 +82,28 @@ class RolloutCurve:
 
     def total_s(self, ranks: int) -> float:
         """Return the time to finish all trajectories on `ranks` replicas."""
-        return self._until(ranks)[-1]
+        return self._finish_times(ranks)[-1]
 
     def remaining_s(self, position: float, ranks: int, end: int | None = None) -> float:
         """Return the time to go from `position` finished trajectories to `end`, by default all of them."""
-        return self._until(ranks)[-1 if end is None else end] - self._at(position, ranks)
+        return self._finish_times(ranks)[-1 if end is None else end] - self._time_at(position, ranks)
 
     def advance(self, position: float, seconds: float, ranks: int) -> float:
         """Return the fractional number of finished trajectories `seconds` after `position`."""
-        until = self._until(ranks)
-        at_s = self._at(position, ranks) + seconds
+        until = self._finish_times(ranks)
+        at_s = self._time_at(position, ranks) + seconds
         ended = bisect_right(until, at_s) - 1
         if ended >= self.num_trajectories:
             return float(self.num_trajectories)
         return max(position, ended + (at_s - until[ended]) / (until[ended + 1] - until[ended]))
 
-    def _at(self, position: float, ranks: int) -> float:
-        until, ended = self._until(ranks), int(position)
+    def _time_at(self, position: float, ranks: int) -> float:
+        until, ended = self._finish_times(ranks), int(position)
         if ended >= self.num_trajectories:
             return until[-1]
         return until[ended] + (position - ended) * (until[ended + 1] - until[ended])
 
-    def _until(self, ranks: int) -> list[float]:
+    def _finish_times(self, ranks: int) -> list[float]:
         """Return the time at which k trajectories have finished on `ranks` replicas, for k from 0 to n."""
         known = self._seconds.get(ranks)
         if known is None:
@@ -233,12 +233,12 @@ class FluidTenant:
         costs = self._costs
         match work:
             case Work.DISPATCH:
-                self._get_on()
+                self._advance()
                 self._rollouts.add(step, RolloutCurve.of(costs.loads, step, costs.num_trajectories))
                 ended(None)
             case Work.ROLLOUT:
                 self._rollouts.ended[step] = ended
-                self._expect_end()
+                self._schedule_end()
             case Work.SYNC:
                 self._sync(ended)
             case Work.BUILD_TRAINER:
@@ -268,39 +268,39 @@ class FluidTenant:
 
     def completed(self) -> int:
         """Return the number of finished trajectories in the running rollouts."""
-        self._get_on()
+        self._advance()
         return len(self._rollouts.ends) * self._costs.num_trajectories - self._rollouts.num_alive
 
     def inflight_tokens(self) -> tuple[int, ...]:
         """Return each replica's in-flight tokens, split evenly among the awake replicas."""
-        self._get_on()
+        self._advance()
         tokens = int(self._rollouts.num_alive * self._costs.context_tokens / max(1, self._num_awake))
         return tuple([tokens if awake else 0 for awake in self._awake])
 
-    def _get_on(self) -> None:
+    def _advance(self) -> None:
         self._rollouts.get_on(self._clock.now / 1e12, self._num_awake)
 
     def _set_awake(self, rank: int, awake: bool) -> None:
         if self._awake[rank] == awake:
             return
-        self._get_on()
+        self._advance()
         if not awake:
             self._rollouts.owed_s += self._costs.loads.redo_s * self._rollouts.num_alive / self._num_awake
         self._awake[rank] = awake
         self._num_awake += 1 if awake else -1
-        self._expect_end()
+        self._schedule_end()
 
     def _sync(self, ended: Ended) -> None:
         """Simulate a weight sync, during which the awake replicas make no rollout progress."""
         if not self._num_awake:
             return ended(None)
         if self._rollouts.ends:
-            self._get_on()
+            self._advance()
             self._rollouts.owed_s += self._costs.sync_s * self._num_awake
-            self._expect_end()
+            self._schedule_end()
         self._after(self._costs.sync_s, ended)
 
-    def _expect_end(self) -> None:
+    def _schedule_end(self) -> None:
         self._plan += 1
         left_s, rollout = self._rollouts.next_end(self._num_awake)
         if left_s < NEVER:
@@ -310,9 +310,9 @@ class FluidTenant:
     def _end(self, plan: int, rollout: int) -> None:
         if plan != self._plan or rollout not in self._rollouts.ended:
             return
-        self._get_on()
+        self._advance()
         ended = self._rollouts.end(rollout)
-        self._expect_end()
+        self._schedule_end()
         ended(None)
 
     def _after(self, seconds: float, ended: Ended) -> None:

@@ -62,18 +62,18 @@ def replay_fleet(directory: Path) -> ReplayResult:
         seq = row["seq"]
         try:
             event = read_event(row["type"], row["pipeline_id"], row["fields"])
-            was = [
+            expected = [
                 read_command(one["type"], one["pipeline_id"], one["fields"]) for one in recorded.get(seq, [])
             ]
         except (KeyError, TypeError, ValueError) as error:
             what = changed or f"the record cannot be read ({str(error).splitlines()[0]}){note}"
             return ReplayResult(seq, num_commands, f"seq {seq}: {what}")
         step = controller.handle(row["t_s"], event)
-        becomes = list(step.commands)
+        replayed = list(step.commands)
         # Another Libra version may word the rejection differently.
         is_reworded = bool(note and row["refused"] and step.refused)
-        if was != becomes or (row["refused"] != step.refused and not is_reworded):
-            what = f"recorded {row['refused'] or was}, replayed {step.refused or becomes}"
+        if expected != replayed or (row["refused"] != step.refused and not is_reworded):
+            what = f"recorded {row['refused'] or expected}, replayed {step.refused or replayed}"
             return ReplayResult(seq, num_commands, f"seq {seq}: {what}{f' ({changed})' if changed else note}")
-        num_commands += len(was)
+        num_commands += len(expected)
     return ReplayResult(len(events), num_commands, changed)

@@ -92,7 +92,7 @@ class Seat:
                 self._emit(ev.PipelineFailed(self.name, self.reason), None)
             else:
                 then()
-                self._look()
+                self._resume_ready()
 
         running = Running(steps, self._perform, ended)  # type: ignore[arg-type]
         self._loops.append(running)
@@ -143,14 +143,14 @@ class Seat:
             case Do():
                 self._do(operation, ended)
             case Get():
-                self._get(operation.request, ended)
+                self._request_gpus(operation.request, ended)
             case Tell():
-                self._tell(operation.event, ended)
+                self._send(operation.event, ended)
             case Until():
                 self._until.append((operation.condition, ended))
-        self._look()
+        self._resume_ready()
 
-    def _look(self) -> None:
+    def _resume_ready(self) -> None:
         """Resume each waiting loop whose condition has become true."""
         while ready := next((waiting for waiting in self._until if waiting[0]()), None):
             self._until.remove(ready)
@@ -170,7 +170,7 @@ class Seat:
 
         self.tenant.perform(work, step, done)
 
-    def _get(self, request: ev.GpusRequested, ended: Ended) -> None:
+    def _request_gpus(self, request: ev.GpusRequested, ended: Ended) -> None:
         def answered(error: BaseException | None) -> None:
             if error is not None:
                 self._waiting.pop(request.role, None)
@@ -182,7 +182,7 @@ class Seat:
         expected_s = self._holds_s.get((request.role, request.priority), request.expected_s)
         self._emit(replace(request, expected_s=expected_s), answered)
 
-    def _tell(self, event: ev.FleetEvent, ended: Ended) -> None:
+    def _send(self, event: ev.FleetEvent, ended: Ended) -> None:
         if isinstance(event, ev.DemandOpened):
             self._step(event.rollout_id).demand_s = self._now_s()
             self.demand = event.rollout_id, event.target
@@ -201,11 +201,11 @@ class Seat:
     def waits_for(self) -> str:
         """Describe what each of the pipeline's loops is doing or waiting for."""
         return " and ".join(
-            _in_words(running.operation) for running in self._loops if running.operation is not None
+            _describe(running.operation) for running in self._loops if running.operation is not None
         )
 
 
-def _in_words(operation: Operation) -> str:
+def _describe(operation: Operation) -> str:
     match operation:
         case Get():
             return f"waits for the GPUs of {operation.request.role}"

@@ -121,7 +121,10 @@ def make_guests(fleet: ResolvedFleet, tell: Tell = lambda event: None) -> list[G
         UserError: If the config cannot be simulated.
     """
     faults = _faults(fleet)
-    return [_guest(fleet, pipeline, faults.get(name), tell) for name, pipeline in fleet.pipelines.items()]
+    return [
+        _pipeline_inputs(fleet, pipeline, faults.get(name), tell)
+        for name, pipeline in fleet.pipelines.items()
+    ]
 
 
 def _faults(fleet: ResolvedFleet) -> dict[str, Fault]:
@@ -141,7 +144,9 @@ def _faults(fleet: ResolvedFleet) -> dict[str, Fault]:
     return draw_faults(config.faults, steps, fleet.config.seed)
 
 
-def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None, tell: Tell) -> Guest:
+def _pipeline_inputs(
+    fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None, tell: Tell
+) -> Guest:
     spec, experiment = pipeline.spec, pipeline.resolved.experiment
     if not experiment.training:
         raise UserError(
@@ -149,7 +154,7 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
             "rolls out"
         )
     costs = fluid_costs(pipeline.resolved, spec)
-    ordinary = _ordinary(fleet, pipeline, fault)
+    ordinary = _turn_level_plan(fleet, pipeline, fault)
 
     def make_tenant(clock: Clock) -> Tenant:
         if ordinary is None:
@@ -171,7 +176,9 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
     return Guest(spec, loop, make_tenant, costs.holds_s, ordinary)
 
 
-def _ordinary(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None) -> PipelinePlan | None:
+def _turn_level_plan(
+    fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
+) -> PipelinePlan | None:
     """Validate a pipeline and return its turn-level simulation inputs, or None for rate-based rollouts."""
     if pipeline.resolved.private["sim"].group_reward_s:
         at = pipeline.resolved.document.origin(("sim", "group_reward_s"))

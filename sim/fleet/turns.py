@@ -244,7 +244,7 @@ class TurnRanks:
             self._clock.call_later(0, lambda: waking(error))
         if self.engines.replicas[replica_id].engine is not None:
             self.engines.sleep(replica_id)
-            self._left_sync(rank)
+            self._remove_from_sync(rank)
         after(self._clock, self._costs.sleep_s, ended)
 
     def sync(self, ended: Ended) -> None:
@@ -263,11 +263,11 @@ class TurnRanks:
         def loaded(start_t: int) -> None:
             now_s = to_seconds(self._clock.now)
             self._emit(ev.WeightsLoaded(NO_ACTION, replica_id, version, to_seconds(start_t), now_s))
-            self._left_sync(replica_id)
+            self._remove_from_sync(replica_id)
 
         return loaded
 
-    def _left_sync(self, rank: int) -> None:
+    def _remove_from_sync(self, rank: int) -> None:
         """Stop waiting for a replica in the weight sync, because it has loaded or will load on waking."""
         sync = self._sync
         if sync is not None and rank in sync.ranks:
@@ -344,7 +344,7 @@ class TurnTenant:
         }
         controller = rollout.build_controller(given, debug=config.debug)
         self.view: ClusterView = controller.view
-        self._events = EventLoop(clock, controller, self._heard)
+        self._events = EventLoop(clock, controller, self._on_step)
         emit = self._events.emit
         environment = SimEnvironment(
             clock, self._episodes, config.tool_timeout_s, emit, world.slot_queues(clock)
@@ -432,7 +432,7 @@ class TurnTenant:
         self._source.dispatch(taken)
         self._start_polling()
 
-    def _heard(self, step: Step) -> None:
+    def _on_step(self, step: Step) -> None:
         """Record a controller step and update rollout progress from its event and actions."""
         self._record(step)
         if self._tool_waits is not None:
@@ -443,12 +443,12 @@ class TurnTenant:
                 rollout = self._rollouts[self._step_of[event.trajectory_id]]
                 rollout.lengths.append(event.prompt_tokens + event.output_tokens)
         elif type(event) is ev.TrajectoryFinished:
-            self._gone(event.trajectory_id)
+            self._on_trajectory_ended(event.trajectory_id)
         for action in step.actions:
             if type(action) is DropTrajectory:
-                self._gone(action.trajectory_id)
+                self._on_trajectory_ended(action.trajectory_id)
 
-    def _gone(self, trajectory_id: TrajectoryId) -> None:
+    def _on_trajectory_ended(self, trajectory_id: TrajectoryId) -> None:
         step = self._step_of.pop(trajectory_id)
         self._rollouts[step].num_left -= 1
         self._end_rollout(step)

@@ -58,8 +58,8 @@ def build_world(
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
     _check_stragglers(resolved, config)
-    priced = _priced_for_workload(resolved)
-    replicas = _Replicas(experiment, priced, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
+    cost_config = _rollout_cost_config(resolved)
+    replicas = _Replicas(experiment, cost_config, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
     degrees = experiment.heterogeneous_rollout.tp_list()
     nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
     plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
@@ -74,7 +74,7 @@ def build_world(
         publish_s=trainer.publish_s,
         workload=workload or workload_of(experiment, resolved.workload_folder),
         seed=experiment.seed,
-        kv_price=_kv_price(experiment.migration_cost()),
+        kv_price=_kv_migration_cost(experiment.migration_cost()),
         cluster=_cluster(experiment, plans, replicas, trainers),
         solve=solver_of(resolved, evaluate=evaluate),
         colocated=experiment.colocate,
@@ -105,7 +105,7 @@ def _evaluation(resolved: Resolved) -> EvaluationPlan | None:
     )
 
 
-def _priced_for_workload(resolved: Resolved) -> RolloutCostConfig:
+def _rollout_cost_config(resolved: Resolved) -> RolloutCostConfig:
     """Return `cost.rollout`, resolving `dispersed_kv: multi_turn` from the workload's first trajectories."""
     config = resolved.experiment.cost.rollout
     if config.dispersed_kv == "multi_turn" and has_single_turns(resolved):
@@ -303,7 +303,7 @@ class _Trainers:
         return self._transition.resize(old, new) if moves or old != new else JoinTime(0.0, 0.0)
 
 
-def _kv_price(cost: MigrationCost | None) -> KvPrice | None:
+def _kv_migration_cost(cost: MigrationCost | None) -> KvPrice | None:
     if cost is None:
         return None
 

@@ -277,7 +277,7 @@ class SimDriver:
         self._faults.schedule()
         self._source.start_pushing()
         if self._config.metrics_period_s > 0:
-            self._clock_sample()
+            self._poll_metrics()
         self.clock.call_later(to_ticks(self._config.max_sim_s), lambda: self._end(EndReason.TIME_LIMIT))
 
     def _run_started(self) -> ev.RunStarted:
@@ -316,8 +316,8 @@ class SimDriver:
             self.clock.halt()
             self._events.end(reason)
 
-    def _clock_sample(self) -> None:
+    def _poll_metrics(self) -> None:
         self.emit(self.engines.sample())
         if self._on_progress is not None:
             self._on_progress(to_seconds(self.clock.now))
-        self.clock.call_later(to_ticks(self._config.metrics_period_s), self._clock_sample)
+        self.clock.call_later(to_ticks(self._config.metrics_period_s), self._poll_metrics)

@@ -139,14 +139,14 @@ def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[s
 def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
     """Yield (category, description) for each of setup, length and data in which `run` differs from `base`."""
     found = {
-        "setup": _unequal(_setup(base), _setup(run)),
-        "length": _unequal(_length(base), _length(run)),
-        "data": _other_data(base, run),
+        "setup": _describe_differences(_setup(base), _setup(run)),
+        "length": _describe_differences(_length(base), _length(run)),
+        "data": _data_differences(base, run),
     }
     yield from ((kind, "; ".join(texts)) for kind, texts in found.items() if texts)
 
 
-def _unequal(base: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
+def _describe_differences(base: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
     """Describe the settings that differ between two runs.
 
     Only settings that both have are compared, because records from earlier releases lack some.
@@ -172,7 +172,7 @@ def _length(run: Run) -> dict[str, str]:
     return {"work of": f"{number(run.summary['num_trajectories'])} trajectories"}
 
 
-def _other_data(base: Run, run: Run) -> list[str]:
+def _data_differences(base: Run, run: Run) -> list[str]:
     found: list[str] = []
     if _has_toy_tasks(base) != _has_toy_tasks(run):
         whose = "it" if _has_toy_tasks(run) else "the baseline"
@@ -182,7 +182,9 @@ def _other_data(base: Run, run: Run) -> list[str]:
     if abs(after - before) > LENGTH_TOLERANCE * before:
         found.append(f"samples of {after:,.0f} tokens on average against {before:,.0f}")
     if base.manifest.get("world") == run.manifest.get("world"):
-        found += [f"the workload has {text}" for text in _unequal(_workload(base), _workload(run))[:1]]
+        found += [
+            f"the workload has {text}" for text in _describe_differences(_workload(base), _workload(run))[:1]
+        ]
     return [*found, *filter(None, [unequal_work([(Work.of(base), Work.of(run))], "output_tokens_per_s")])]
 
 

@@ -53,7 +53,7 @@ _POLICIES: Final = (
     "max_head_offpolicyness",
     "max_batches_ahead",
 )
-_MOST_BARS: Final = 3.0
+_MAX_ERROR_BARS: Final = 3.0
 """The cost at which a gain would vanish is reported only if it is within this many error bars."""
 _NEGLIGIBLE: Final = 0.005
 
@@ -149,7 +149,7 @@ class CostRange:
         text += f" {subject} depends most on {cost.name} ({cost.doubt}),"
         text += f" which may be off by a factor of {cost.factor:.3g}."
         bars = -self.log_gain / fmean(self.largest.logs)
-        if abs(bars) <= _MOST_BARS:
+        if abs(bars) <= _MAX_ERROR_BARS:
             text += f" It vanishes at {exp(bars * log(cost.factor)):.2f} times that cost."
         return f"{text} To measure that cost, {cost.measure}."
 
@@ -162,9 +162,9 @@ def differ_in_policy(first: Mapping[str, Any], second: Mapping[str, Any]) -> boo
 
 
 def _effects_on_gain(baseline: Sequence[Effect], arm: Sequence[Effect]) -> list[Effect]:
-    signed = [*(_times(each, -1.0) for each in baseline), *arm]
+    signed = [*(_scaled(each, -1.0) for each in baseline), *arm]
     by_identity: dict[str, Effect] = {}
-    for effect in (*signed, *_of_layouts(signed)):
+    for effect in (*signed, *_layout_effects(signed)):
         if other := by_identity.get(effect.cost.identity):
             effect = Effect(effect.cost, tuple(a + b for a, b in zip(effect.logs, other.logs, strict=True)))
         by_identity[effect.cost.identity] = effect
@@ -187,14 +187,14 @@ def _with_shared_error(family: Sequence[Effect]) -> Sequence[Effect]:
 
 def _fraction_of(effect: Effect, fraction: float) -> Effect:
     """Scale an effect as if its cost were raised by only a fraction of its error bar."""
-    return _times(Effect(replace(effect.cost, factor=effect.cost.factor**fraction), effect.logs), fraction)
+    return _scaled(Effect(replace(effect.cost, factor=effect.cost.factor**fraction), effect.logs), fraction)
 
 
-def _times(effect: Effect, factor: float) -> Effect:
+def _scaled(effect: Effect, factor: float) -> Effect:
     return Effect(effect.cost, tuple(factor * each for each in effect.logs))
 
 
-def _of_layouts(effects: Sequence[Effect]) -> Iterator[Effect]:
+def _layout_effects(effects: Sequence[Effect]) -> Iterator[Effect]:
     """Yield each parallel layout's own part of the training time error, if the variants' layouts differ."""
     by_layout: Mapping[str, Effect] = {each.cost.layout: each for each in effects if each.cost.layout}
     if len(by_layout) < 2:
@@ -202,4 +202,4 @@ def _of_layouts(effects: Sequence[Effect]) -> Iterator[Effect]:
     for layout, effect in by_layout.items():
         name, doubt = f"training with {layout}", "the error of single ranks"
         cost = replace(effect.cost, name=name, identity=name, factor=_LAYOUT_FACTOR, doubt=doubt)
-        yield _times(Effect(cost, effect.logs), log(_LAYOUT_FACTOR) / log(effect.cost.factor))
+        yield _scaled(Effect(cost, effect.logs), log(_LAYOUT_FACTOR) / log(effect.cost.factor))

@@ -63,7 +63,7 @@ def curves_of(
     members: dict[str, list[CellKey]] = {}
     for arm in places:
         words = [named(axis, point) for axis, point in zip(sweep.axes, arm, strict=True)]
-        words[along : along + 1] = _policy_of(sweep, arm, setting, others)
+        words[along : along + 1] = _policy_label(sweep, arm, setting, others)
         members.setdefault(", ".join(words), []).append(arm)
     lines: dict[str, list[tuple[float, Interval]]] = {}
     for name, arms in members.items():
@@ -88,7 +88,7 @@ def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
     return max(range(num_axes), key=most_values, default=0)
 
 
-def _policy_of(
+def _policy_label(
     sweep: JudgedSweep[RecordedRun], arm: CellKey, setting: Setting, others: Mapping[str, Setting]
 ) -> list[str]:
     """Return a curve label that names the setting's policy and that policy's other swept settings.

@@ -51,10 +51,10 @@ class JudgedSweep(SweepData[RunT]):
             for axis, point in self.file.baseline.items():
                 others = [other for other in self.axes if other != axis]
                 rows += paired_difference(self.frame, chosen, axis, point, others, self.file.seeds)
-            self._differences[chosen] = [self._checked(row) for row in rows]
+            self._differences[chosen] = [self._with_final_verdict(row) for row in rows]
         return list(self._differences[chosen])
 
-    def _checked(self, row: PairedDifference) -> PairedDifference:
+    def _with_final_verdict(self, row: PairedDifference) -> PairedDifference:
         if self.seeds_are_copies(*row.points):
             row = as_one_seed(row)
         data = self._data_difference(*row.points)

@@ -79,9 +79,9 @@ class ShownRun(RecordedRun):
         head = f"{self.name}, seed {self.manifest.get('seed')}: {ending_of(self.record)}"
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
         notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
-        return "\n".join([head, *wrapped(self._real_lines()), *lines, *wrapped(notes)])
+        return "\n".join([head, *wrapped(self._training_job_lines()), *lines, *wrapped(notes)])
 
-    def _real_lines(self) -> list[str]:
+    def _training_job_lines(self) -> list[str]:
         """Return lines on a real training job's mean reward, and on whether it was killed or is still running."""
         if self.manifest.get("world") != "executor" or not self.is_full:
             return []
@@ -95,10 +95,12 @@ class ShownRun(RecordedRun):
 
     def __str__(self) -> str:
         """Return a short summary of the job, its main metrics and its warnings."""
-        return "\n".join([*wrapped(self._answer()), *main_metric_lines(self.record), *wrapped(self._notes())])
+        return "\n".join(
+            [*wrapped(self._summary_lines()), *main_metric_lines(self.record), *wrapped(self._notes())]
+        )
 
-    def _answer(self) -> list[str]:
-        return [*conclusion_lines(self.record, hint=False), *self._real_lines()]
+    def _summary_lines(self) -> list[str]:
+        return [*conclusion_lines(self.record, hint=False), *self._training_job_lines()]
 
     def _notes(self) -> list[str]:
         more = "more: table(), summary, bottleneck or report()"
@@ -109,6 +111,6 @@ class ShownRun(RecordedRun):
         table = markup(["metric", "value", "meaning"], rows, caption=self.name)
         figures = "\n".join(main_metric_lines(self.record))
         return (
-            f"{paragraphs(self._answer())}<pre>{escape(figures)}</pre>{paragraphs(self._notes())}"
+            f"{paragraphs(self._summary_lines())}<pre>{escape(figures)}</pre>{paragraphs(self._notes())}"
             f"<details><summary>All metrics</summary>{table}</details>"
         )

@@ -21,7 +21,7 @@ from sim.results.work import Work
 
 AXIS: Final = "limits"
 _THROUGHPUT: Final = "trained_tokens_per_s"
-_AT_REST: Final = ["backlog", "trained", "dropped", "skipped"]
+_NOT_IN_FLIGHT: Final = ["backlog", "trained", "dropped", "skipped"]
 _HEAD: Final = [
     "Ahead",
     "Staleness bound",
@@ -131,9 +131,9 @@ class StalenessResult:
 
 def _untrained_share(trajectories: Frame) -> float:
     trained = set(trajectories.loc[trajectories["place"] == "trained", "group_id"])
-    in_flight = set(trajectories.loc[~trajectories["place"].isin(_AT_REST), "group_id"])
-    due = sorted(set(trajectories["group_id"]))[: len(trained)]
-    return mean([group not in trained and group not in in_flight for group in due])
+    in_flight = set(trajectories.loc[~trajectories["place"].isin(_NOT_IN_FLIGHT), "group_id"])
+    first_groups = sorted(set(trajectories["group_id"]))[: len(trained)]
+    return mean([group not in trained and group not in in_flight for group in first_groups])
 
 
 def _cells(row: Mapping[Any, Any], first_rate: float) -> list[str]:

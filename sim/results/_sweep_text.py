@@ -47,8 +47,8 @@ def details(sweep: ExplainedSweep[RecordedRun]) -> str:
             *wrapped([*sweep_footnotes(sweep), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
             *wrapped(difference_lines(sweep)),
         ],
-        _about_policies(sweep),
-        _why(sweep),
+        _regret_and_win_lines(sweep),
+        _explanation_lines(sweep),
         wrapped(sweep.description.splitlines()),
         wrapped(f"warning: {line}" for line in sweep.warnings),
     )
@@ -97,7 +97,7 @@ def cause_of(sweep: ExplainedSweep[RecordedRun], row: PairedDifference) -> str:
     return "" if is_chance or row.verdict in ("equal", "unequal work") else sweep.cause(*row.points)
 
 
-def _why(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
+def _explanation_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     """Return lines on the most notable comparison, with the GPU time and bottlenecks of both variants."""
     row = explanation.featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
@@ -111,7 +111,7 @@ def _why(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     return lines + wrapped(f"training data of {name}: {text}" for name, text in data if text)
 
 
-def _about_policies(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
+def _regret_and_win_lines(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     """Return the lines of the tables of routing regret and of pairwise wins between policies."""
     regret, found = regret_rows(sweep), duels(sweep)
     lines: list[str] = []

@@ -65,7 +65,7 @@ _NAMES: Final[dict[str, str]] = {
     "ttft_mean_s": "TTFT mean",
     "ttft_p95_s": "TTFT p95",
 }
-_COUNTED: Final = {
+_RATE_PHRASES: Final = {
     "trained_tokens_per_s": "trained output tokens/s",
     "output_tokens_per_s": "output tokens/s",
     "trajectories_per_h": "trajectories/h",
@@ -143,7 +143,7 @@ def interval(row: PairedDifference) -> str:
 
 def sentence(row: PairedDifference) -> str:
     """Describe a comparison with the baseline in a sentence, with its interval and number of seeds."""
-    where = _where(row.others)
+    where = _other_axes_phrase(row.others)
     point, baseline = (named(row.axis, each) for each in (row.point, row.baseline_point))
     against = f"{baseline}{where}"
     seeds = _seeds(row)
@@ -165,11 +165,11 @@ def sentence(row: PairedDifference) -> str:
     change = change_in_words(row.metric, difference(row).lstrip("+-"), more=row.difference > 0)
     text = f"{point} {change} {against} ({bounds})"
     if row.data_difference:
-        return f"{_concluded(text, row).removesuffix('.')}; {row.data_difference}."
-    return _concluded(text, row)
+        return f"{_with_verdict(text, row).removesuffix('.')}; {row.data_difference}."
+    return _with_verdict(text, row)
 
 
-def _concluded(text: str, row: PairedDifference) -> str:
+def _with_verdict(text: str, row: PairedDifference) -> str:
     if row.verdict == "too close to call":
         return f"{text}: too close to call, because {row.caveat}."
     if row.verdict == "undecided":
@@ -179,8 +179,8 @@ def _concluded(text: str, row: PairedDifference) -> str:
 
 def change_in_words(metric: str, amount: str, *, more: bool) -> str:
     """Return the phrase between a variant's name and its baseline's, such as `has 3 % lower makespan than`."""
-    if metric in _COUNTED:
-        return f"makes {amount} {'more' if more else 'fewer'} {_COUNTED[metric]} than"
+    if metric in _RATE_PHRASES:
+        return f"makes {amount} {'more' if more else 'fewer'} {_RATE_PHRASES[metric]} than"
     return f"has {amount} {'higher' if more else 'lower'} {label(metric).name} than"
 
 
@@ -194,7 +194,7 @@ def named(axis: str, point: str) -> str:
     return f"{axis}={point}" if re.fullmatch(r"[-+.\de]*\d|true|false|null", point, re.IGNORECASE) else point
 
 
-def _where(others: Mapping[str, str]) -> str:
+def _other_axes_phrase(others: Mapping[str, str]) -> str:
     return f" on {', '.join(f'{axis} {point}' for axis, point in others.items())}" if others else ""
 
 

@@ -17,11 +17,11 @@ def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MA
     """
     short = shortened((cell for row in rows for cell in row), max_cell)
     cells = [[short[cell] for cell in row] for row in rows]
-    widths = [max(map(_columns, column)) for column in zip(*cells, strict=True)]
+    widths = [max(map(_display_width, column)) for column in zip(*cells, strict=True)]
     lines = []
     for row in cells:
         aligned = [
-            (str.ljust if i < left else str.rjust)(cell, width - _columns(cell) + len(cell))
+            (str.ljust if i < left else str.rjust)(cell, width - _display_width(cell) + len(cell))
             for i, (cell, width) in enumerate(zip(row, widths, strict=True))
         ]
         lines.append("  ".join(aligned).rstrip())
@@ -29,7 +29,7 @@ def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MA
     return [lines[0], rule, *lines[1:]]
 
 
-def _columns(text: str) -> int:
+def _display_width(text: str) -> int:
     """Return the terminal width of `text`, counting wide (CJK) characters twice."""
     return len(text) + sum(east_asian_width(char) in ("W", "F") for char in text)
 

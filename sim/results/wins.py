@@ -62,13 +62,15 @@ def duels(sweep: Sweep) -> list[Duel]:
         paired_difference(frame[frame[axis].isin(pair)], metric, axis, pair[1], others, seeds)
         for pair in combinations(sweep.file.axes[axis], 2)
     ]
-    return [duel for case in zip(*by_pair, strict=True) for row in case for duel in _duel(sweep, row)]
+    return [
+        duel for case in zip(*by_pair, strict=True) for row in case for duel in _compare_both_ways(sweep, row)
+    ]
 
 
-_TURNED: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
+_REVERSED_OUTCOME: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
 
 
-def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
+def _compare_both_ways(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     """Return a comparison from both policies' sides, or [] if they share no seed or are incomparable."""
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
@@ -80,7 +82,14 @@ def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     outcome = outcome_of(verdict, percent, width)
     return [
         Duel(row.point, row.baseline_point, row.others, outcome, percent, width),
-        Duel(row.baseline_point, row.point, row.others, _TURNED.get(outcome, outcome), -percent, width),
+        Duel(
+            row.baseline_point,
+            row.point,
+            row.others,
+            _REVERSED_OUTCOME.get(outcome, outcome),
+            -percent,
+            width,
+        ),
     ]
 
 

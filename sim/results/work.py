@@ -23,11 +23,11 @@ TOLERANCE: Final = 0.01
 each run at a different point.
 """
 
-_COUNTS_WORK: Final = ("num_", "wasted_", "dropped_", "leftover_")
+_WORK_METRIC_PREFIXES: Final = ("num_", "wasted_", "dropped_", "leftover_")
 """Prefixes of the metrics that measure the amount of work itself. These can be compared even if two runs did
 unequal work.
 """
-_CHARGES_DROPS: Final = ("trained_tokens_per_s", "train_tokens_per_s")
+_DROP_AWARE_METRICS: Final = ("trained_tokens_per_s", "train_tokens_per_s")
 _TOTALS: Final = ("makespan_s", "gpu_time_s")
 
 
@@ -75,7 +75,7 @@ class Work:
         )
 
 
-def _shorter_responses(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]:
+def _length_bias_warnings(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]:
     """Return a warning if dropping or skipping long samples has shortened the trained responses."""
     metrics = [work.metrics for work in seeds]
     bias = mean_of(metrics, "length_bias")
@@ -106,7 +106,7 @@ def work_warnings(seeds: Sequence[Work]) -> list[str]:
             f"{number(dropped)} of {number(total)} trajectories were dropped{' besides' if refused else ''}; "
             "drop_reason in the table trajectories says why"
         )
-    lines += _shorter_responses(seeds, has_dropped=dropped > 0)
+    lines += _length_bias_warnings(seeds, has_dropped=dropped > 0)
     if short := [work for work in seeds if work.ran_out]:
         lines.append(
             f"the prompts ran out at step {number(min(work.num_steps for work in short))} of "
@@ -120,7 +120,7 @@ def unequal_work(pairs: Sequence[tuple[Work, Work]], metric: str) -> str:
 
     Returns "" if they are comparable. `pairs` has the two variants' work for each seed.
     """
-    if not pairs or metric.startswith(_COUNTS_WORK):
+    if not pairs or metric.startswith(_WORK_METRIC_PREFIXES):
         return ""
 
     def differs(count: str) -> bool:
@@ -130,19 +130,19 @@ def unequal_work(pairs: Sequence[tuple[Work, Work]], metric: str) -> str:
     training = any(work.planned_steps for work in pairs[0])
     if differs("num_refused") or (not training and any(a.num_refused != b.num_refused for a, b in pairs)):
         return "they refused different numbers of prompts"
-    if metric not in _CHARGES_DROPS and differs("num_dropped") and not all(map(_trained_as_many, pairs)):
+    if metric not in _DROP_AWARE_METRICS and differs("num_dropped") and not all(map(_trained_as_many, pairs)):
         return "they dropped different numbers of trajectories"
-    if any((a.ran_out or b.ran_out) and _apart(a.size, b.size) for a, b in pairs):
+    if any((a.ran_out or b.ran_out) and _differ_beyond_tolerance(a.size, b.size) for a, b in pairs):
         return "their prompts ran out at different steps"
-    if metric in _TOTALS and any(_apart(a.size, b.size) for a, b in pairs):
+    if metric in _TOTALS and any(_differ_beyond_tolerance(a.size, b.size) for a, b in pairs):
         return "they ran different numbers of trajectories"
     return ""
 
 
 def _trained_as_many(pair: tuple[Work, Work]) -> bool:
     first, second = (work.metrics.get("num_trained", 0) for work in pair)
-    return first > 0 and second > 0 and not _apart(first, second)
+    return first > 0 and second > 0 and not _differ_beyond_tolerance(first, second)
 
 
-def _apart(first: float, second: float) -> bool:
+def _differ_beyond_tolerance(first: float, second: float) -> bool:
     return abs(first - second) > TOLERANCE * max(first, second)

@@ -22,7 +22,7 @@ from libra.workloads.synthetic import SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.runner.assembly import both
 
-_MOST: Final = 0.9
+_MIN_DRIFT_COVERAGE: Final = 0.9
 """A run and its workload drift match if each spans at least this fraction of the other."""
 _WITHOUT_HISTORY: Final = (
     *(kind for role, kind in DEFAULT_KINDS.items() if role != "planning"),
@@ -89,7 +89,7 @@ class RunCheck:
             cause = "a step takes batch_size / n_samples groups of any size"
         elif view.source_exhausted and others == [batches[-1]] and not view.count(Place.DROPPED):
             cause = "the prompts ran out"
-        elif place := self._own_choice_of_batches():
+        elif place := self._custom_choose_batch_location():
             cause = f"choose_batch ({place}) chose so, or trajectories were dropped; it can return [] to wait"
         else:
             cause = "trajectories were dropped, or the training policy chose so"
@@ -98,7 +98,7 @@ class RunCheck:
             f"on batch_size={experiment.batch_size:,}, because {cause}"
         )
 
-    def _own_choice_of_batches(self) -> str:
+    def _custom_choose_batch_location(self) -> str:
         """Return the source location of a user-defined `choose_batch`, or ""."""
         policy = self._resolved.policies["training"].entry.policy
         return place_of(getattr(policy, "choose_batch", None))
@@ -135,9 +135,9 @@ class RunCheck:
                 used, num_steps * experiment.batch_size // experiment.n_samples + view.num_groups_discarded
             )
         fix = f"set the drift's over_groups to {used} to span the run"
-        if used < _MOST * span:
+        if used < _MIN_DRIFT_COVERAGE * span:
             yield f"the run used {used:,} groups and so saw only {used / span:.0%} of its drift; {fix}"
-        elif span < _MOST * used:
+        elif span < _MIN_DRIFT_COVERAGE * used:
             yield f"the drift ended after {span:,} of the {used:,} groups that the run used; {fix}"
 
     def _time_span(self, view: ClusterView) -> Iterator[str]:

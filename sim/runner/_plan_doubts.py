@@ -8,11 +8,11 @@ from libra.core.step import Step
 
 _NOTABLE_LOSS: Final = 0.03
 _NOTABLE_ERROR: Final = 0.1
-_LEAST_STEPS: Final = 30
+_MIN_STEPS: Final = 30
 """The minimum number of train steps for judging the step time model. Fewer are too noisy."""
 _NOTABLE_WAIT: Final = 0.02
 """The trainer is the bottleneck if it waits for less than this fraction of a step."""
-_LEAST_BUSY_STEPS: Final = 10
+_MIN_BUSY_STEPS: Final = 10
 _CHECK: Final = "`python -m sim search` compares layouts by simulation"
 
 
@@ -60,7 +60,7 @@ class PlanDoubts:
                 f"the plans that the run found would have saved {100 * self._lost_s / self._ended_s:.0f} % of its "
                 f"time (predicted), had they been in force; see its table plans, and start from one. {_CHECK}"
             )
-        error = self._predicted_s / self._measured_s - 1 if self._num_steps >= _LEAST_STEPS else 0.0
+        error = self._predicted_s / self._measured_s - 1 if self._num_steps >= _MIN_STEPS else 0.0
         if abs(error) > _NOTABLE_ERROR:
             direction = "long" if error > 0 else "short"
             found.append(
@@ -74,7 +74,7 @@ class PlanDoubts:
 
         The planner then keeps too many GPUs for rollout.
         """
-        if len(self._steps) < _LEAST_BUSY_STEPS:
+        if len(self._steps) < _MIN_BUSY_STEPS:
             return []
         train_s, step_s = map(fmean, zip(*self._steps, strict=True))
         wait = 1 - train_s / step_s

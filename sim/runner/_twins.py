@@ -31,7 +31,7 @@ from sim.runner.endings import FINISHED
 from sim.runner.evaluation.steps import StepSimulator
 
 _CHANGING: Final = (act.DrainReplica, act.StopReplica, act.StartReplica, act.SleepReplica, act.ResizeTrainer)
-_ON_THEIR_WAY: Final = frozenset(
+_TRANSITIONAL_STATUSES: Final = frozenset(
     {ReplicaStatus.STARTING, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED, ReplicaStatus.STOPPING}
 )
 _NOTABLE_LOSS: Final = 0.01
@@ -87,7 +87,7 @@ class ChangeLog:
     def _is_settled(self) -> bool:
         assert self._view is not None
         statuses = {each.status for each in self._view.replicas.values()}
-        return not (self._has_lent or self._view.trainer.resizing or statuses & _ON_THEIR_WAY)
+        return not (self._has_lent or self._view.trainer.resizing or statuses & _TRANSITIONAL_STATUSES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,9 @@ def judge(
         covered = changes[i:] if change is judged[-1] else [change]
         num_loans = sum(each.is_loan for each in covered)
         counts = {"num_changes": len(covered) - num_loans, "num_loans": num_loans}
-        rows.append({"began_s": change.began_s, **counts, "saved_s": _plain(times_s[i] - times_s[i + 1])})
+        rows.append(
+            {"began_s": change.began_s, **counts, "saved_s": _nan_to_none(times_s[i] - times_s[i + 1])}
+        )
     without_s, with_s = times_s[0], times_s[-1]
     warnings: list[str] = []
     if with_s > (1 + _NOTABLE_LOSS) * without_s:
@@ -136,10 +138,12 @@ def judge(
             f"replanning and loans make this run {100 * (with_s / without_s - 1):.1f} % longer: "
             f"{with_s:,.0f} s, against {without_s:,.0f} s in a twin run without them"
         )
-    return Verdict({"without_s": _plain(without_s), "changes": rows}, 1 - with_s / without_s, tuple(warnings))
+    return Verdict(
+        {"without_s": _nan_to_none(without_s), "changes": rows}, 1 - with_s / without_s, tuple(warnings)
+    )
 
 
-def _plain(seconds: float) -> float | None:
+def _nan_to_none(seconds: float) -> float | None:
     return seconds if seconds == seconds else None
 
 

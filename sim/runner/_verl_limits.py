@@ -14,7 +14,7 @@ def check_host(resolved: Resolved) -> None:
     if resolved.private["sim"].host != "verl":
         return
     check_router(resolved.policies["routing"].entry)
-    for key, what in _beyond_verl(resolved):
+    for key, what in _unsupported_settings(resolved):
         raise UserError(
             f"verl cannot {what}",
             place=origin_at(resolved.document, key),
@@ -23,7 +23,7 @@ def check_host(resolved: Resolved) -> None:
         )
 
 
-def _beyond_verl(resolved: Resolved) -> Iterator[tuple[str, str]]:
+def _unsupported_settings(resolved: Resolved) -> Iterator[tuple[str, str]]:
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     if len(set(rollout.tp_list())) > 1:

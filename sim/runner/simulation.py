@@ -113,11 +113,11 @@ def simulate(
         demand = Demand(experiment, world.workload.supply, lambda: driver.view)
         record = both(both(check.observing(writer.append), demand.observer), watch.on_step if watch else None)
         log, plans = ChangeLog(), "planning" in resolved.policies
-        doubts = PlanDoubts()
+        plan_monitor = PlanDoubts()
         if plans:
             record = both(record, log.on_step)
         if _replans(resolved):
-            record = both(record, doubts.on_step)
+            record = both(record, plan_monitor.on_step)
         driver = make_driver(resolved, world, record, on_progress, learnt)
         if plans:
             log.begin(resolved, driver)
@@ -145,16 +145,16 @@ def simulate(
             on_problem(problem)
         learnt.close()
         ended = info(reason, [*notes, *learnt.notes], demand.most())
-        ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *doubts.warnings()))
+        ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *plan_monitor.warnings()))
         gains: dict[str, float] = {}
         if log.changes and max_twins and not problem:
             verdict = judge(resolved, driver, log.changes, max_twins, warm, on_progress)
             ended = replace(ended, twins=verdict.entry, warnings=(*ended.warnings, *verdict.warnings))
             gains["plan_gain_realised"] = verdict.gain
-        figures = _close(resolved, writer, driver, check, ended, _host(host, resolved), gains)
+        metrics = _close(resolved, writer, driver, check, ended, _host(host, resolved), gains)
     for note in notes:
         on_note(note)
-    return reason, figures
+    return reason, metrics
 
 
 def _replans(resolved: Resolved) -> bool:
@@ -195,7 +195,9 @@ def _close(
     if prefixes := check.prefixes.content():
         writer.add_file(PREFIXES_FILE, prefixes)
     return writer.close(
-        replace(ended, warnings=(*ended.warnings, *differences, *_idle(resolved, driver))),
+        replace(
+            ended, warnings=(*ended.warnings, *differences, *_inactive_policy_warnings(resolved, driver))
+        ),
         host,
         _usage(driver.engines),
         {**bounds, **gains, **driver.evaluation_figures()},
@@ -209,7 +211,7 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
     return Samples(trajectory_id, batch, num_stops, resolved.experiment.max_head_offpolicyness)
 
 
-def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
+def _inactive_policy_warnings(resolved: Resolved, driver: SimDriver) -> list[str]:
     """Return warnings for policies that report never acting, and for unreachable policy code."""
     unreached: list[str] = []
     for policy in driver.controller.policies:

@@ -19,17 +19,17 @@ from asynchronous rollout.
 """
 _AFFORDABLE_TURNS: Final = 30_000
 """The budget of turns per simulation within which it may run more than `_STEADY_STEPS` steps."""
-_MOST_TURNS: Final = 300_000
+_MAX_ON_POLICY_TURNS: Final = 300_000
 """The budget of turns beyond which an on-policy run, whose steps are nearly independent, gets fewer than
 `_STEADY_STEPS` steps.
 """
-_FEWEST_STEPS: Final = 4
+_MIN_STEPS: Final = 4
 _LONG_RUN_TURNS: Final = 4_000
 _LONG_RUN_SEEDS: Final = 0.6
 """The fraction of held-out seeds used for alternative configurations whose runs have at least
 `_LONG_RUN_TURNS` turns.
 """
-_FEWEST_SEEDS: Final = 3
+_MIN_SEEDS: Final = 3
 
 # CPU times of the uncompiled simulator on an AMD EPYC.
 _TURN_S: Final = 110e-6
@@ -49,7 +49,9 @@ def default_steps(space: Space) -> int:
     """
     experiment = space.given.experiment
     turns, ahead = experiment.batch_size * _mean_turns(space), ceil(experiment.batches_ahead)
-    steady = _STEADY_STEPS if ahead else min(_STEADY_STEPS, max(_FEWEST_STEPS, int(_MOST_TURNS / turns)))
+    steady = (
+        _STEADY_STEPS if ahead else min(_STEADY_STEPS, max(_MIN_STEPS, int(_MAX_ON_POLICY_TURNS / turns)))
+    )
     return min(
         space.trial_steps, DEFAULT_STEPS, max(steady, fewest_steps(ahead), int(_AFFORDABLE_TURNS / turns))
     )
@@ -67,7 +69,7 @@ def choice_runs(space: Space, fresh: FreshSeeds, *, keeps_steps: bool) -> FreshS
     runs = fresh if keeps_steps else replace(fresh, num_steps=steady)
     if runs.num_steps * experiment.batch_size * _mean_turns(space) < _LONG_RUN_TURNS:
         return runs
-    return runs.first(max(_FEWEST_SEEDS, ceil(_LONG_RUN_SEEDS * len(runs.seeds))))
+    return runs.first(max(_MIN_SEEDS, ceil(_LONG_RUN_SEEDS * len(runs.seeds))))
 
 
 def expected_duration(

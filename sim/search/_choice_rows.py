@@ -35,7 +35,7 @@ def overview_of(
         across: The uncertainty range of the gain, which only the winner has.
     """
     winner, *others = choices
-    rows = [] if given.error else [_given_row(winner.space, given)]
+    rows = [] if given.error else [_baseline_row(winner.space, given)]
     rows += [_row(winner, given, across), *(_row(each, given, None) for each in others)]
     return {"choices": rows, "choice_notes": list(notes), "sample": _sample(winner)}
 
@@ -50,23 +50,23 @@ def _sample(winner: Choice) -> str:
     )
 
 
-def _given_row(space: Space, given: Confirmed) -> dict[str, Any]:
+def _baseline_row(space: Space, given: Confirmed) -> dict[str, Any]:
     job = space.given
     setup = f"{placement_of(job.tree())}, {job.experiment.max_concurrent_rollouts} in flight"
     name = "the planner's" if has_no_split(space) else AS_GIVEN
-    return {"choice": name, "setup": setup, **_figures(space, given)}
+    return {"choice": name, "setup": setup, **_metrics(space, given)}
 
 
 def _row(choice: Choice, given: Confirmed, across: GainRange | None) -> dict[str, Any]:
     row = {
         "choice": choice.name,
         "setup": str(choice.setup),
-        **_figures(choice.space, choice.confirmed),
+        **_metrics(choice.space, choice.confirmed),
     }
     return row | ({} if given.error else _gain(given, choice.confirmed, across)) | {"file": choice.file}
 
 
-def _figures(space: Space, confirmed: Confirmed) -> dict[str, Any]:
+def _metrics(space: Space, confirmed: Confirmed) -> dict[str, Any]:
     source = confirmed.source
     whole_job = replace(confirmed.trials[0], num_steps=source.given.experiment.total_steps)
     experiment = source.cell(whole_job).resolve().experiment

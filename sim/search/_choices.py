@@ -26,11 +26,11 @@ KEPT_SHARE: Final = 0.9
 """The fraction of the throughput that a smaller cluster must retain to be recommended."""
 _PROMISING_SHARE: Final = 0.86
 """A smaller cluster gets a full search if short runs retain this fraction of the throughput."""
-_MOST_MISSES: Final = 2
+_MAX_CONSECUTIVE_MISSES: Final = 2
 """Stop shrinking the cluster after this many consecutive sizes fail, or once a power of two fails. One
 failure is not conclusive, because two nodes may beat three.
 """
-_USUAL_CHOICES: Final = 8
+_EXPECTED_NUM_SEARCHES: Final = 8
 """The approximate cost of finding all alternatives, including short runs on smaller clusters, as a multiple
 of one reduced search's steps.
 """
@@ -80,7 +80,7 @@ class Chooser:
     def choices(self, winner: Choice, standings: Standings[Setup]) -> list[Choice]:
         """Search for and return the alternatives to the winning setup."""
         ranking = sum(each.num_setups * each.num_steps for each in self._rounds(winner.space))
-        num_steps = _USUAL_CHOICES * (ranking + len(self.fresh.seeds) * self.fresh.num_steps)
+        num_steps = _EXPECTED_NUM_SEARCHES * (ranking + len(self.fresh.seeds) * self.fresh.num_steps)
         self.progress.begin("searching the choices", num_steps)
         plain, fewer, (ahead, others) = together(
             partial(self._plain, winner, standings),
@@ -95,7 +95,7 @@ class Chooser:
         The variants use fewer GPUs or more tool slots.
         """
         limits = [each for each in _AHEAD if each != winner.space.given.experiment.batches_ahead]
-        found = together(*(partial(self._with_work_ahead, winner, each) for each in limits))
+        found = together(*(partial(self._search_batches_ahead, winner, each) for each in limits))
         ahead = [each for each in found if each is not None]
         most = max(each.confirmed.rate for each in (winner, *ahead))
         fastest = next(each for each in (winner, *ahead) if each.confirmed.rate >= TIE * most)
@@ -113,7 +113,7 @@ class Chooser:
         confirmed = self.fresh.run(winner.confirmed.source, str(setup), space.settings(setup))
         return None if confirmed.error else Choice("no mechanisms", _PLAIN_FILE, space, setup, confirmed)
 
-    def _with_work_ahead(self, winner: Choice, ahead: int) -> Choice | None:
+    def _search_batches_ahead(self, winner: Choice, ahead: int) -> Choice | None:
         changes = with_batches_ahead(winner.space.given.experiment, ahead)
         try:
             return self._best(_AHEAD[ahead], _AHEAD_FILE.format(ahead), winner, changes)
@@ -133,11 +133,11 @@ class Chooser:
         promising: list[dict[str, Any]] = []
         misses: list[str] = []
         for changes in sizes:
-            if miss := self._shortfall(parent, changes):
+            if miss := self._screen_cluster(parent, changes):
                 misses.append(miss)
             else:
                 promising, misses = [changes, *promising], []
-            if len(misses) == _MOST_MISSES or (miss and num_gpus_of(changes).bit_count() == 1):
+            if len(misses) == _MAX_CONSECUTIVE_MISSES or (miss and num_gpus_of(changes).bit_count() == 1):
                 break
         for changes in promising:
             try:
@@ -152,12 +152,12 @@ class Chooser:
             self.notes.append(f"{subject} smaller cluster keeps nine tenths of the throughput{nearest}")
         return None
 
-    def _shortfall(self, parent: Choice, changes: Mapping[str, Any]) -> str:
+    def _screen_cluster(self, parent: Choice, changes: Mapping[str, Any]) -> str:
         """Screen a smaller cluster with short runs, and return why it fails, or "" if it passes."""
         first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
             space = self._space(changes)
-            setups = list(dict.fromkeys([*_like(parent, space), *space.first(len(FAMILIES))]))
+            setups = list(dict.fromkeys([*_setups_like(parent, space), *space.first(len(FAMILIES))]))
         except UserError as error:
             return f"{size}: {error}"
         reference = Trial(str(parent.setup), parent.space.settings(parent.setup), first.num_steps, first.seed)
@@ -194,7 +194,7 @@ class Chooser:
                 except UserError as error:
                     self.notes.append(f"no setup with more slots: {error}")
                     return None
-        self.notes += _faster_tools(parents[0])
+        self.notes += _faster_tools_notes(parents[0])
         return None
 
     def _best(self, name: str, file: str, parent: Choice, changes: Mapping[str, Any]) -> Choice:
@@ -205,7 +205,7 @@ class Chooser:
         space = self._space(changes)
         is_brief = parent.setup.sync == space.sync_modes[0]  # No other sync mode helped the parent.
         race = Race(
-            space, self._rounds(space), self.fresh, self.progress, name, _like(parent, space), is_brief
+            space, self._rounds(space), self.fresh, self.progress, name, _setups_like(parent, space), is_brief
         )
         standings, confirmed, _ = race.run(self._checked(space))
         setup = standings.ranking()[0]
@@ -229,7 +229,7 @@ class Chooser:
         return replace(self.checked, trials=trials, given_trials=self.checked.trials)
 
 
-def _like(parent: Choice, space: Space) -> list[Setup]:
+def _setups_like(parent: Choice, space: Space) -> list[Setup]:
     """Return a starting setup with the parent's optimizations, or [] if none is valid.
 
     The parent's placement is reused. On a different cluster, the cost model's best placement of the same kind
@@ -245,7 +245,7 @@ def _like(parent: Choice, space: Space) -> list[Setup]:
     return [found] if space.allows(found) else []
 
 
-def _faster_tools(winner: Choice) -> list[str]:
+def _faster_tools_notes(winner: Choice) -> list[str]:
     """Return a note on the possible gain from faster tools, sandbox starts or rewards, if any.
 
     The gain is estimated, because no setting controls these times.

@@ -50,15 +50,19 @@ def check_outputs(directory: Path, experiment: Path, names: Collection[str]) -> 
             )
 
 
-def _set_aside(path: Path) -> Path:
+def _rename_to_backup(path: Path) -> Path:
     kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
     return path.rename(kept)
 
 
-def _write_beside_earlier(path: Path, text: str) -> None:
+def _write_with_backup(path: Path, text: str) -> None:
     """Write a file, first renaming any differing version, which the user may have edited."""
     if path.exists() and path.read_bytes() != text.encode():
-        say([f"note: the earlier {path.name} differs from the new one, and is kept as {_set_aside(path)}"])
+        say(
+            [
+                f"note: the earlier {path.name} differs from the new one, and is kept as {_rename_to_backup(path)}"
+            ]
+        )
     write_whole(path, text)
     digests = _digests(path.parent) | {path.name: sha256(text.encode()).hexdigest()}
     write_whole(path.with_name(_DIGESTS), json.dumps(digests))
@@ -86,7 +90,11 @@ def remove_earlier(directory: Path, names: Collection[str], experiment: Path) ->
         if sha256(content).hexdigest() == digests.get(path.name):
             path.unlink()
         elif _HEADER.encode() in content:
-            say([f"note: the earlier {path.name} may have been edited, and is kept as {_set_aside(path)}"])
+            say(
+                [
+                    f"note: the earlier {path.name} may have been edited, and is kept as {_rename_to_backup(path)}"
+                ]
+            )
 
 
 def write_setup(file: Path, space: Space, setup: Setup) -> None:
@@ -105,7 +113,7 @@ def write_setup(file: Path, space: Space, setup: Setup) -> None:
         body = dumped(standing_alone(with_settings(original, space.settings(setup))))
     else:
         body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
-    _write_beside_earlier(file, with_origin(f"{_HEADER}: {setup}.\n{body}", directory, copies))
+    _write_with_backup(file, with_origin(f"{_HEADER}: {setup}.\n{body}", directory, copies))
 
 
 def write_result(

@@ -42,8 +42,8 @@ def _mixed_sources(space: Space) -> list[str]:
     Each setup is modelled independently, so this can bias the ranking.
     """
     experiment = space.given.experiment
-    degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
-    priced = partial(
+    tp_sizes = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
+    costs_for = partial(
         rollout_costs,
         experiment.hardware_config,
         space.model.problem.model,
@@ -51,7 +51,7 @@ def _mixed_sources(space: Space) -> list[str]:
         config=experiment.cost.rollout,
     )
     fitted = experiment.cost.rollout.step_time_factors if experiment.cost.fitted_sizes else {}
-    methods = {tp: "fitted to a run" if tp in fitted else priced([tp])[tp].method for tp in degrees}
+    methods = {tp: "fitted to a run" if tp in fitted else costs_for([tp])[tp].method for tp in tp_sizes}
     if len(set(methods.values())) < 2:
         return []
     sources = ", ".join(f"TP {tp} {method}" for tp, method in methods.items())

@@ -68,7 +68,7 @@ def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, by
         f"hours. Its throughput: {found['comparison']}{because}.",
         "Main cause": main_cause(changes),
         "Workload": f"It is {found['workload']}." if "workload" in found else "",
-        "Main doubt": _doubt(found),
+        "Main doubt": _caveats(found),
         "With other limits": best_choices(choices),
         "Launch": launch_line(found["launch"], directory),
     }
@@ -88,7 +88,7 @@ def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, by
         yield page.section(CHANGES_TITLE.capitalize(), page.scroll(markup(head, rows)))
 
 
-def _doubt(found: Mapping[str, Any]) -> str:
+def _caveats(found: Mapping[str, Any]) -> str:
     """Return the caveats about the winner's gain, starting with any about an assumed workload."""
     other = _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", "")
     return f"{found.get('across_workloads', '')} {other}".strip()

@@ -21,14 +21,14 @@ from sim.search.space import Space
 from sim.search.trials import Trial, Trials, throughput
 
 MERGED_TURNS: Final = 2
-_MOST_OVERSTATED: Final = 1.05
+_MAX_MERGED_INFLATION: Final = 1.05
 """If merging turns inflates the best setup's throughput by more than this factor, it hides a cost such as
 cache evictions.
 """
 _CLOSE_RATIO: Final = 0.92
 """With asynchronous rollout, one short run cannot rank two placements whose throughput ratio is above this."""
 _PLAYOFF_SEEDS: Final = 3
-_UNUSED_SEED: Final = 2_000
+_TIE_BREAK_SEED_OFFSET: Final = 2_000
 """The offset from the job's seed for tie-break runs, which avoids the rounds' seeds and the held-out seeds."""
 
 
@@ -104,7 +104,7 @@ class Race:
             partial(self.fresh.run, whole, label, settings, records=not self.name),
             partial(self.fresh.first(1).run, checked.trials, label, settings),
         )
-        if not checked.trials.merged_turns or merged.rate <= _MOST_OVERSTATED * confirmed.rates[0]:
+        if not checked.trials.merged_turns or merged.rate <= _MAX_MERGED_INFLATION * confirmed.rates[0]:
             return Raced(standings, confirmed, checked)
         self.progress.say(
             f"progress: merged turns overstate {label}, so the ranking is repeated with whole turns"
@@ -122,10 +122,10 @@ class Race:
             standings = ranked(on_batch=partial(self.progress.show_round, self.rounds))
         prefer_simplest(self.space, checked, standings, self.rounds)
         if self.space.given.experiment.batches_ahead:
-            self._play_off(checked, standings)
+            self._break_placement_tie(checked, standings)
         return standings
 
-    def _play_off(self, checked: SameData, standings: Standings[Setup]) -> None:
+    def _break_placement_tie(self, checked: SameData, standings: Standings[Setup]) -> None:
         """Use extra seeds to break a near tie between the best colocated and disaggregated setups."""
         leader, *others = standings.ranking()
         runner_up = next((each for each in others if each.colocated != leader.colocated), None)
@@ -133,7 +133,7 @@ class Race:
             return
         if standings.score(runner_up) < _CLOSE_RATIO * standings.score(leader):
             return
-        seeds = [self.rounds[0].seed + _UNUSED_SEED + number for number in range(_PLAYOFF_SEEDS)]
+        seeds = [self.rounds[0].seed + _TIE_BREAK_SEED_OFFSET + number for number in range(_PLAYOFF_SEEDS)]
 
         def rate(setup: Setup) -> float:
             trials = [

@@ -72,7 +72,7 @@ class SearchResult:
         unit, table = self._ranking()
         lines = [f"{len(self.ranking)} setups; {unit}", *columns_of_text(table, left=1, max_cell=120), ""]
         return "\n".join(
-            [*lines, *wrapped(self._particulars()), *detailed_lines(self.confirmation, self.directory)]
+            [*lines, *wrapped(self._winner_paragraphs()), *detailed_lines(self.confirmation, self.directory)]
         )
 
     def plot_steps(
@@ -101,7 +101,7 @@ class SearchResult:
         folder = report_folder(out, self.directory, "search")
         files: dict[str, bytes] = {}
         parts = sections(
-            self.confirmation, self.directory, self._particulars(), self._ranking(), self._runs, files
+            self.confirmation, self.directory, self._winner_paragraphs(), self._ranking(), self._runs, files
         )
         return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
@@ -111,7 +111,7 @@ class SearchResult:
         unit = "throughput with merged turns, in % of each round's best" if is_merged else "trained tokens/s"
         return unit, ranking_table(list(self.ranking["tokens_per_s"].items()), relative=is_merged)
 
-    def _particulars(self) -> list[str]:
+    def _winner_paragraphs(self) -> list[str]:
         """Return the paragraphs that describe the winner. Results from earlier releases lack some."""
         found = self.confirmation
         winner = [
@@ -140,7 +140,7 @@ class SearchResult:
             "choices",
             "launch",
         }:  # Earlier releases stored no summary.
-            return "\n".join([*wrapped(self._particulars()), *detailed_lines(found, self.directory)])
+            return "\n".join([*wrapped(self._winner_paragraphs()), *detailed_lines(found, self.directory)])
         return "\n".join([*wrapped(warning_lines(found)), *answer_lines(self.winner, found, self.directory)])
 
     def _repr_html_(self) -> str:

@@ -35,16 +35,16 @@ class SameData:
         return [self._checked(*pair) for pair in zip(trials, self.trials.run(trials), strict=True)]
 
     def _checked(self, trial: Trial, found: Measurement) -> Measurement:
-        error = self._refuses_more(trial, found) or self._distorts_more(trial, found)
+        error = self._check_rejections(trial, found) or self._check_data_bias(trial, found)
         if error is None:
             return found
         self.on_barred(trial, str(error))
         return replace(found, error=str(error), cause=error)
 
-    def _refuses_more(self, trial: Trial, found: Measurement) -> UserError | None:
+    def _check_rejections(self, trial: Trial, found: Measurement) -> UserError | None:
         if not (refused := found.metrics.get(_REFUSED, 0)):
             return None
-        given = self._as_given(trial)
+        given = self._baseline_measurement(trial)
         if given.error or refused <= given.metrics[_REFUSED]:
             return None
         return UserError(
@@ -52,15 +52,15 @@ class SameData:
             f"{given.metrics[_REFUSED]:,.0f}"
         )
 
-    def _distorts_more(self, trial: Trial, found: Measurement) -> UserError | None:
+    def _check_data_bias(self, trial: Trial, found: Measurement) -> UserError | None:
         if self.allows_other_data or not distortion(found.metrics) > 1:
             return None
-        given = self._as_given(trial)
+        given = self._baseline_measurement(trial)
         if not distorts_more(given.metrics, found.metrics):
             return None
         difference = DataDifference.of([(given.metrics, found.metrics)])
         return UserError(f"against the experiment as given, {difference}", fix=_ACCEPTING)
 
-    def _as_given(self, like: Trial) -> Measurement:
+    def _baseline_measurement(self, like: Trial) -> Measurement:
         (given,) = (self.given_trials or self.trials).run([Trial(*self.given, like.num_steps, like.seed)])
         return given

@@ -35,7 +35,7 @@ from sim.sweeps.grid import sweep_name
 from sim.sweeps.inputs import Inputs
 
 _MERGED_TURNS: Final = "sim.merged_turns"
-_MOST: Final = {"candidates": 10_000, "seeds": 1_000}
+_OPTION_LIMITS: Final = {"candidates": 10_000, "seeds": 1_000}
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,5 +171,5 @@ def _check_numbers(args: SearchOptions) -> None:
             raise UserError(f"{name}={value!r:.40}: must be a whole number")
         if value < 1:
             raise UserError("must be at least 1", place=option(name, int(value)))
-        if name in _MOST and int(value) > _MOST[name]:
-            raise UserError(f"must be at most {_MOST[name]:,}", place=option(name, int(value)))
+        if name in _OPTION_LIMITS and int(value) > _OPTION_LIMITS[name]:
+            raise UserError(f"must be at most {_OPTION_LIMITS[name]:,}", place=option(name, int(value)))

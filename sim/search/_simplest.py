@@ -12,7 +12,7 @@ TIE: Final = 0.99
 """A setup ties with the best one if it reaches this fraction of its throughput. No optimization is modelled
 more accurately than that.
 """
-_HOPELESS: Final = 0.94
+_EARLY_STOP_RATIO: Final = 0.94
 """A setup below this fraction of the best throughput after a medium-length round gets no longer round."""
 
 
@@ -35,7 +35,7 @@ def prefer_simplest(
     def ties(setup: Setup) -> bool:
         own = standings.measured.setdefault(setup, [])
         while len(own) < len(rounds):
-            if len(own) > 1 and throughput(own) < _HOPELESS * throughput(
+            if len(own) > 1 and throughput(own) < _EARLY_STOP_RATIO * throughput(
                 standings.measured[leader][: len(own)]
             ):
                 return False

@@ -86,13 +86,13 @@ class Simulations:
             on_result(CellResult(name))
 
     def _owner(self, wanted: Wanted) -> str:
-        name, job = wanted.cell.name, _job_of(wanted.resolved)
+        name, job = wanted.cell.name, _job_hash(wanted.resolved)
         first = self._by_job.setdefault((job, wanted.keeps_tables), name)
         self._by_job.setdefault((job, False), first)
         return name if is_finished(self._output.directory, name) else first
 
 
-def _job_of(resolved: Resolved) -> str:
+def _job_hash(resolved: Resolved) -> str:
     """Hash a config for deduplication, ignoring differences that cannot affect the simulation."""
     experiment, tree = resolved.experiment, resolved.tree()
     if experiment.colocate and not experiment.dedicated_replicas and experiment.cost.sync.mode == "host":

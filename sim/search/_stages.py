@@ -184,7 +184,7 @@ class Stages:
             baseline, given.measurements, best.measurements, self.fresh.num_steps, margin, copies
         )
         if isinstance(found.winner.setup, GivenSetup):
-            content["gain"] = content["comparison"] = _unbeaten(found, baseline)
+            content["gain"] = content["comparison"] = _no_gain_message(found, baseline)
         elif best.rate < given.rate:
             content["gain"] += f", which has mechanisms; keep {baseline} unless you need a static setup"
         return content
@@ -200,7 +200,7 @@ class Stages:
         write_result(self.directory, self.space, found.raced.standings, content, found.winner.setup)
 
 
-def _unbeaten(found: Found, baseline: str) -> str:
+def _no_gain_message(found: Found, baseline: str) -> str:
     """Return the message that no candidate beat the user's original setup."""
     standings, leader, _ = found.raced
     change = 100 * (leader.rate / found.given.rate - 1)

@@ -15,7 +15,7 @@ from sim.results.text import columns_of_text
 Row: TypeAlias = Mapping[str, Any]
 Table: TypeAlias = list[list[str]]
 
-_MOST_CAUSES: Final = 3
+_MAX_CAUSES: Final = 3
 CHANGES_TITLE: Final = "what each change adds to those above it"
 LEGEND: Final = (
     "Gain: in trained tokens/s, against the first row, with its 95 % interval over seeds. Range: of the winner's "
@@ -36,9 +36,9 @@ def changes_table(changes: Sequence[Row]) -> Table:
 def causes_line(changes: Sequence[Row]) -> str:
     """Return a line listing the config changes with the largest effects, or "" if there are none."""
     ranked = sorted(changes, key=lambda row: -abs(row["gain_percent"]))
-    parts = [f"{name} {gain}" for name, gain, *_ in changes_table(ranked[:_MOST_CAUSES])[1:]]
-    if others := ranked[_MOST_CAUSES:]:
-        parts.append(f"{len(others)} more {_percent(_together(others), 1)}")
+    parts = [f"{name} {gain}" for name, gain, *_ in changes_table(ranked[:_MAX_CAUSES])[1:]]
+    if others := ranked[_MAX_CAUSES:]:
+        parts.append(f"{len(others)} more {_percent(_combined_gain_percent(others), 1)}")
     return f"causes: {'; '.join(parts)}" if parts else ""
 
 
@@ -50,10 +50,10 @@ def main_cause(changes: Sequence[Row]) -> str:
     lifted = [row for row in changes if row["lifts_default"] and row["gain_percent"] >= MARGIN_PERCENT]
     if lifted:
         others = [row for row in changes if row not in lifted]
-        rest = f", and all other changes {_percent(_together(others), 1)}" if others else ""
+        rest = f", and all other changes {_percent(_combined_gain_percent(others), 1)}" if others else ""
         return (
             f"Libra's own defaults held the baseline back: {listed(row['change'] for row in lifted)} "
-            f"give{'s' * (len(lifted) == 1)} {_percent(_together(lifted), 1)}{rest}."
+            f"give{'s' * (len(lifted) == 1)} {_percent(_combined_gain_percent(lifted), 1)}{rest}."
         )
     largest = max(changes, key=lambda row: row["gain_percent"], default=None)
     if largest is None or largest["gain_percent"] < MARGIN_PERCENT:
@@ -91,8 +91,8 @@ def choices_table(choices: Sequence[Row]) -> Table:
     for row in choices:
         gain = [_percent(row["gain_percent"], 0) if "gain_percent" in row else ""]
         gain += [
-            _ends(row, "low_percent", "high_percent"),
-            _ends(row, "cost_low_percent", "cost_high_percent"),
+            _format_interval(row, "low_percent", "high_percent"),
+            _format_interval(row, "cost_low_percent", "cost_high_percent"),
         ]
         sizes = [f"{row['num_gpus']:,}", _count(row.get("live_sandboxes")), f"{row['tokens_per_s']:,.0f}"]
         times = [f"{row['staleness_mean']:.1f}", number(row["hours"]), number(row["gpu_hours"])]
@@ -152,7 +152,7 @@ def _count(value: float | None) -> str:
     return "" if value is None else f"{value:,.0f}"
 
 
-def _together(changes: Sequence[Row]) -> float:
+def _combined_gain_percent(changes: Sequence[Row]) -> float:
     return 100 * (prod(1 + row["gain_percent"] / 100 for row in changes) - 1)
 
 
@@ -160,6 +160,6 @@ def _percent(value: float, digits: int) -> str:
     return f"{value:+z.{digits}f} %"
 
 
-def _ends(row: Row, low: str, high: str) -> str:
+def _format_interval(row: Row, low: str, high: str) -> str:
     """Format a gain interval, clamped at -100 %, which an interval from very few seeds can exceed."""
     return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""

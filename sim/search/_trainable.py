@@ -31,7 +31,7 @@ def first_trainable(
     obstacle = _obstacle(space, ranking[0])
     if obstacle is None or obstacle.key == PROFILE:
         return None, ""
-    for setup in _with_real_syncs(ranking):
+    for setup in _with_direct_sync(ranking):
         if not space.allows(setup) or _obstacle(space, setup) is not None:
             continue
         confirmed = fresh.run(trials, str(setup), space.settings(setup))
@@ -39,7 +39,7 @@ def first_trainable(
             best = f"{TRAINABLE_FILE}, with {confirmed.rate:,.0f} tokens/s: {setup}"
             return setup, f"the best that the executor can train is {best}"
     # Changing the sync mode did not help, so report the obstacle that remains after that change.
-    obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
+    obstacle = _obstacle(space, next(_with_direct_sync(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"
 
 
@@ -70,7 +70,7 @@ def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str,
     return {"sentence": f"To train the winner, run {training}.", "file": BEST_FILE}
 
 
-def _with_real_syncs(ranking: Sequence[Setup]) -> Iterator[Setup]:
+def _with_direct_sync(ranking: Sequence[Setup]) -> Iterator[Setup]:
     """Yield the setups with host weight sync replaced by direct, which barely affects their ranking."""
     for setup in ranking:
         yield replace(setup, sync="direct") if setup.sync == "host" else setup

@@ -17,13 +17,13 @@ from sim.search.space import Space
 
 _NODES: Final = "cluster.num_nodes"
 _PER_NODE: Final = "cluster.gpus_per_node"
-_FOLLOW_THE_GPUS: Final = (
+_PLACEMENT_KEYS: Final = (
     "train_gpus",
     "colocate",
     "heterogeneous_rollout.instances",
     "trainer.train_dp_size",
 )
-_OPEN_UNLESS_GIVEN: Final = (
+_REPLANNED_UNLESS_SET: Final = (
     *(f"trainer.train_{size}_size" for size in ("tp", "pp", "cp", "ep")),
     "trainer.micro_batch_tokens",
     SEQUENCES,
@@ -65,7 +65,7 @@ def _changed(given: Document, changes: Mapping[str, Any], scope: Scope) -> Docum
     apply_overrides(document, changes, "the search")
     if _NODES not in changes:
         return document
-    for key in (*_FOLLOW_THE_GPUS, *(key for key in _OPEN_UNLESS_GIVEN if is_chosen(given, key))):
+    for key in (*_PLACEMENT_KEYS, *(key for key in _REPLANNED_UNLESS_SET if is_chosen(given, key))):
         remove(document, key)
     if "colocate" in scope.keep:
         apply_overrides(document, {"colocate": bool(given.tree.get("colocate"))}, "the search")

@@ -10,7 +10,7 @@ from libra.workloads.synthetic import PresetWorkload
 _FACTORS: Final = {"halved": 0.5, "doubled": 2.0}
 
 
-def _played(experiment: ExperimentConfig) -> tuple[Any, str]:
+def _simulated_workload(experiment: ExperimentConfig) -> tuple[Any, str]:
     """Return the config of the simulated workload, and its config key."""
     workload = experiment.workload
     return (
@@ -22,7 +22,7 @@ def _played(experiment: ExperimentConfig) -> tuple[Any, str]:
 
 def workload_source(experiment: ExperimentConfig) -> str:
     """Return a sentence naming the preset or file that provides the trajectory lengths."""
-    workload, key = _played(experiment)
+    workload, key = _simulated_workload(experiment)
     if isinstance(workload, PresetWorkload):
         return f"assumed from the preset {workload.preset}; give your own rollouts in {key}"
     return f"read from {workload.path}"
@@ -33,7 +33,7 @@ def workload_variants(experiment: ExperimentConfig) -> dict[str, dict[str, Any]]
 
     A recorded workload has no variants.
     """
-    workload, key = _played(experiment)
+    workload, key = _simulated_workload(experiment)
     if not isinstance(workload, PresetWorkload):
         return {}
     preset, drift = load_preset(workload.preset), workload.drift

@@ -19,7 +19,7 @@ from sim.search.space import FAMILIES
 
 DEFAULT_CANDIDATES: Final = 32
 DEFAULT_STEPS: Final = 30
-_FEWEST_STEPS: Final = 6
+_MIN_STEPS: Final = 6
 _NUM_WAVES: Final = 3
 _UNTRIED_GAIN: Final = 1.03
 """The throughput multiplier assumed for a change that has not been tried yet."""
@@ -72,7 +72,7 @@ def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) ->
 
     Even the first round lasts two cycles of the staleness bound, if `num_steps` allows.
     """
-    shortest = min(num_steps, max(_FEWEST_STEPS, 2 * (staleness + 1)))
+    shortest = min(num_steps, max(_MIN_STEPS, 2 * (staleness + 1)))
     return [
         Round(num_candidates, shortest, seed),
         Round(
@@ -139,9 +139,9 @@ class Standings(Generic[_Setup]):
             )
         leader = ranking[0]
         latest = [setup for setup in ranking if len(self.measured[setup]) == len(self.measured[leader])]
-        rival = next((setup for setup in latest if setup.colocated != leader.colocated), leader)
-        is_near = self.score(rival) >= _NEAR_LEADER * self.score(leader)
-        return list(dict.fromkeys([leader, rival if is_near else leader, *latest]))[:count]
+        other_placement = next((setup for setup in latest if setup.colocated != leader.colocated), leader)
+        is_near = self.score(other_placement) >= _NEAR_LEADER * self.score(leader)
+        return list(dict.fromkeys([leader, other_placement if is_near else leader, *latest]))[:count]
 
 
 def search(
@@ -199,9 +199,9 @@ def search(
         )
     winner = standings.advancing(1)[0]
     for other in space.other_syncs(winner):  # The mode barely affects which placement is best.
-        for this, rival in zip(rounds, standings.measured[winner], strict=True):
+        for this, winner_result in zip(rounds, standings.measured[winner], strict=True):
             run([other], this)
-            if throughput(standings.measured[other][-1:]) < _SYNC_GAIN * throughput([rival]):
+            if throughput(standings.measured[other][-1:]) < _SYNC_GAIN * throughput([winner_result]):
                 break
     return standings
 

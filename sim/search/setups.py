@@ -62,7 +62,7 @@ USUALLY_ON: Final = (SPECULATION, GROUP_DRAFTS, SHARED_PROMPTS, START_AHEAD, FP8
 """Optimizations enabled in every initial candidate, because they cost little even when they do not help."""
 MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, PACE, POOL, *USUALLY_ON)
 """All optimizations, in the order in which the search tries them."""
-_SHOWN: Final = {LENDING: "partial colocation"}
+_DISPLAY_NAMES: Final = {LENDING: "partial colocation"}
 """Display names. Elsewhere, "lending" means the opposite: rollout GPUs join the trainer."""
 
 KEEPABLE: Final = {
@@ -81,7 +81,7 @@ KEEPABLE: Final = {
 """The settings that a search can hold at the user's value, each mapped to the optimization that is then not
 varied.
 """
-_KEPT_AS: Final = {KV_AWARE.name: "admission", _SHOWN[LENDING]: "colocate", "colocated": "colocate"}
+_KEPT_AS: Final = {KV_AWARE.name: "admission", _DISPLAY_NAMES[LENDING]: "colocate", "colocated": "colocate"}
 _KEPT_AS.update({each.name: "router" for each in ROUTERS})
 
 
@@ -120,7 +120,7 @@ class Setup:
         """Return a label such as `16 train, 4 x TP 8, 512 in flight, kv_aware, direct sync`."""
         replicas = " + ".join(counted_layouts(self.plan.rollout_tp, self.plan.attention_dp))
         trainer = "colocated" if self.colocated else f"{self.plan.train_gpus} train"
-        names = [_SHOWN.get(each, each.name) for each in MECHANISMS if each in self.mechanisms]
+        names = [_DISPLAY_NAMES.get(each, each.name) for each in MECHANISMS if each in self.mechanisms]
         sync = [f"{self.sync} sync"] if self.sync else []
         return ", ".join([trainer, replicas, f"{self.concurrency} in flight", *names, *sync])
 

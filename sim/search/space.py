@@ -54,9 +54,9 @@ from sim.search.setups import (
 )
 
 _CONCURRENCY_MOVES: Final = {"fewer in flight": 0.7, "more in flight": 1.4}
-_WORTH_SHARING: Final = 0.05
+_MIN_SHARING_SAVING: Final = 0.05
 """Prompt sharing is tried only if it would save at least this fraction of the trained tokens."""
-_WORTH_STARTING_S: Final = 1.0
+_MIN_PREWARM_START_S: Final = 1.0
 """Sandbox prewarming is tried only if environments take at least this long to start, on average."""
 _CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
@@ -162,11 +162,11 @@ class Space:
         """Yield the names of disabled optimizations that would gain too little on this workload."""
         experiment, sizes = self.given.experiment, self._sizes
         saved = (1 - 1 / experiment.n_samples) * sizes.prompt_tokens.sum() / sizes.context_tokens.sum()
-        if saved < _WORTH_SHARING and not experiment.trainer.share_prompts:
+        if saved < _MIN_SHARING_SAVING and not experiment.trainer.share_prompts:
             yield SHARED_PROMPTS.name
         if (
             not experiment.start_ahead.enabled
-            and start_latencies(opened_workload(self.given)).mean() < _WORTH_STARTING_S
+            and start_latencies(opened_workload(self.given)).mean() < _MIN_PREWARM_START_S
         ):
             yield START_AHEAD.name
 
@@ -203,9 +203,9 @@ class Space:
             plan = replace(plan, train=layout)
         lent_tp = placements.lent_replicas(plan, self.model) if LENDING in mechanisms else ()
         if KV_AWARE not in mechanisms:
-            problem, degrees = self.model.problem, (*lent_tp, *plan.rollout_tp)
-            tokens = sum(self._cost(tp, plan).kv_capacity_tokens for tp in degrees)
-            limit = tokens / (self._sizes.mean_context_tokens() + problem.model.state_tokens(max(degrees)))
+            problem, tp_sizes = self.model.problem, (*lent_tp, *plan.rollout_tp)
+            tokens = sum(self._cost(tp, plan).kv_capacity_tokens for tp in tp_sizes)
+            limit = tokens / (self._sizes.mean_context_tokens() + problem.model.state_tokens(max(tp_sizes)))
         own_sizes = set(lent_tp) - set(plan.rollout_tp)
         lent_dp = tuple(each for each in self.model.problem.model.attention_dp if each[0] in own_sizes)
         concurrency = self._concurrency(limit)

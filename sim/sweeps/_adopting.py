@@ -36,16 +36,18 @@ def adopted_stamps(
 
     Raises UserError if the sweep belongs to a different job.
     """
-    begun, cells = document, grid.cells
+    original, cells = document, grid.cells
     # On failure, the check below reports a different experiment.
     with suppress(LookupError, TypeError, StopIteration):
-        versions = _smaller_versions(document, found)
-        begun = next(each for each in versions if hash_tree(without_site(each)) == found["experiment_hash"])
+        versions = _candidate_configs(document, found)
+        original = next(
+            each for each in versions if hash_tree(without_site(each)) == found["experiment_hash"]
+        )
         cells = _first_cells(grid, found)
     arms = arms_of(cells)
-    identity = identity_of_arms(arms.values(), found.get("baseline", {}), begun)
+    identity = identity_of_arms(arms.values(), found.get("baseline", {}), original)
     files = hash_files(arm.resolved for arm in arms.values())
-    check_same_inputs(directory, found, description(grid, begun, "", files, level, identity))
+    check_same_inputs(directory, found, description(grid, original, "", files, level, identity))
     stamps: dict[str, str] = {}
     seeds: list[int] = found["seeds"]
     for arm, seed in product(arms.values(), seeds):
@@ -60,7 +62,7 @@ def _stamp(arm: Arm, level: str, recorded: Mapping[str, str]) -> str:
     return arm.stamp(level, own if arm.resolved.changed_policies(own) else None)
 
 
-def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[Document]:
+def _candidate_configs(document: Document, found: Mapping[str, Any]) -> Iterator[Document]:
     """Yield candidates for the config with which a stored sweep was originally started.
 
     The first is the current config. The rest are each way to write it with the stored seeds, axes, baseline
@@ -68,7 +70,7 @@ def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[
     """
     yield document
     block: dict[str, Any] = document.tree.get("sweep") or {}
-    axes = {axis: _only(given, found["axes"][axis]) for axis, given in block.get("axes", {}).items()}
+    axes = {axis: _restrict_axis(given, found["axes"][axis]) for axis, given in block.get("axes", {}).items()}
     ways: dict[str, list[Any]] = {
         "axes": [axes, None],
         "seeds": [len(found["seeds"]), found["seeds"], None],
@@ -86,7 +88,7 @@ def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[
             yield smaller
 
 
-def _only(axis: Any, names: list[str]) -> Any:
+def _restrict_axis(axis: Any, names: list[str]) -> Any:
     """Return a sweep axis restricted to the named values, in their order."""
     if isinstance(axis, list):
         values = {value_name(each): each for each in cast(list[Any], axis)}

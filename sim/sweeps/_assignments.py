@@ -18,7 +18,7 @@ Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 
 def assignments(base: Document) -> dict[str, Any]:
     """Return the config values that came from `--set` or `set=`, flattened to dotted keys."""
-    return _given_by(base, Rank.ASSIGNMENT)
+    return _values_with_rank(base, Rank.ASSIGNMENT)
 
 
 def assign(document: Document, base: Document, values: Mapping[str, Any]) -> list[str]:
@@ -55,7 +55,7 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
     """
     base = base.copy()
     rename_aliases(base)
-    assigned, exported = assignments(base), _given_by(base, Rank.VARIABLE)
+    assigned, exported = assignments(base), _values_with_rank(base, Rank.VARIABLE)
     for axis, named in points.items() if assigned or exported else ():
         documents = {name: base.copy() for name in named}
         for name, document in documents.items():
@@ -85,7 +85,7 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
                 yield f"{origin_at(base, key)}: overrides {key} in these points of the axis {axis}: {listed}"
 
 
-def _given_by(base: Document, rank: Rank) -> dict[str, Any]:
+def _values_with_rank(base: Document, rank: Rank) -> dict[str, Any]:
     values = {dotted(path): value for path, value in leaves(base.tree, _has_plain_keys)}
     return {
         key: value for key, value in values.items() if key != "seed" and origin_at(base, key).rank is rank

@@ -38,7 +38,9 @@ class FirstPaths:
         pairs = (
             (path, gone.get((PurePath(path).name, digest))) for path, digest in present.items() if digest
         )
-        return cls(dict(_folders(path, first) for path, first in pairs if first and path not in known))
+        return cls(
+            dict(_strip_common_suffix(path, first) for path, first in pairs if first and path not in known)
+        )
 
     def document(self, document: Document) -> Document:
         """Return the config with its original paths restored, for hashing only. It cannot be resolved."""
@@ -66,7 +68,7 @@ class FirstPaths:
         return value
 
 
-def _folders(present: str, first: str) -> tuple[PurePath, PurePath]:
+def _strip_common_suffix(present: str, first: str) -> tuple[PurePath, PurePath]:
     """Strip the common trailing components from two paths of a file, stopping short of the root."""
     now, before = PurePath(present), PurePath(first)
     while now.name == before.name and min(len(now.parts), len(before.parts)) > 2:

@@ -43,7 +43,7 @@ from sim.sweeps.grid import Grid
 
 _ADOPTED: Final = "adopted"
 """The `sweep.json` key for the fingerprints of simulations whose manifests lack one, by name."""
-_SHOWN: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash")
+_ALWAYS_UPDATED_KEYS: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash")
 """The `sweep.json` keys that are updated even if no new simulation is needed."""
 
 
@@ -104,14 +104,14 @@ def grow(
     warning if kept results come from different code, or "". Raises UserError on failure.
     """
     file = directory / SWEEP_FILE
-    change = _change(directory, grid, document, described, libra_code, allow_code_change)
+    change = _plan_change(directory, grid, document, described, libra_code, allow_code_change)
     if change.described is None:
         return change.warning
     check_no_array(directory)
     if is_in_use(file):
         say([f"note: waiting for the sweep that is running in {directory}"])
         wait_until_free(file)
-        change = _change(directory, grid, document, described, libra_code, allow_code_change)
+        change = _plan_change(directory, grid, document, described, libra_code, allow_code_change)
     try:
         _apply(directory, change)
     except OSError as error:
@@ -119,7 +119,7 @@ def grow(
     return change.warning
 
 
-def _change(
+def _plan_change(
     directory: Path,
     grid: Grid,
     document: Document,
@@ -140,7 +140,7 @@ def _change(
         warning = other_code_warning(directory, "", allow_code_change or is_complete)
     shown = {each.folder for each in stored if each.folder.parent == directory / CELLS}
     needed = {each.folder for each in kept.values()}
-    compared = _SHOWN if is_complete else (*_SHOWN, STAMPS)
+    compared = _ALWAYS_UPDATED_KEYS if is_complete else (*_ALWAYS_UPDATED_KEYS, STAMPS)
     if shown == needed and all(found.get(key) == described[key] for key in compared):
         return _Change(None, (), (), warning)
     # A sweep keeps the defaults that it started with.
@@ -210,12 +210,12 @@ def _apply(directory: Path, change: _Change) -> None:
     remove([*outdated, *(directory / ARRAYS).glob("*/[0-9]*.cells")], directory)
     if change.leaving:
         numbers = [int(each.name) for each in (directory / EARLIER).glob("*") if each.name.isdecimal()]
-        aside = directory / EARLIER / str(max(numbers, default=0) + 1)
-        aside.mkdir(parents=True)
+        archive = directory / EARLIER / str(max(numbers, default=0) + 1)
+        archive.mkdir(parents=True)
         for folder in change.leaving:
-            folder.rename(aside / folder.name)
+            folder.rename(archive / folder.name)
         changed = change.difference or "an input or the order of the axes"
-        say([f"note: {changed} has changed, so {len(change.leaving)} of the cells go to {aside}"])
+        say([f"note: {changed} has changed, so {len(change.leaving)} of the cells go to {archive}"])
     atomic.write_file(directory / SWEEP_FILE, json.dumps(change.described, indent=2) + "\n")
     for folder in change.returning:
         folder.rename(directory / CELLS / folder.name)

@@ -36,7 +36,7 @@ AUTHORS_RULES: Final = "cmlfq_has_its_authors_rules"
 """A `sweep.json` compatibility flag. Without it, `cmlfq` uses its earlier defaults."""
 STAMPS: Final = "stamps"
 """The `sweep.json` key for each variant's fingerprint. Searches, and sweeps from release 0.5 or earlier, lack it."""
-_BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
+_RESTART_HINT: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +186,8 @@ def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_
     """
     found = read_description(file)
     check_same_inputs(file.parent, found, described)
-    if path := _changed_further_file(file.parent):
-        raise UserError(f"holds the sweep of another content of {path}", place=file.parent, fix=_BEGIN_ANEW)
+    if path := _changed_runtime_file(file.parent):
+        raise UserError(f"holds the sweep of another content of {path}", place=file.parent, fix=_RESTART_HINT)
     if found.get("code_hash") == described["code_hash"]:
         return ""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
@@ -210,8 +210,8 @@ def read_description(file: Path) -> dict[str, Any]:
 def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapping[str, Any]) -> None:
     """Raise UserError if the stored and the new `sweep.json` differ in settings or input files."""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
-    if what := _other_input(found, described, before, now):
-        raise UserError(("holds the sweep of ", what), place=directory, fix=_BEGIN_ANEW)
+    if what := _describe_changed_input(found, described, before, now):
+        raise UserError(("holds the sweep of ", what), place=directory, fix=_RESTART_HINT)
 
 
 def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> str:
@@ -235,11 +235,16 @@ def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
         return f"{other_code}; its finished cells are kept and do not reflect later changes"
     raise UserError(
         other_code,
-        fix=("add ", option("allow_code_change", True), " to keep its cells and run the rest, ", _BEGIN_ANEW),
+        fix=(
+            "add ",
+            option("allow_code_change", True),
+            " to keep its cells and run the rest, ",
+            _RESTART_HINT,
+        ),
     )
 
 
-def _other_input(
+def _describe_changed_input(
     found: Mapping[str, Any], described: Mapping[str, Any], before: Identity, now: Identity
 ) -> Text:
     """Describe which input differs between two sweeps, or return "".
@@ -259,7 +264,7 @@ def _other_input(
     return "another content of the workload's files" if same_arms else "another order of sweep.axes"
 
 
-def _changed_further_file(directory: Path) -> str:
+def _changed_runtime_file(directory: Path) -> str:
     hosts = sorted((directory / CELLS).glob("[!.]*/host.json"))
     recorded = dict.fromkeys(entry for host in hosts for entry in read_json(host).get("files", {}).items())
     for path, digest in recorded:

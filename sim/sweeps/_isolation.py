@@ -63,8 +63,8 @@ def isolated(cell: Cell) -> Iterator[Isolated]:
         return
     if copied := policies.copies():
         resolved = replace(cell, document=replace(cell.document, policies=copied)).resolve()
-    digests = {each: code_of(each.policy).digest for each in _own(resolved)}
-    with _seeded_globals(cell.seed), _kept_variables() as variables:
+    digests = {each: code_of(each.policy).digest for each in _user_policies(resolved)}
+    with _seeded_globals(cell.seed), _restoring_environ() as variables:
         yield Isolated(resolved, digests, bool(copied), variables)
 
 
@@ -73,7 +73,7 @@ def _changed_variables(before: Mapping[str, str]) -> list[str]:
 
 
 @contextmanager
-def _kept_variables() -> Iterator[Mapping[str, str]]:
+def _restoring_environ() -> Iterator[Mapping[str, str]]:
     before = dict(_VARIABLES)
     try:
         yield before
@@ -85,7 +85,7 @@ def _kept_variables() -> Iterator[Mapping[str, str]]:
                 del _VARIABLES[name]
 
 
-def _own(resolved: Resolved) -> list[PolicyEntry]:
+def _user_policies(resolved: Resolved) -> list[PolicyEntry]:
     return [chosen.entry for chosen in resolved.policies.values() if chosen.entry.is_own]
 
 

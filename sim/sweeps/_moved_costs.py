@@ -29,9 +29,9 @@ from sim.sweeps.grid import Cell
 _VERSION: Final = 1
 _CHEAP_TURNS: Final = 200_000
 """The most simulated turns for which a sensitivity analysis counts as cheap (about ten CPU seconds)."""
-_TURNS_OF_A_START: Final = 2_000
+_RUN_OVERHEAD_TURNS: Final = 2_000
 """The overhead of setting up and summarizing one simulation, expressed in turns."""
-_WHOLE_STEP: Final = "the engines' step"
+_LEGACY_STEP_COST: Final = "the engines' step"
 """The name of a cost that earlier releases varied. Decoding and prefill costs replace its stored results, so
 that its error counts only once.
 """
@@ -74,12 +74,12 @@ def read_moved(directory: Path) -> dict[str, list[Moved]]:
         raise UserError("is damaged", place=file, fix=fix) from error
     stored_version(content, file, newest=_VERSION)
     try:
-        return {key: [_moved(row) for row in rows] for key, rows in content["cells"].items()}
+        return {key: [_parse_row(row) for row in rows] for key, rows in content["cells"].items()}
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise UserError("is damaged", place=file, fix=fix) from error
 
 
-def _moved(row: Mapping[str, Any]) -> Moved:
+def _parse_row(row: Mapping[str, Any]) -> Moved:
     return Moved(UncertainCost(**row["cost"]), {name: float(value) for name, value in row["metrics"].items()})
 
 
@@ -90,7 +90,7 @@ def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_
     """
     stored = read_moved(output.directory)
     tasks = _tasks(output.directory, cells, stored)
-    num_turns = sum(task.num_turns + _TURNS_OF_A_START for task in tasks)
+    num_turns = sum(task.num_turns + _RUN_OVERHEAD_TURNS for task in tasks)
     if not tasks or (only_if_cheap and num_turns > _CHEAP_TURNS):
         return
     with tempfile.TemporaryDirectory(prefix="libra-costs-") as temporary:
@@ -108,7 +108,9 @@ def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_
                 incomplete.add(task.key)
             else:
                 kept = [
-                    each for each in stored.get(task.key, ()) if not each.cost.name.startswith(_WHOLE_STEP)
+                    each
+                    for each in stored.get(task.key, ())
+                    if not each.cost.name.startswith(_LEGACY_STEP_COST)
                 ]
                 stored[task.key] = [*kept, Moved(task.cost, _times_of(Run.open(place)))]
     _write(output.directory, {key: rows for key, rows in stored.items() if key not in incomplete})

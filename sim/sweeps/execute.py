@@ -209,14 +209,14 @@ def run_cells(
                         continue
                     if result.error:
                         failed += 1
-                        _note_failure(directory, result, mine[result.name])
+                        _write_failure(directory, result, mine[result.name])
                     elif not result.by_others:
                         done += 1
                     on_result(result)
             for cell in busy:
                 wait_for_writer(directory / CELLS / cell.name)
             todo = busy
-    _forget_failures(directory, mine.values())
+    _clear_stale_failures(directory, mine.values())
     return SweepOutcome(len(mine), len(mine) - done - failed, done, failed)
 
 
@@ -253,7 +253,7 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
         def host() -> HostInfo:
             files = further_files(own.resolved, reads, output.files, output.directory)
             if output.stamps:
-                _check_still_wanted(output, cell)
+                _check_not_superseded(output, cell)
             return HostInfo(files=files, warnings=own.warnings())
 
         simulate(
@@ -268,7 +268,7 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
         )
 
 
-def _check_still_wanted(output: Output, cell: Cell) -> None:
+def _check_not_superseded(output: Output, cell: Cell) -> None:
     """Raise `UserError` if another sweep has taken over the output directory.
 
     This can happen if file locks do not work, or a worker outlives its sweep.
@@ -305,7 +305,7 @@ def forget_failure(directory: Path, cell: Cell) -> None:
     (directory / FAILED / f"{cell.name}.json").unlink(missing_ok=True)
 
 
-def _note_failure(directory: Path, result: CellResult, cell: Cell) -> None:
+def _write_failure(directory: Path, result: CellResult, cell: Cell) -> None:
     folder = directory / FAILED
     row = {"point": dict(cell.point), "seed": cell.seed, "error": result.error}
     part = folder / f".{result.name}.{os.getpid()}.part"
@@ -315,7 +315,7 @@ def _note_failure(directory: Path, result: CellResult, cell: Cell) -> None:
         atomic.write_file(folder / f"{result.name}.json", json.dumps(row, indent=2) + "\n", partial=part)
 
 
-def _forget_failures(directory: Path, cells: Iterable[Cell]) -> None:
+def _clear_stale_failures(directory: Path, cells: Iterable[Cell]) -> None:
     """Delete the error files of simulations that have since finished, even in another or a killed process."""
     for cell in cells:
         if is_finished(directory, cell.name):

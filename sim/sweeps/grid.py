@@ -35,7 +35,7 @@ from sim.sweeps._assignments import assign, assignment_warnings, assignments, li
 from sim.sweeps._choices import Begun
 from sim.sweeps.config import MAX_CELLS, SweepConfig
 
-_LONGEST_NAME = 240
+_MAX_NAME_LENGTH = 240
 """The maximum length of a simulation's directory name. File systems allow 255 bytes, and `.` and `.partial`
 are added while it is being written.
 """
@@ -122,7 +122,7 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
         assign(arm, base, assigned)
         if begun.arms_inherit:
             notes += map(_INHERITED.format, inherit_settings(arm, base, obeys_names=begun.obeys_names))
-        _forget_replaced_model(base, arm)
+        _drop_stale_model_config(base, arm)
         arms.append((point, arm))
     notes += limit_to_their_policies([arm for _, arm in arms], assigned)
     for point, arm in arms:
@@ -206,7 +206,7 @@ def sweep_name(document: Document) -> str:
     return " ".join(name_of(first).strip("\n").splitlines())
 
 
-def _forget_replaced_model(base: Document, arm: Document) -> None:
+def _drop_stale_model_config(base: Document, arm: Document) -> None:
     """Drop a `model_arch_config` derived from the base's model path if the variant trains another model."""
     trained, priced = "executor.model_path", "model_arch_config"
     is_replaced = value_at(base, trained) and value_at(arm, trained) != value_at(base, trained)
@@ -270,10 +270,10 @@ def _baseline(config: SweepConfig, axes: Mapping[str, list[str]], document: Docu
 
 def _cell_name(point: Mapping[str, str], seed: int, document: Document) -> str:
     name = cell_name(point, seed)
-    if len(name) > _LONGEST_NAME:
+    if len(name) > _MAX_NAME_LENGTH:
         raise UserError(
             f"sweep.axes: the folder of a cell would have a name of {len(name)} characters ({name[:40]}...), "
-            f"{_LONGEST_NAME} fit; shorten the names of the points",
+            f"{_MAX_NAME_LENGTH} fit; shorten the names of the points",
             place=document.origin(("sweep", "axes")),
         )
     return name

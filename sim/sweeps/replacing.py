@@ -21,7 +21,7 @@ from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
 from sim.sweeps.config import EARLIER, MOVED_COSTS_FILE
 from sim.sweeps.execute import CELLS, FAILED, SWEEP_FILE
 
-_ASIDE: Final = ".replaced"
+_BACKUP_DIR: Final = ".replaced"
 """The subdirectory that keeps the previous sweep while its replacement runs."""
 
 
@@ -54,7 +54,7 @@ def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
         raise UserError(
             (f"{read[0]}: the sweep reads this file, which ", FRESH, " would delete"), fix=ANOTHER_OUT
         )
-    aside = directory / _ASIDE
+    aside = directory / _BACKUP_DIR
     shutil.rmtree(aside, ignore_errors=True)  # Left over if an earlier replacement was killed.
     _move(own, directory, aside)
     try:

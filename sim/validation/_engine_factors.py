@@ -35,9 +35,9 @@ from sim.validation._tables import (
 FACTORS_KEY: Final = "cost.rollout.step_time_factors"
 _ROUNDS: Final = 5
 """The maximum number of fitting iterations. One is not enough, because slower steps lead to larger batches."""
-_SETTLED: Final = 0.005
+_CONVERGENCE_TOLERANCE: Final = 0.005
 _LIMITS: Final = (0.01, 100.0)
-_ALIKE: Final = 1.25
+_NOISE_RATIO: Final = 1.25
 """If the cost terms' errors are within this ratio of each other, all terms are scaled equally. Two
 simulations of the same job differ by as much.
 """
@@ -74,9 +74,9 @@ def fit_engines(
         resolved: A function that returns the run's config with the given overrides.
     """
     given = resolved({}).experiment
-    measured, drafts = _speeds(run, given), _as_drafted(given)
+    measured, drafts = _speeds(run, given), _pinned_draft_lengths(given)
     own = given.cost.rollout
-    setting = {tp: _written(_factors(own, tp)) for tp in own.step_time_factors}
+    setting = {tp: _as_config_value(_factors(own, tp)) for tp in own.step_time_factors}
     first = last = _simulated(resolved(drafts))
     tried = [(setting, first)]
     for number in range(_ROUNDS):
@@ -86,20 +86,22 @@ def fit_engines(
         changes = {
             tp: _correction(measured[tp], last[tp], of_terms=number > 0) for tp in measured if tp in last
         }
-        if number and all(np.allclose(each, 1.0, atol=_SETTLED) for each in changes.values()):
+        if number and all(np.allclose(each, 1.0, atol=_CONVERGENCE_TOLERANCE) for each in changes.values()):
             break
-        setting = setting | {tp: _written(each * _factors(config, tp)) for tp, each in changes.items()}
+        setting = setting | {
+            tp: _as_config_value(each * _factors(config, tp)) for tp, each in changes.items()
+        }
         last = _simulated(resolved(drafts | {FACTORS_KEY: setting}))
         tried.append((setting, last))
-    if _misfit(measured, last) > _DIVERGED:
-        setting, last = min(tried, key=lambda each: _misfit(measured, each[1]))
+    if _max_error_ratio(measured, last) > _DIVERGED:
+        setting, last = min(tried, key=lambda each: _max_error_ratio(measured, each[1]))
     shown = sorted(measured.keys() & first.keys() & last.keys())
     return setting, [
         row for tp in shown for row in _rows(tp, setting[tp], [measured[tp], first[tp], last[tp]])
     ]
 
 
-def _misfit(measured: dict[int, _Speed], simulated: dict[int, _Speed]) -> float:
+def _max_error_ratio(measured: dict[int, _Speed], simulated: dict[int, _Speed]) -> float:
     """Return the largest factor, in either direction, between measured and simulated time per token."""
     ratios = [measured[tp].token_s / simulated[tp].token_s for tp in measured if tp in simulated]
     return max((max(each, 1 / each) for each in ratios), default=1.0)
@@ -111,7 +113,7 @@ def _simulated(resolved: Resolved) -> dict[int, _Speed]:
         return _speeds(Run.open(Path(scratch) / "run"), resolved.experiment)
 
 
-def _as_drafted(experiment: ExperimentConfig) -> dict[str, Any]:
+def _pinned_draft_lengths(experiment: ExperimentConfig) -> dict[str, Any]:
     """Return a config override that pins the run's speculative draft lengths.
 
     Otherwise, the fitted costs would select different lengths.
@@ -164,7 +166,7 @@ def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
     errors = terms / simulated_terms
     if not real.step.mean_resubmissions:
         errors[3] = errors[1]
-    if not of_terms or errors.max() <= _ALIKE * errors.min():
+    if not of_terms or errors.max() <= _NOISE_RATIO * errors.min():
         return level
     return level * errors * (simulated_terms @ load) / (terms @ load)
 
@@ -178,7 +180,7 @@ def _factors(config: RolloutCostConfig, tp: int) -> Floats:
     return np.array([*given, given[1]][: len(_TERMS)])
 
 
-def _written(factors: Floats) -> _Factors:
+def _as_config_value(factors: Floats) -> _Factors:
     rounded = tuple(float(f"{factor:.4g}") for factor in np.clip(factors, *_LIMITS))
     if len(set(rounded)) == 1:
         return rounded[0]

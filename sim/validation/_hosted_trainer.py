@@ -27,7 +27,7 @@ _SLOWDOWNS: Final = (1, 2, 4, 8, 16, 32)
 """Candidate slowdown factors for the trainer's compute alone. Each is tried, because compute scales with the
 token count while communication may not.
 """
-_CLOSE: Final = 0.01
+_TIE_TOLERANCE: Final = 0.01
 """Two fits count as equally good if their errors differ by less than this fraction of the median gap between
 rollouts.
 """
@@ -87,7 +87,9 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
     experiment = _resolved(record, settings).experiment
     fits = [_fit_trainer(experiment, mean_tokens, trainer_s, slowdown) for slowdown in _SLOWDOWNS]
     errors_s = [float(np.median(np.abs(seconds - trainer_s))) for _, seconds in fits]
-    best = next(at for at, error_s in enumerate(errors_s) if error_s <= min(errors_s) + _CLOSE * usual_s)
+    best = next(
+        at for at, error_s in enumerate(errors_s) if error_s <= min(errors_s) + _TIE_TOLERANCE * usual_s
+    )
     fitted |= {key: float(f"{value:.4g}") for key, value in fits[best][0].items()}
     return GapFit(fitted, len(measured_s), usual_s, before_s, handover_s + float(np.median(fits[best][1])))
 

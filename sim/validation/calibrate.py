@@ -107,7 +107,7 @@ def calibrate(
     """
     gpu = find_gpu(target.gpu)
     target = replace(target, gpu=gpu.name)  # Store the GPU's name, not the path of its spec file.
-    found = _sorted(files, target)
+    found = _classify_files(files, target)
     model = find_model(target.model)
     require_tp(model, target.tp)
     settings = _settings(target, gpu, found.kv_capacity_tokens)
@@ -126,7 +126,7 @@ def calibrate(
         engine_from.require(
             gpu=target.gpu, engine=target.engine, engine_version=target.engine_version, dtype=target.dtype
         )
-        start = _engine_wide(start, engine_from.cost, model)
+        start = _copy_engine_coefficients(start, engine_from.cost, model)
     per_token_s = front_end_per_token_s(found.points.warm, start)
     if per_token_s is not None:
         start = replace(start, admission_per_token_s=per_token_s)
@@ -190,7 +190,7 @@ def _ratio(new: float, old: float) -> float:
     return new / old if old else 1.0
 
 
-def _sorted(files: Sequence[Path], target: Target) -> _Files:
+def _classify_files(files: Sequence[Path], target: Target) -> _Files:
     """Classify the measurement files by their columns."""
     found = _Files()
     for path in files:
@@ -261,18 +261,21 @@ def _settings(target: Target, gpu: Gpu, measured_tokens: int) -> EngineSettings:
     )
 
 
-def _engine_wide(start: ReplicaCost, known: ReplicaCost, model: Model) -> ReplicaCost:
+def _copy_engine_coefficients(start: ReplicaCost, known: ReplicaCost, model: Model) -> ReplicaCost:
     """Copy the model-independent engine coefficients from another model's cost model into `start`.
 
     Host launch times are scaled by the number of layers.
     """
     layers = model.num_layers / find_model(known.model).num_layers
-    felt = SHARES.process_share(start.tp) / SHARES.process_share(known.tp)
+    host_share_ratio = SHARES.process_share(start.tp) / SHARES.process_share(known.tp)
     return replace(
         start,
         graph_host_s=known.graph_host_s * layers,
         eager_host_s=known.eager_host_s * layers,
-        **{name: getattr(known, name) * (felt if name == "host_per_seq_s" else 1.0) for name in ENGINE_WIDE},
+        **{
+            name: getattr(known, name) * (host_share_ratio if name == "host_per_seq_s" else 1.0)
+            for name in ENGINE_WIDE
+        },
     )
 
 

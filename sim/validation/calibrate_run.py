@@ -114,29 +114,29 @@ def calibrate_run(directory: Path) -> RunCalibration:
 
     `directory` is a run record or a training job's folder.
     """
-    made = RunCalibration(open_verified(directory))
-    if not len(made.run.turns):
+    calibration = RunCalibration(open_verified(directory))
+    if not len(calibration.run.turns):
         raise UserError(f"{directory}: has no turn to fit costs to; give a run that generated something")
-    require_fittable(made.run.directory)
-    steps = RecordedSteps(made.run, made.resolved().experiment)
-    made._fit_train_steps(steps)
-    made.fit(
+    require_fittable(calibration.run.directory)
+    steps = RecordedSteps(calibration.run, calibration.resolved().experiment)
+    calibration._fit_train_steps(steps)
+    calibration.fit(
         "weight publication",
         "cost.sync.publish_fixed_s",
         steps.published_s,
         lambda resolved: [build_world(resolved).publish_s] * len(steps.published_s),
     )
-    colocation = made.resolved({}).experiment.colocation_cost()
-    of_engines = _engine_transitions(made.run, pauses=colocation is not None and colocation.pauses)
-    for what, key, measured, model in (*of_engines, *_trainer_transitions(made.run)):
-        made.fit(what, key, measured, model)
-    made.settings[FACTORS_KEY], rows = fit_engines(made.run, made.resolved)
-    made.rows += [Fitted(row[0], FACTORS_KEY, *row[1:]) for row in rows]
-    if gaps := fit_gaps(made.run.directory, made.settings):
-        made.settings |= gaps.settings
-        made.rows += [Fitted("between rollouts", *each, *gaps[1:]) for each in gaps.settings.items()]
-    made.settings["cost.fitted_sizes"] = ranges(recorded_sizes(made.run))
-    return made
+    colocation = calibration.resolved({}).experiment.colocation_cost()
+    of_engines = _engine_transitions(calibration.run, pauses=colocation is not None and colocation.pauses)
+    for what, key, measured, model in (*of_engines, *_trainer_transitions(calibration.run)):
+        calibration.fit(what, key, measured, model)
+    calibration.settings[FACTORS_KEY], rows = fit_engines(calibration.run, calibration.resolved)
+    calibration.rows += [Fitted(row[0], FACTORS_KEY, *row[1:]) for row in rows]
+    if gaps := fit_gaps(calibration.run.directory, calibration.settings):
+        calibration.settings |= gaps.settings
+        calibration.rows += [Fitted("between rollouts", *each, *gaps[1:]) for each in gaps.settings.items()]
+    calibration.settings["cost.fitted_sizes"] = ranges(recorded_sizes(calibration.run))
+    return calibration
 
 
 def _engine_transitions(run: Run, *, pauses: bool) -> Iterator[tuple[str, str, list[float], Model]]:

@@ -77,8 +77,8 @@ def figures_of(run: Run, *, whole: bool) -> dict[str, float]:
         "publish_s": published.mean(),
         "load_s": (loads["finished_s"] - loads["started_s"]).mean(),
     }
-    degrees = sorted(set(turns["tp"]))
-    parts = {f"_tp{tp}": turns[turns["tp"] == tp] for tp in degrees} if len(degrees) > 1 else {}
+    tp_sizes = sorted(set(turns["tp"]))
+    parts = {f"_tp{tp}": turns[turns["tp"] == tp] for tp in tp_sizes} if len(tp_sizes) > 1 else {}
     for suffix, part in {"": turns, **parts}.items():
         latency_s = part["finished_s"] - part["ready_s"]
         figures[f"turn_latency_mean{suffix}_s"] = latency_s.mean()

@@ -120,11 +120,13 @@ def _replay_run(directory: Path, trust_code: bool) -> ReplayResult:
         blocks = {"sim": SimConfig} if "sim" in run.config else {}
         resolved = resolve(_recorded_document(run, trust_code), blocks)
         changed = resolved.changed_policies(run.policies)
-        world = _foreseen(run, resolved) if "sim" in blocks and resolved.asks_for("foresight") else None
+        world = (
+            _rebuild_foresight(run, resolved) if "sim" in blocks and resolved.asks_for("foresight") else None
+        )
         given: dict[str, object] = {"evidence": read_given(directory)}
         if world is not None:
             given["foresight"] = world.foresight
-        controller = _controller_of(run, resolved, given)
+        controller = _build_controller(run, resolved, given)
     except UserError:
         raise
     except PolicyError as error:
@@ -161,7 +163,7 @@ def _replay_run(directory: Path, trust_code: bool) -> ReplayResult:
         num_actions += len(recorded.actions)
 
 
-def _controller_of(run: Run, resolved: Resolved, given: dict[str, object]) -> Controller:
+def _build_controller(run: Run, resolved: Resolved, given: dict[str, object]) -> Controller:
     """Build a fresh controller, restoring the policies' initial state if the run was resumed."""
     controller = resolved.build_controller(given)
     if STATE_FILE in run.manifest["files"]:
@@ -170,7 +172,7 @@ def _controller_of(run: Run, resolved: Resolved, given: dict[str, object]) -> Co
     return controller
 
 
-def _foreseen(run: Run, resolved: Resolved) -> EpisodeReplay:
+def _rebuild_foresight(run: Run, resolved: Resolved) -> EpisodeReplay:
     """Rebuild the future workload data that oracle policies saw. Raises UserError if it is missing."""
     experiment, config = resolved.experiment, resolved.private["sim"]
     try:

@@ -74,7 +74,7 @@ class Validation:
             "fitted_on_same_run": self.run.resolve() == self.fitted_to.resolve(),
             "calibration_id": calibration_id(self.costs),
             "costs": asdict(self.costs),
-            "figures": [{k: _known(v) for k, v in figure.items()} for figure in figures],
+            "figures": [{k: _finite_or_none(v) for k, v in figure.items()} for figure in figures],
             "notes": self.notes,
         }
 
@@ -192,7 +192,7 @@ def recorded_world(
     return World(
         train_part_s=part_s,
         train_layout=() if layout is None else layout.numbers,
-        replicas=_plans(run, resolved, costs, source, calibrations),
+        replicas=_replica_plans(run, resolved, costs, source, calibrations),
         train_step_s=lambda num_tokens, _: 0.0 if train is None else train.step_s(num_tokens),
         publish_s=costs.publish_s,
         workload=RecordedSource(run.directory),
@@ -219,12 +219,12 @@ def _colocated(world: World, source: Run) -> World:
 def action_durations(run: Run, name: str) -> Any:
     """Return a pandas Series of the seconds that each successful action of type `name` took."""
     actions, events = run.actions, run.events
-    asked = actions[actions["type"] == name].set_index("action_id")["t_s"]
-    ended = events[events["closes"].isin(asked.index.tolist()) & (events["type"] != "ActionFailed")]
-    return (ended.set_index("closes")["t_s"] - asked).dropna()
+    issued_s = actions[actions["type"] == name].set_index("action_id")["t_s"]
+    ended = events[events["closes"].isin(issued_s.index.tolist()) & (events["type"] != "ActionFailed")]
+    return (ended.set_index("closes")["t_s"] - issued_s).dropna()
 
 
-def _plans(
+def _replica_plans(
     run: Run, resolved: Resolved, costs: RunCosts, source: Path, calibrations: Sequence[Path]
 ) -> list[ReplicaPlan]:
     source_of_steps = RolloutCostConfig(calibrations=tuple(map(str, calibrations)))
@@ -308,5 +308,5 @@ def _notes(run: Run, earlier: Run, world: World) -> list[str]:
     return notes
 
 
-def _known(figure: Any) -> Any:
+def _finite_or_none(figure: Any) -> Any:
     return None if isinstance(figure, float) and not math.isfinite(figure) else figure

@@ -64,7 +64,7 @@ def wires(monkeypatch):
             self.is_open = False
             wires.queues[self.member, self.is_core].put(None)
 
-        def _move(self, tensor, tag, *, sends, timeout_s=None):
+        def _transfer(self, tensor, tag, *, sends, timeout_s=None):
             wires.budgets[self.member] -= 0 if self.is_core else 1
             if not self.is_open or (not self.is_core and wires.budgets[self.member] < 0):
                 raise self.reject("it died")

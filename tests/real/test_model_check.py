@@ -132,10 +132,10 @@ def test_a_mask_of_another_shape_takes_the_models_own_attention(model, start, mo
 def test_a_fast_attention_that_is_wrong_only_beyond_the_window_is_not_used(model, start, monkeypatch):
     from executor.trainer._fsdp import attention
 
-    def windowless(*given, own=attention._in_blocks):
+    def windowless(*given, own=attention._blockwise_attention):
         return own(*given[:5], 0, None)
 
-    monkeypatch.setattr(attention, "_in_blocks", windowless)
+    monkeypatch.setattr(attention, "_blockwise_attention", windowless)
     trainer = start(folder := model("mistral", sliding_window=128))
     assert "sdpa attention, because a faster pass differs" in trainer.notes[0]
     assert_exact(trainer, folder)

@@ -101,7 +101,7 @@ def interrupt(servers, how, seed, first_late):
             transports[sequence] = transport
             await original(sequence, response, native, transport)
 
-        async def until(sequence, due_s, loop, original=server.engine._until):
+        async def until(sequence, due_s, loop, original=server.engine._wait_until_due):
             chance = 0.5 if sequence.context[-1] in b"EN\n/" else 0.02
             if how == "sleep" and int(re.search(r"\d+", sequence.request_id)[0]) < first_late:
                 await one_is_held.wait()
@@ -114,7 +114,7 @@ def interrupt(servers, how, seed, first_late):
                     await sequence.wake.wait()
             return await original(sequence, due_s, loop)
 
-        server._stream, server.engine._until = stream, until
+        server._stream, server.engine._wait_until_due = stream, until
 
     for server in servers:
         wrap(server)

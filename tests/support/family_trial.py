@@ -170,10 +170,10 @@ class Engine:
         self._engine = vllm.LLMEngine.from_engine_args(vllm.EngineArgs.from_cli_args(given))
         self._adapter = None
         if plan.trainer.lora:
-            from executor.engines.vllm_plugins._adapter import _NOWHERE, _request
+            from executor.engines.vllm_plugins._adapter import _INVALID_ADAPTER_PATH, _lora_request
 
             self._engine.collective_rpc("libra_serve_adapter")
-            self._adapter = _request(_NOWHERE)
+            self._adapter = _lora_request(_INVALID_ADAPTER_PATH)
 
     async def model_info(self):
         return SimpleNamespace(num_ranks=1)

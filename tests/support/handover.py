@@ -152,10 +152,10 @@ def load_family(folder, rank):
         ensure_model_parallel_initialized(2, 1)
         worker = VllmWorker(config)
         wanted = {name: (each.data_ptr(), each.clone()) for name, each in worker.model.named_parameters()}
-        for way, is_plain in (("in_place", _in_place._is_plain), ("layerwise", lambda _: False)):
+        for way, is_plain in (("in_place", _in_place._can_load_in_place), ("layerwise", lambda _: False)):
             for each in worker.model.parameters():
                 each.data.fill_(torch.nan)
-            with mock.patch.object(_in_place, "_is_plain", is_plain):
+            with mock.patch.object(_in_place, "_can_load_in_place", is_plain):
                 found[way] = hand_over(weights, worker)
             found[f"{way}_wrong"] = [
                 name

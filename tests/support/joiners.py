@@ -118,7 +118,7 @@ def break_snapshot(kind):
     """In the core: the third tensor of a snapshot is its last, or has a wrong value."""
     from executor.sharing.hybrid.link import _TENSOR, Link
 
-    move, sent = Link._move, []
+    move, sent = Link._transfer, []
 
     def faulty(link, tensor, tag, **how):
         sent.append(tag)
@@ -128,7 +128,7 @@ def break_snapshot(kind):
             tensor = tensor + 1
         move(link, tensor, tag, **how)
 
-    Link._move = faulty
+    Link._transfer = faulty
 
 
 def run_core(rank, root, name, port):

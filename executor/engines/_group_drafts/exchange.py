@@ -22,10 +22,10 @@ _TIMEOUT_S: Final = 120.0
 
 def request_suffix(prompt: TurnPrompt) -> str:
     """Return the request id suffix that tells the engine's workers which prompt the request belongs to."""
-    return f".prompt{_number_of(prompt)}"
+    return f".prompt{_prompt_hash(prompt)}"
 
 
-def _number_of(prompt: TurnPrompt) -> int:
+def _prompt_hash(prompt: TurnPrompt) -> int:
     return zlib.crc32(str(prompt.prompt_id).encode()) >> 1 or 1
 
 
@@ -84,16 +84,16 @@ class DraftExchange:
             self._engines[replica] = _Engine(life)
         context = prompt.token_ids
         window = [*context[:1]] * (WINDOW_TOKENS - len(context)) + [*context[-WINDOW_TOKENS:]]
-        stream = _Stream(prompt.group_id, _number_of(prompt), self._engines[replica].outbox, window)
+        stream = _Stream(prompt.group_id, _prompt_hash(prompt), self._engines[replica].outbox, window)
         self._streams[turn] = stream
         self._history.share(stream.group_id, stream.prompt, stream.outbox, [])
 
     def end(self, turn: Turn, token_ids: Sequence[int]) -> None:
         """Share the remaining tokens of a finished or failed turn. `token_ids` is its full output."""
         stream = self._streams.pop(turn)
-        self._cut(stream, token_ids[stream.num_tokens :], 1)
+        self._append_and_share(stream, token_ids[stream.num_tokens :], 1)
 
-    def _cut(self, stream: _Stream, token_ids: Sequence[int], least: int) -> None:
+    def _append_and_share(self, stream: _Stream, token_ids: Sequence[int], least: int) -> None:
         """Append tokens to a turn's buffer, and share every chunk that has at least `least` new tokens."""
         tokens, chunks = stream.tokens, []
         tokens += token_ids
@@ -109,7 +109,9 @@ class DraftExchange:
             await asyncio.sleep(DELIVERY_PERIOD_S)
             for turn, stream in self._streams.items():
                 if (count := turn.generation.num_messages) > stream.num_messages:
-                    self._cut(stream, turn.generation.token_ids_from(stream.num_messages), CHUNK_TOKENS)
+                    self._append_and_share(
+                        stream, turn.generation.token_ids_from(stream.num_messages), CHUNK_TOKENS
+                    )
                     stream.num_messages = count
             for replica, engine in list(self._engines.items()):
                 life = engine.life

@@ -177,7 +177,7 @@ class EngineHttp:
                 ) as response,
             ):
                 if response.status >= 400:
-                    raise _refusal(self.base_url + path, response.status, await response.read())
+                    raise _http_error(self.base_url + path, response.status, await response.read())
                 yield response
         except TimeoutError:
             what = "the connection timed out" if timeout_s is None else f"no answer within {timeout_s:g} s"
@@ -219,7 +219,7 @@ class EngineHttp:
             raise RequestRefused(f"{self.base_url}{path}: answered with no JSON", 200) from None
 
 
-def _refusal(where: str, status: int, raw: bytes) -> RequestRefused:
+def _http_error(where: str, status: int, raw: bytes) -> RequestRefused:
     try:
         answer: object = json.loads(raw)
     except ValueError:
@@ -295,7 +295,7 @@ class Generation:
         ) as response:
             if response.content_type == "text/event-stream":
                 async for data in response.content.iter_any():
-                    complete = self._take(data) or complete
+                    complete = self._feed_stream(data) or complete
                     if self.on_data is not None:
                         self.on_data()
             else:  # The engine did not stream this response.
@@ -341,7 +341,7 @@ class Generation:
             fields["routed_experts"] = experts
         return fields
 
-    def _take(self, data: bytes) -> bool:
+    def _feed_stream(self, data: bytes) -> bool:
         """Split incoming bytes into SSE messages, store them, and return whether `[DONE]` arrived."""
         rest = self._rest
         rest += data

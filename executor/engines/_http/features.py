@@ -99,7 +99,9 @@ class Features:
 
     def missing(self, *names: str) -> list[str]:
         """Return a message for each named feature that the engine lacks, with how to enable it."""
-        return [f"no {_WHAT[name]}; {_MEND[name]}" for name in names if not getattr(self, name)]
+        return [
+            f"no {_DESCRIPTIONS[name]}; {_HOW_TO_ENABLE[name]}" for name in names if not getattr(self, name)
+        ]
 
     def need(self, base_url: str, *names: str) -> None:
         """Raise `FeatureMissing` if the engine lacks any of the named features."""
@@ -108,7 +110,7 @@ class Features:
             raise FeatureMissing(f"{base_url}: {missing[0]}")
 
 
-_WHAT = {
+_DESCRIPTIONS = {
     "generate": "/inference/v1/generate",
     "completions": "/v1/completions",
     "weight_versions": "weight versions (/weight_info)",
@@ -122,7 +124,7 @@ _WHAT = {
     "sleep": "/sleep and /wake_up",
     "token_route": _token_route.PATH,
 }
-_MEND = {
+_HOW_TO_ENABLE = {
     "generate": _SCALE_OUT,
     "completions": _NEWER,
     "weight_versions": f"{_NEWER}, and {_DEV}",

@@ -20,9 +20,9 @@ from libra.cost._lora import LoraConfig
 
 _ID: Final = 1
 _KEY: Final = "libra_lora"
-_NOWHERE: Final = "/dev/null/libra-adapter"
+_INVALID_ADAPTER_PATH: Final = "/dev/null/libra-adapter"
 """An invalid adapter path for requests, so a worker that lost the adapter fails instead of serving the base model."""
-_RANKS: Final = (8, 16, 32, 64, 128, 256, 320, 512)
+_SUPPORTED_LORA_RANKS: Final = (8, 16, 32, 64, 128, 256, 320, 512)
 """The LoRA ranks for which vLLM can allocate buffers."""
 
 
@@ -30,14 +30,18 @@ def adapter_flags(lora: LoraConfig, targets: Iterable[str]) -> tuple[str, ...]:
     """Return vLLM's command-line flags for serving a LoRA adapter on the layers in `targets`."""
     settings = {"r": lora.rank, "lora_alpha": lora.alpha, "target_modules": list(targets)}
     return (
-        *("--enable-lora", "--max-lora-rank", str(next(rank for rank in _RANKS if rank >= lora.rank))),
+        *(
+            "--enable-lora",
+            "--max-lora-rank",
+            str(next(rank for rank in _SUPPORTED_LORA_RANKS if rank >= lora.rank)),
+        ),
         *("--lora-target-modules", *settings["target_modules"]),
         *("--additional-config", json.dumps({_KEY: settings})),
         *("--middleware", f"{__name__}.{UseAdapter.__name__}"),
     )
 
 
-def _request(path: str, **more: Any) -> Any:
+def _lora_request(path: str, **more: Any) -> Any:
     from vllm.lora.request import LoRARequest
 
     return LoRARequest("policy", _ID, path, **more)
@@ -68,7 +72,7 @@ class UseAdapter:
             # Exit, or the driver would keep waiting for the health check to pass.
             signal.raise_signal(signal.SIGTERM)
             raise
-        generate, request = engine.generate, _request(_NOWHERE)
+        generate, request = engine.generate, _lora_request(_INVALID_ADAPTER_PATH)
         engine.generate = lambda *given, **more: generate(*given, **more | {"lora_request": request})
 
 
@@ -123,7 +127,9 @@ class _Loader:
     def load_zeros(self) -> None:
         """Load vLLM's all-zero warm-up adapter, which serves as weight version 0."""
         self._worker.remove_lora(_ID)
-        self._worker.model_runner.lora_manager.add_dummy_lora(_request(_NOWHERE), rank=_RANKS[0])
+        self._worker.model_runner.lora_manager.add_dummy_lora(
+            _lora_request(_INVALID_ADAPTER_PATH), rank=_SUPPORTED_LORA_RANKS[0]
+        )
 
     def reload_weights(
         self, weights_iterator: Iterable[tuple[str, Any]] = (), weights_path: str = ""
@@ -166,6 +172,6 @@ class _Loader:
     def _load(self, folder: str) -> None:
         """Load an adapter, raising an error if vLLM would silently skip any of its layers."""
         self._adapt_values_with_keys()
-        self._worker.add_lora(_request(folder, load_inplace=True))
+        self._worker.add_lora(_lora_request(folder, load_inplace=True))
         if skipped := self._manager.get_adapter(_ID).loras.keys() - self._manager.modules.keys():
             raise ValueError(f"vLLM cannot adapt {min(skipped)}; leave it out of trainer.lora.target_modules")

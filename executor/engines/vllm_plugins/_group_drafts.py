@@ -45,7 +45,7 @@ def _prompt_of(name: str) -> int:
     return int(found[1]) % 2**31 if found else 0
 
 
-class _OnDevice(_Proposer):
+class _DeviceProposer(_Proposer):
     """Extends vLLM's `ngram_gpu` proposer with drafts from other sequences."""
 
     @torch.inference_mode()
@@ -67,7 +67,7 @@ class _OnDevice(_Proposer):
         return torch.where(is_better[:, None], drafts.clamp_(min=0), own)
 
 
-class _OnHost(_Proposer):
+class _HostProposer(_Proposer):
     """Extends vLLM's CPU `ngram` proposer with drafts from other sequences."""
 
     def __init__(self, runner: Any, pool: DraftPool) -> None:
@@ -83,7 +83,9 @@ class _OnHost(_Proposer):
         if not length or not rows:
             return own
         stock, names = self._stock, self._runner.input_batch.req_ids
-        sources = [_source(tokens[row, : counts[row]], stock.max_n) if own[row] else 0 for row in rows]
+        sources = [
+            _draft_source_position(tokens[row, : counts[row]], stock.max_n) if own[row] else 0 for row in rows
+        ]
         is_better, drafts = self.pool.lookup(
             torch.from_numpy(tokens),
             torch.tensor(rows),
@@ -98,7 +100,7 @@ class _OnHost(_Proposer):
         return own
 
 
-def _source(context: NDArray[Any], longest: int) -> int:
+def _draft_source_position(context: NDArray[Any], longest: int) -> int:
     """Return the position that vLLM's `ngram` proposer copied its draft from.
 
     That is just after the earliest occurrence of the longest matching n-gram.
@@ -112,12 +114,12 @@ def _source(context: NDArray[Any], longest: int) -> int:
     return int(ends[0])
 
 
-def _extend(runner: Any) -> _Proposer:
+def _install_proposer(runner: Any) -> _Proposer:
     pool = DraftPool(runner.device, runner.speculative_config.num_speculative_tokens)
     if stock := getattr(runner, "speculator", None):
-        proposer = stock.propose = _OnDevice(stock, pool)
+        proposer = stock.propose = _DeviceProposer(stock, pool)
     else:
-        proposer = runner.drafter.propose = _OnHost(runner, pool)
+        proposer = runner.drafter.propose = _HostProposer(runner, pool)
     return proposer
 
 
@@ -136,7 +138,7 @@ class GroupDrafts:
         The first call allocates the pool, and `chunks` may be empty.
         """
         try:
-            self._libra_proposer = self._libra_proposer or _extend(self.model_runner)
+            self._libra_proposer = self._libra_proposer or _install_proposer(self.model_runner)
             if chunks:
                 self._libra_proposer.pool.add(np.frombuffer(base64.b64decode(chunks), np.int32))
         except (

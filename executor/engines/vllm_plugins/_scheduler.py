@@ -39,7 +39,7 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
     return scheduler
 
 
-class _OthersOnly:
+class _FilteredLogprobs:
     """A proxy for a step's log-probs that slices them only for requests outside Libra's token route."""
 
     def __init__(self, table: Any, others: set[int]) -> None:
@@ -69,7 +69,7 @@ class _BatchedUpdate:
         if step.req_ids != self._names:
             self._names, self._told = list(step.req_ids), set()
             self._others = {i for i, name in enumerate(self._names) if not name.startswith(REQUEST_PREFIX)}
-        step.logprobs = _OthersOnly(table, self._others) if self._others else None
+        step.logprobs = _FilteredLogprobs(table, self._others) if self._others else None
         try:
             by_client = self._update(scheduled, step)
         finally:

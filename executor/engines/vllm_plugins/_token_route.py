@@ -72,7 +72,7 @@ class _Response:
         await self._send({"type": "http.response.body", "body": body, "more_body": not last})
 
     async def fail(self, error: Exception) -> None:
-        status = 400 if _is_refusal(error) else 500
+        status = 400 if _is_client_error(error) else 500
         cause = error if str(error) else error.__cause__ or error
         message = {"error": {"message": str(cause) or type(cause).__name__, "code": status}}
         if self._started:
@@ -87,7 +87,7 @@ class _Response:
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
 
-def _is_refusal(error: Exception) -> bool:
+def _is_client_error(error: Exception) -> bool:
     """Return whether an error is a bad request rather than an engine failure.
 
     Only newer vLLM versions have a class for bad requests.
@@ -119,7 +119,7 @@ class _Turn:
         self.tokens, self.logprobs = [], []
         return choice
 
-    def _keep(self, num_tokens: int) -> None:
+    def _truncate(self, num_tokens: int) -> None:
         """Truncate to `num_tokens`, dropping speculative tokens past a stop string, as vLLM does."""
         surplus = self.num_sent + len(self.tokens) - num_tokens
         if surplus > 0:
@@ -130,7 +130,7 @@ class _Turn:
     def last_message(self, final: Any) -> dict[str, Any]:
         """Build the final message from the unsent tokens, finish reason and other metadata."""
         if self.has_stop:
-            self._keep(len(final.outputs[0].token_ids))
+            self._truncate(len(final.outputs[0].token_ids))
         choice = self.take() | {"finish_reason": final.outputs[0].finish_reason}
         ends = [start for _, start in self.starts[1:]] + [self.num_sent]
         choice["weight_versions"] = [

@@ -28,7 +28,7 @@ _POLL_S: Final = 0.1
 _DISTRIBUTED: Any = torch.distributed
 
 
-class _Membership:
+class _AbortableGroup:
     """A wrapper that makes the communicator of vLLM's weight transfer engine abortable.
 
     After a failure, broadcasts do nothing, so vLLM completes the update with arbitrary bytes. The engine is
@@ -87,7 +87,7 @@ def _is_aborted(store: Any) -> bool:
 class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoader, FrozenDraft, RankSeeds):
     """A vLLM worker extension whose weight sync methods are called through /collective_rpc."""
 
-    _libra_membership: _Membership | None = None
+    _libra_membership: _AbortableGroup | None = None
 
     def libra_join_group(self: Any, init_info: str) -> dict[str, str]:
         """Leave the previous weight transfer group, and join a new one.
@@ -108,7 +108,9 @@ class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoad
             store = _DISTRIBUTED.TCPStore(*address, is_master=False, timeout=_CONNECT_TIMEOUT)
             join_unless(lambda: _is_aborted(store), join)
             engine = self.weight_transfer_engine
-            self._libra_membership = engine.model_update_group = _Membership(engine.model_update_group, store)
+            self._libra_membership = engine.model_update_group = _AbortableGroup(
+                engine.model_update_group, store
+            )
         except (OSError, RuntimeError) as error:
             return {"error": str(error)}
         return {}

@@ -74,12 +74,12 @@ class LibraKvConnector(KVConnectorBase_V1):
         params = request.kv_transfer_params or {}
         if PARK in params:
             self._found.setdefault(request.request_id, num_computed_tokens)
-        note = self._parked(request, params)
+        note = self._matching_saved_kv(request, params)
         if note is None or note.num_tokens <= num_computed_tokens:
             return 0, False
         return note.num_tokens - num_computed_tokens, False
 
-    def _parked(self, request: Any, params: dict[str, Any]) -> Note | None:
+    def _matching_saved_kv(self, request: Any, params: dict[str, Any]) -> Note | None:
         if FETCH not in params:
             return None
         note = kv_files.read_note(self._folder, params[FETCH])
@@ -95,7 +95,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         """Queue a load of saved KV into the request's newly allocated blocks."""
         if num_external_tokens > 0:
             params = request.kv_transfer_params
-            note = self._parked(request, params)
+            note = self._matching_saved_kv(request, params)
             assert note is not None
             end = note.num_tokens // self._block_size
             first = end - num_external_tokens // self._block_size
@@ -118,9 +118,9 @@ class LibraKvConnector(KVConnectorBase_V1):
         if PARK not in params or not found or len(block_ids) < found:
             return False, None
         tokens = list(request.all_token_ids)[: found * self._block_size]
-        mark = kv_files.digest(tokens)
+        token_digest = kv_files.digest(tokens)
         self._stores.append(
-            Job(request.request_id, params[PARK], list(block_ids[:found]), 0, mark, params[VERSION])
+            Job(request.request_id, params[PARK], list(block_ids[:found]), 0, token_digest, params[VERSION])
         )
         return True, None
 
@@ -135,7 +135,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         assert isinstance(jobs, Jobs)
         return jobs
 
-    def _dimension(self, cache: Any) -> int:
+    def _block_dimension(self, cache: Any) -> int:
         """Return a KV cache tensor's block dimension, which varies by backend."""
         return list(cache.shape).index(self._num_blocks)
 
@@ -154,7 +154,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         if parts.keys() != self._caches.keys():
             raise ValueError("the cached KV has different layers")
         for layer, cache in self._caches.items():
-            dim = self._dimension(cache)
+            dim = self._block_dimension(cache)
             part = parts[layer].narrow(dim, job.first, len(job.block_ids))
             if part.dtype != cache.dtype:
                 raise ValueError(f"{layer} has dtype {part.dtype}")
@@ -185,7 +185,7 @@ class LibraKvConnector(KVConnectorBase_V1):
         parts = {}
         for layer, cache in self._caches.items():
             index = torch.tensor(job.block_ids, device=cache.device)
-            parts[layer] = cache.index_select(self._dimension(cache), index).cpu().contiguous()
+            parts[layer] = cache.index_select(self._block_dimension(cache), index).cpu().contiguous()
         path = kv_files.data_path(self._folder, job.name, rank)
         save_file(parts, path)
         num_bytes = sum(part.numel() * part.element_size() for part in parts.values())

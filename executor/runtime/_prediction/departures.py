@@ -10,11 +10,11 @@ from executor.runtime._prediction.stages import GENERATION, SYNC, TRAINER, Stage
 
 _STEPS: Final = 3
 """The consecutive slow steps before a stage is reported, which rules out a compilation or one long call."""
-_LEAST_FIRST, _MOST_FIRST = 2, 10
+_MIN_BASELINE_STEPS, _MAX_BASELINE_STEPS = 2, 10
 """The minimum and maximum number of early steps that form a stage's baseline."""
 _ABSENT_STEPS: Final = 10
 """The number of steps after which an inactive stage, such as a retired replica, stops counting as slow."""
-_SHARE: Final = 0.1
+_MIN_DELAY_FRACTION: Final = 0.1
 """The smallest delay worth reporting, as a fraction of the step time."""
 
 
@@ -44,7 +44,7 @@ class Departures:
         for name, stage in stages.items():
             reason = self._why_slow(name, stage, stages, step_s)
             self._num_slow[name] = self._num_slow[name] + 1 if reason else 0
-            if not reason and len(self._first[name]) < _MOST_FIRST:
+            if not reason and len(self._first[name]) < _MAX_BASELINE_STEPS:
                 self._first[name].append(stage.measured_s / stage.work)
             if self._num_slow[name] >= _STEPS:
                 self.current[name] = reason
@@ -69,14 +69,14 @@ class Departures:
             peers_s = stage.work * median_low(each.measured_s / each.work for each in peers)
             references.append((peers_s, CLOSE, "the other replicas take {} for the same work"))
         references.append((stage.predicted_s, stage.tolerance, "{} are predicted"))
-        if len(first := self._first[name]) >= _LEAST_FIRST:
+        if len(first := self._first[name]) >= _MIN_BASELINE_STEPS:
             references.append(
                 (stage.work * median_low(first), CLOSE, "it took {} for the same work at first")
             )
         count = len(stage.users)
         for expected_s, tolerance, words in references:
             delay_s = (stage.measured_s - expected_s) / count
-            matters = delay_s > max(tolerance.least_s, _SHARE * step_s)
+            matters = delay_s > max(tolerance.least_s, _MIN_DELAY_FRACTION * step_s)
             if matters and stage.measured_s > tolerance.factor * expected_s:
                 unit = "a step" if stage.kind in (TRAINER, SYNC) else "a trajectory"
                 expected = words.format(f"{expected_s / count:,.2f} s")

@@ -21,7 +21,7 @@ from libra.workloads._shaping.equal_rewards import are_equal
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.table import WorkloadSource
 
-_MOST_TRAJECTORIES: Final = 2000
+_MAX_TRAJECTORIES: Final = 2000
 
 
 class Tolerance(NamedTuple):
@@ -77,7 +77,7 @@ class Prices:
     def _read_times(self, source: WorkloadSource) -> None:
         tools: dict[str, list[float]] = {}
         rewards: list[float] = []
-        while len(rewards) < _MOST_TRAJECTORIES and (chunk := source.next_chunk()) is not None:
+        while len(rewards) < _MAX_TRAJECTORIES and (chunk := source.next_chunk()) is not None:
             # The last turn's tool latency is the reward time.
             ends = set((chunk.first_turn[1:] - 1).tolist())
             for turn, (tool, seconds) in enumerate(

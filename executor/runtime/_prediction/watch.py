@@ -52,7 +52,7 @@ class PredictionWatch:
             self._last = loop.run_in_executor(
                 self._thread, lambda: self._comparison.result().after(steps, trained)
             )
-            self._last.add_done_callback(self._tell)
+            self._last.add_done_callback(self._on_comparison_done)
 
     async def close(self) -> None:
         """Wait for the last comparison, then shut down the thread."""
@@ -60,7 +60,7 @@ class PredictionWatch:
             await asyncio.wait({self._last})
         self._thread.shutdown(wait=False)
 
-    def _tell(self, done: "asyncio.Future[tuple[list[str], list[str]]]") -> None:
+    def _on_comparison_done(self, done: "asyncio.Future[tuple[list[str], list[str]]]") -> None:
         news: list[str] = []
         if (error := done.exception()) is None:
             self.lines, news = done.result()

@@ -15,7 +15,7 @@ _PREFIX_TOKENS: Final = 32
 _SLACK: Final = 2.0
 """A safety factor on the expected repeats, because probabilities vary with rounding and weight version."""
 _FALSE_ALARM: Final = 1e-9
-_FEWEST: Final = 3
+_MIN_COPIES: Final = 3
 
 
 class CopiedSamples:
@@ -51,6 +51,6 @@ class CopiedSamples:
 
     def _is_too_many(self) -> bool:
         count, mean = self._num_copies, max(_SLACK * self._expected, 1e-300)
-        if count < _FEWEST or count <= mean:
+        if count < _MIN_COPIES or count <= mean:
             return False
         return count * math.log(count / mean) - count + mean > -math.log(_FALSE_ALARM)

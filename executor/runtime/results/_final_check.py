@@ -23,9 +23,9 @@ _PROMPT_TOKENS: Final = 384
 _OUTPUT_TOKENS: Final = 128
 _PADDED_TOKENS: Final = 4096
 _SCORED_TOKENS: Final = 1024
-_LEAST_GAIN: Final = 1e-4
+_MIN_GAIN: Final = 1e-4
 """The smallest RMS log-prob change that is distinguishable from float32 rounding."""
-_LARGEST_STDERR: Final = 0.03
+_MAX_STDERR: Final = 0.03
 """The largest acceptable standard error of `gain_kept`, the fraction of training's effect that the export
 retains, if it is estimated from the trainer's own log-probs. Above this, the estimate mostly reflects their
 noise.
@@ -112,11 +112,11 @@ class FinalCheck:
         # adds noise to its own. In each case, the other side is exact.
         exact = gained if "adapter" in scores else kept
         gain, whole = float(np.sqrt(np.mean(exact**2))), float(exact @ gained)
-        if gain < _LEAST_GAIN or whole <= 0:
+        if gain < _MIN_GAIN or whole <= 0:
             return cls(len(final), gain, logprob_diff_mean=gap)
         share = float(exact @ kept) / whole
         stderr = float(np.linalg.norm(exact * (kept - share * gained))) / whole
-        if "adapter" not in scores and stderr > _LARGEST_STDERR:
+        if "adapter" not in scores and stderr > _MAX_STDERR:
             return cls(len(final), gain, logprob_diff_mean=gap)
         return cls(len(final), gain, share, stderr, gap)
 

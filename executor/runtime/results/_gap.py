@@ -14,7 +14,7 @@ _ROUNDING: Final = {"float32": (1e-3, 1e-3), "bfloat16": (0.01, 0.1), "fp8": (0.
 the value between them.
 """
 _MARGIN: Final = 3.0
-_MEASURED_STALENESS: Final = 3.0
+_CALIBRATION_STALENESS: Final = 3.0
 """The length of the calibration period. A run's first steps measure how much staleness adds to the log-prob
 gap, until their mean staleness values sum to this.
 """
@@ -43,7 +43,7 @@ class GapWatch:
         least, most = _ROUNDING[self._dtype]
         # Rounding has a larger effect at higher entropy.
         rounding = _MARGIN * first_gap * max(1.0, entropy / (first_entropy or math.inf))
-        if lag and self._staleness < _MEASURED_STALENESS:
+        if lag and self._staleness < _CALIBRATION_STALENESS:
             self._staleness, self._lag = self._staleness + staleness, self._lag + lag
             self._added += max(0.0, gap - first_gap)
         explained = min(most, max(least, rounding)) + _MARGIN * self._added * lag / (self._lag or math.inf)

@@ -133,7 +133,9 @@ class Evaluator:
 
     def _join(self, replica_id: ReplicaId, version: int) -> None:
         evaluation = self._current or _Evaluation(version, self._player.num_episodes)
-        holder = self._engines.hold(replica_id, WeightVersion(version), partial(self._use, evaluation))
+        holder = self._engines.hold(
+            replica_id, WeightVersion(version), partial(self._run_on_replica, evaluation)
+        )
         if holder is not None:
             self._current = evaluation
             evaluation.holders.add(holder)
@@ -151,7 +153,7 @@ class Evaluator:
                 self.last_problem = evaluation.problem
                 self._warn(f"the evaluation of step {evaluation.version} was abandoned: {evaluation.problem}")
 
-    async def _use(self, evaluation: _Evaluation, replica: RealReplica) -> None:
+    async def _run_on_replica(self, evaluation: _Evaluation, replica: RealReplica) -> None:
         try:
             async with asyncio.TaskGroup() as group:
                 workers = [

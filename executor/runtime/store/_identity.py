@@ -47,7 +47,7 @@ _ENGINES: Final = (
     *_under("executor.engines", "kv_cache_memory_bytes stream_interval_tokens transport"),
     *_under("executor.weight_sync", "required verify_after_sync keep_versions"),
 )
-_PATIENCE: Final = (
+_TIMEOUTS_AND_RETRIES: Final = (
     *_under(
         "executor", "max_run_s max_trainer_restarts weight_sync.deadline_s trainer.grpo.max_empty_batches"
     ),
@@ -63,7 +63,7 @@ _REPORTS_AND_PREDICTIONS: Final = (
     *_under("workload", "simulated limits slots evaluation"),
     *_under("executor", "evaluation logging checkpoint metrics_period_s debug"),
 )
-_ANNOUNCED: Final = (
+_CHANGEABLE_WITH_WARNING: Final = (
     *("total_steps", "executor.trainer.optimizer.lr_decay_steps", "executor.engines.extra_args"),
     *_under("executor", "limit_reward tool_timeout_s score_timeout_s"),
     *_under(_ENGINE, "quantization kv_cache_dtype"),
@@ -76,7 +76,14 @@ _ANNOUNCED: Final = (
 `executor.runtime._changes` warns if they change.
 """
 
-CHANGEABLE: Final = (*_PLACEMENT, *_SCHEDULING, *_ENGINES, *_PATIENCE, *_REPORTS_AND_PREDICTIONS, *_ANNOUNCED)
+CHANGEABLE: Final = (
+    *_PLACEMENT,
+    *_SCHEDULING,
+    *_ENGINES,
+    *_TIMEOUTS_AND_RETRIES,
+    *_REPORTS_AND_PREDICTIONS,
+    *_CHANGEABLE_WITH_WARNING,
+)
 """The config keys and blocks that may change on resume."""
 
 _WITHOUT_SYNC: Final = ("sync_interval", "max_head_offpolicyness", "max_batches_ahead")

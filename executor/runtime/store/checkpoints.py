@@ -113,7 +113,7 @@ class Checkpoints:
 
     async def save(self, progress: Progress, save_trainer: Callable[[Path], Awaitable[None]]) -> Path:
         """Write a checkpoint and return its path, deleting all but the newest `keep` checkpoints."""
-        reading = asyncio.ensure_future(self._read_when_heard(progress))
+        reading = asyncio.ensure_future(self._snapshot_when_notified(progress))
         final = self._path(progress.version)
         # Wait for the deletion, because the space may be needed.
         for leftover in list(self._folder.glob(".*.partial")):
@@ -136,7 +136,7 @@ class Checkpoints:
             await _remove(old)
         return final
 
-    async def _read_when_heard(self, progress: Progress) -> tuple[str, bytes]:
+    async def _snapshot_when_notified(self, progress: Progress) -> tuple[str, bytes]:
         await self.heard.wait()
         return json.dumps(
             {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
@@ -172,7 +172,7 @@ class Checkpoints:
         return self._folder / f"{_PREFIX}{version:06d}"
 
     def _all(self) -> list[Path]:
-        return _complete(self._folder)
+        return _list_checkpoints(self._folder)
 
 
 async def _remove(folder: Path) -> None:
@@ -180,7 +180,7 @@ async def _remove(folder: Path) -> None:
     await asyncio.to_thread(remove_in_background(folder).join, _REMOVAL_WAIT_S)
 
 
-def _complete(folder: Path) -> list[Path]:
+def _list_checkpoints(folder: Path) -> list[Path]:
     """Return the complete checkpoints, oldest first.
 
     User copies such as `step-000010.bak` are excluded, so they are never loaded or deleted.
@@ -195,7 +195,7 @@ def _version_of(checkpoint: Path) -> int:
 
 def version_reached(folder: Path) -> int:
     """Return the step of the newest complete checkpoint in `folder`, or 0 if there is none."""
-    return max(map(_version_of, _complete(folder)), default=0)
+    return max(map(_version_of, _list_checkpoints(folder)), default=0)
 
 
 def read_progress(checkpoint: Path) -> Progress:

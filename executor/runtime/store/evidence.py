@@ -40,10 +40,10 @@ def evidence_of(resolved: Resolved, root: Path, say: Callable[[str], None]) -> I
     if lock is None:
         raise UserError(f"{stem}: another run is writing there; wait for it, or give another cmlfq_tree_path")
     try:
-        learnt = RunEvidence(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)
+        history = RunEvidence(paths.warm(), stem, say=say, sync_every=SYNC_EVERY)
         try:
-            yield learnt
+            yield history
         finally:
-            learnt.close()
+            history.close()
     finally:
         lock.let_go()

@@ -97,7 +97,7 @@ def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def stored_config(root: Path) -> dict[str, Any] | None:
     """Return the config stored in a run folder, or None if there is no run. Raises UserError if damaged."""
-    known = _refuse_foreign(root) if (root / RUN_FILE).exists() else None
+    known = _read_run_file(root) if (root / RUN_FILE).exists() else None
     if known is None:
         return None
     stored = StoredJob(known["config"])
@@ -208,7 +208,7 @@ class RunFolder:
         """
         folder = cls._locked(root)
         try:
-            known, code = _refuse_foreign(root), code_hash(SOURCES)
+            known, code = _read_run_file(root), code_hash(SOURCES)
             if known is not None and fresh:
                 folder._clear()
             elif known is not None:
@@ -229,7 +229,7 @@ class RunFolder:
                     "policies": dict(policies),
                     "code_hash": code,
                     "warnings": folder.warnings,
-                    **_remembered({} if known is None or fresh else known, folder.is_version_1),
+                    **_carried_over_fields({} if known is None or fresh else known, folder.is_version_1),
                     _CHOICES: choices and dict(choices),
                     "config": dict(config),
                 },
@@ -244,7 +244,7 @@ class RunFolder:
         cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
     ) -> None:
         """Raise the UserError that `open` would raise for an existing folder, without changing it."""
-        if (known := _refuse_foreign(root)) is not None:
+        if (known := _read_run_file(root)) is not None:
             with closing(cls._locked(root)) as folder:
                 if not fresh:
                     folder._check_identity(known, config)
@@ -252,9 +252,9 @@ class RunFolder:
     @classmethod
     def _locked(cls, root: Path) -> "RunFolder":
         try:
-            _refuse_foreign(root)  # Check before writing anything there.
+            _read_run_file(root)  # Check before writing anything there.
             root.mkdir(parents=True, exist_ok=True)
-            lock = _take_lock_patiently(root / LOCK_FILE)
+            lock = _take_lock_with_retries(root / LOCK_FILE)
         except OSError as error:
             raise UserError(
                 f"cannot be made ({error.strerror})", place=root, fix=("give a writable ", OUT)
@@ -406,7 +406,7 @@ class RunFolder:
         self._lock.let_go()
 
 
-def _take_lock_patiently(path: Path) -> HeldLock | None:
+def _take_lock_with_retries(path: Path) -> HeldLock | None:
     """Take the lock, retrying briefly, and return None if it stays taken.
 
     Reports take the lock momentarily to detect a driver, which must not block a resume.
@@ -418,7 +418,7 @@ def _take_lock_patiently(path: Path) -> HeldLock | None:
     return take_lock(path)
 
 
-def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
+def _carried_over_fields(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
     """Return the `run.json` fields to carry over from the last attempt.
 
     In format version 1, the previous config substitutes for `inputs`.
@@ -429,7 +429,7 @@ def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
     return kept
 
 
-def _refuse_foreign(root: Path) -> dict[str, Any] | None:
+def _read_run_file(root: Path) -> dict[str, Any] | None:
     """Return the content of `run.json`, or None for a missing or empty folder.
 
     Raises UserError if the folder contains something other than a Libra run.

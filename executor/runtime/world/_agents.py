@@ -33,7 +33,7 @@ class AgentPort(RealEnvironment):
             state.first_messages = call.request.body["messages"]
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
-        text = self._keep_turn(episode, result)
+        text = self._store_turn(episode, result)
         name = episode.state.end_turn(episode, text, result.call, result.cached_tokens)
         self._outcomes[episode.trajectory_id] = name
         return TurnOutcome(NextStep.UNKNOWN, name)

@@ -105,10 +105,12 @@ class Broadcasts:
                 *(key, self._master.address, group.port, world_size, self._backend, self._deadline_s),
                 *(packing.bucket_bytes, packing.splits),
             )
-            if not await self._together(group, joining, partial(self._join, group, receivers), receivers):
+            if not await self._run_collective(
+                group, joining, partial(self._join, group, receivers), receivers
+            ):
                 return group.error
         sending = self._trainer.push(key, version)
-        await self._together(group, sending, partial(self._receive, group, version), receivers)
+        await self._run_collective(group, sending, partial(self._receive, group, version), receivers)
         return group.error
 
     async def _join(self, group: _Group, receivers: list[Receiver], receiver: Receiver) -> None:
@@ -131,7 +133,7 @@ class Broadcasts:
         else:
             receiver.finish()
 
-    async def _together(
+    async def _run_collective(
         self,
         group: _Group,
         sender: Awaitable[object],

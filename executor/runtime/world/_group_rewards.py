@@ -24,7 +24,7 @@ from libra.core.ids import GroupId
 from libra.core.ports import Emit
 
 
-class _Awaited(NamedTuple):
+class _PendingReward(NamedTuple):
     end: GroupEnd
     completion: Completion
 
@@ -42,7 +42,7 @@ async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
         completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
-    episode.awaited = _Awaited(end, replace(completion, own=own))
+    episode.awaited = _PendingReward(end, replace(completion, own=own))
 
 
 async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, Any]) -> None:

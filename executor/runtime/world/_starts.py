@@ -38,7 +38,7 @@ class EpisodeStarts:
         self._prepared.pop(trajectory_id, None)
 
     async def _prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
-        if episode := self._live(trajectory_id):
+        if episode := self._get_episode(trajectory_id):
             await self._bring_up(episode)
         waited_s = episode.waited_s if episode else 0.0
         self._report(ev.EnvironmentPrepared(action_id, trajectory_id, waited_s))
@@ -46,7 +46,7 @@ class EpisodeStarts:
     async def _start(
         self, action_id: ActionId, trajectory_id: TrajectoryId, prepared: "asyncio.Task[None] | None"
     ) -> None:
-        if episode := self._live(trajectory_id):
+        if episode := self._get_episode(trajectory_id):
             await (prepared or self._bring_up(episode))
         prompt_tokens = len(episode.tokens) if episode and episode.has_late_prompt else 0
         waited_s = episode.waited_s if episode and prepared is None else 0.0
@@ -54,12 +54,12 @@ class EpisodeStarts:
 
     def _report(self, event: ev.EnvironmentPrepared | ev.TrajectoryStarted) -> None:
         """Emit `event`, or `ActionFailed` if startup failed and the trajectory has not been dropped."""
-        if (episode := self._live(event.trajectory_id)) and episode.error:
+        if (episode := self._get_episode(event.trajectory_id)) and episode.error:
             self._emit(ev.ActionFailed(event.closes, FailureKind.ENGINE_ERROR, episode.error))
         else:
             self._emit(event)
 
-    def _live(self, trajectory_id: TrajectoryId) -> Episode | None:
+    def _get_episode(self, trajectory_id: TrajectoryId) -> Episode | None:
         if trajectory_id not in self._store:
             return None
         return self._store[trajectory_id]

@@ -160,7 +160,7 @@ class RealEnvironment:
                 draw = episode.trajectory_id // REQUEUE_ID_STEP
                 state = self._environment.reset(episode.task, rng, episode.sample_index, draw)
             else:
-                state = self._in_time(episode, "reset", self._environment.reset, episode.task, rng)
+                state = self._call_with_timeout(episode, "reset", self._environment.reset, episode.task, rng)
             if inspect.isawaitable(state):
                 episode.state = DeferredReset(state)
                 self._open_episodes.add(episode, episode.state)
@@ -176,7 +176,7 @@ class RealEnvironment:
             pending, on_late = episode.state.take(), self._open_episodes.discard
             self._begin(episode, await reset_in_time(pending, self._tool_timeout_s, on_late=on_late))
         if not episode.error and (start := getattr(episode.state, "start_sandbox", None)):
-            started = self._in_time(episode, "start_sandbox", start)
+            started = self._call_with_timeout(episode, "start_sandbox", start)
             if inspect.isawaitable(started):
                 await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
 
@@ -205,7 +205,9 @@ class RealEnvironment:
         if episode.error or trajectory_id not in self._store:
             self.close_episode(episode)
 
-    def _in_time(self, episode: Episode, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _call_with_timeout(
+        self, episode: Episode, name: str, function: Callable[..., Any], *arguments: Any
+    ) -> Any:
         what = (
             f"{name} of trajectory {episode.trajectory_id} (task {getattr(episode.task, 'prompt_id', '?')})"
         )
@@ -267,15 +269,15 @@ class RealEnvironment:
             episode.forced_tokens = episode.state.output_tokens
         prompt = self._store.prompt_of(trajectory_id)
         if isinstance(episode.state, ActionReader) and self._environment.turn_rules.stop:
-            return replace(prompt, is_quoted=partial(self._stopped_in_thought, episode, episode.state))
+            return replace(prompt, is_quoted=partial(self._stopped_in_think_block, episode, episode.state))
         return prompt
 
-    def _stopped_in_thought(self, episode: Episode, reader: ActionReader, turn: Sequence[int]) -> bool:
+    def _stopped_in_think_block(self, episode: Episode, reader: ActionReader, turn: Sequence[int]) -> bool:
         """Return whether the turn's last token completes a stop tag inside a `<think>` block."""
         text, before = self._tokens.turn_text(turn), len(self._tokens.turn_text(turn[:-1]))
         if not any(tag in text[max(0, before - len(tag) + 1) :] for tag in self._environment.turn_rules.stop):
             return False
-        if self._in_prompted_thought(episode, turn):
+        if self._in_prefilled_think_block(episode, turn):
             return True
         return without_open_thought(text) != text and not reader.action_end(text)
 
@@ -295,13 +297,13 @@ class RealEnvironment:
         if trajectory_id not in self._store or not (episode := self._store[trajectory_id]).parsed_tools:
             return None
         whole = [*episode.turn_tokens, *result.token_ids]
-        count, reason, _ = self._up_to_action(episode, whole, result.finish_reason)
+        count, reason, _ = self._trim_to_action(episode, whole, result.finish_reason)
         turn = self._tokens.without_stop(whole[:count])
         # Skip truncated turns, because some parsers complete a partial call.
-        if self._cut_off_by(episode, count, reason) or self._in_prompted_thought(episode, turn):
+        if self._truncating_limit(episode, count, reason) or self._in_prefilled_think_block(episode, turn):
             return None
-        said = self._tokens.after_thoughts(turn)
-        return ParseRequest(said, episode.parsed_tools) if said else None
+        visible_tokens = self._tokens.after_thoughts(turn)
+        return ParseRequest(visible_tokens, episode.parsed_tools) if visible_tokens else None
 
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
         """Store a finished turn's tokens, and decide whether to call a tool or end the episode."""
@@ -310,25 +312,29 @@ class RealEnvironment:
         return self._end_turn(self._store[trajectory_id], result)
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
-        text = self._keep_turn(episode, result)
+        text = self._store_turn(episode, result)
         reader: object = episode.state
         if isinstance(reader, ActionReader):
             reader.is_cut_off = bool(episode.cut_off_by)
         outcome: StepOutcome
         try:
             if result.call is None:
-                outcome = self._in_time(episode, "step", episode.state.step, text, episode.turn_tokens)
+                outcome = self._call_with_timeout(
+                    episode, "step", episode.state.step, text, episode.turn_tokens
+                )
             else:
-                outcome = self._in_time(episode, "step", episode.state.step_parsed, text, result.call)
+                outcome = self._call_with_timeout(
+                    episode, "step", episode.state.step_parsed, text, result.call
+                )
             outcome = _checked_outcome(outcome)
         except BaseException as error:
-            outcome = self._fail_on_answer(episode, error)
+            outcome = self._record_failure(episode, error)
         self._outcomes[episode.trajectory_id] = outcome
         if isinstance(outcome, End):
             return TurnOutcome(NextStep.END)
         return TurnOutcome(NextStep.TOOL, outcome.name)
 
-    def _cut_off_by(self, episode: Episode, num_tokens: int, finish_reason: str) -> str:
+    def _truncating_limit(self, episode: Episode, num_tokens: int, finish_reason: str) -> str:
         """Return the limit that truncated the current turn, or "" if none did.
 
         An environment's deliberately small token limit does not count.
@@ -340,7 +346,7 @@ class RealEnvironment:
             return ""
         return cutting_limit(episode.turn_start + num_tokens, self._store.max_model_len)
 
-    def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
+    def _record_failure(self, episode: Episode, error: BaseException) -> End:
         """End the episode on an error from `step` or the reward, recording any limit that caused it."""
         episode.error, episode.fault_kind = fault_of(error), fault_kind_of(error)
         start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
@@ -348,12 +354,12 @@ class RealEnvironment:
         episode.limit = limit_behind(error, episode, answer, self._environment.turn_rules.max_tokens)
         return End()
 
-    def _keep_turn(self, episode: Episode, result: GenerateResult) -> str:
+    def _store_turn(self, episode: Episode, result: GenerateResult) -> str:
         """Append a turn's final tokens, discard any after its action, and return the turn's text."""
         episode.extend_generated(_tokens_of(result))
         turn, reason = episode.turn_tokens, "stop" if episode.forced_tokens else result.finish_reason
         is_cut_off = reason == "length"
-        count, reason, text = self._up_to_action(episode, turn, reason)
+        count, reason, text = self._trim_to_action(episode, turn, reason)
         if count < len(turn):
             tokens = self._tokens
             if turn[-1] in tokens.stop_token_ids and is_punctuation(
@@ -365,19 +371,19 @@ class RealEnvironment:
                 episode.remove_after_action(count, is_cut_off=is_cut_off)
         episode.finish_reasons.append(reason)
         episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
-        episode.cut_off_by = self._cut_off_by(episode, count, reason)
+        episode.cut_off_by = self._truncating_limit(episode, count, reason)
         return text
 
-    def _up_to_action(self, episode: Episode, turn: list[int], finish_reason: str) -> tuple[int, str, str]:
+    def _trim_to_action(self, episode: Episode, turn: list[int], finish_reason: str) -> tuple[int, str, str]:
         """Return a turn's token count, finish reason and text after cutting it at the end of its action.
 
         Stop strings are not enough: they would end a turn inside a `<think>` block, or between two tool
         calls.
         """
         tokens = self._tokens
-        said = tokens.without_stop(turn)
-        text = tokens.turn_text(said)
-        if self._in_prompted_thought(episode, turn):
+        content_tokens = tokens.without_stop(turn)
+        text = tokens.turn_text(content_tokens)
+        if self._in_prefilled_think_block(episode, turn):
             return len(turn), finish_reason, f"<think>{text}"
         end = episode.state.action_end(text) if isinstance(episode.state, ActionReader) else 0
         if end and not text[end:].strip():
@@ -385,10 +391,10 @@ class RealEnvironment:
             end = end if finish_reason == "length" and not has_malformed_call(text) else 0
         if not end:
             return len(turn), finish_reason, text
-        count = tokens_up_to(text[:end], said, tokens.turn_text)
-        return count, "stop", tokens.turn_text(said[:count])
+        count = tokens_up_to(text[:end], content_tokens, tokens.turn_text)
+        return count, "stop", tokens.turn_text(content_tokens[:count])
 
-    def _in_prompted_thought(self, episode: Episode, turn: Sequence[int]) -> bool:
+    def _in_prefilled_think_block(self, episode: Episode, turn: Sequence[int]) -> bool:
         """Return whether the chat template opened a `<think>` block that the turn never closes."""
         start, decode = episode.turn_start, self._tokens.turn_text
         prompt_end = decode(episode.tokens[max(0, start - _PROMPT_END_TOKENS) : start])
@@ -433,7 +439,7 @@ class RealEnvironment:
             if trajectory_id not in self._store:  # Dropped, but the tool ignored the cancellation.
                 return
             status = ToolStatus(result.status)
-            payload = self._observed(episode, result)
+            payload = self._observation_tokens(episode, result)
         except BaseException as error:
             episode.error, payload, status, latency_s = fault_of(error), End(), ToolStatus.FAILURE, 0.0
             episode.ending = ending_after(error)
@@ -448,9 +454,9 @@ class RealEnvironment:
             )
         )
 
-    def _observed(self, episode: Episode, result: ToolResult) -> list[int] | End:
+    def _observation_tokens(self, episode: Episode, result: ToolResult) -> list[int] | End:
         """Convert a tool result into the next turn's observation tokens, or `End` if the episode ends."""
-        seen = self._in_time(episode, "observe", episode.state.observe, result)
+        seen = self._call_with_timeout(episode, "observe", episode.state.observe, result)
         checked(seen, (Observation, End), "observe")
         if isinstance(seen, End):
             return seen
@@ -460,12 +466,12 @@ class RealEnvironment:
             return payload
         episode.out_of_context = True
         if hasattr(episode.state, "on_context_full"):
-            end = self._in_time(episode, "on_context_full", episode.state.on_context_full)
+            end = self._call_with_timeout(episode, "on_context_full", episode.state.on_context_full)
             return checked(end, (End,), "on_context_full")
         try:
-            outcome = _checked_outcome(self._in_time(episode, "step", episode.state.step, "", ()))
+            outcome = _checked_outcome(self._call_with_timeout(episode, "step", episode.state.step, "", ()))
         except BaseException as error:
-            return self._fail_on_answer(episode, error)
+            return self._record_failure(episode, error)
         if isinstance(outcome, End):
             return outcome
         episode.limit = "context"
@@ -512,7 +518,7 @@ class RealEnvironment:
             reward = await outcome.final_reward(self._score_timeout_s)
             episode.reward, episode.reward_parts = float(reward), getattr(reward, "parts", {})
         except BaseException as error:
-            self._fail_on_answer(episode, error)
+            self._record_failure(episode, error)
             return ending_after(error) or Ending.NO_VERDICT
         return ending_in(reward)
 

@@ -45,9 +45,9 @@ class RealPlanner:
         if self._solve is None:
             self._emit(ActionFailed(action_id, FailureKind.REFUSED, "this run has no solver"))
             return
-        self._spawn(self._find(self._solve, action_id, action), "search for a plan")
+        self._spawn(self._run_solver(self._solve, action_id, action), "search for a plan")
 
-    async def _find(self, solve: Solve, action_id: ActionId, action: SolvePlan) -> None:
+    async def _run_solver(self, solve: Solve, action_id: ActionId, action: SolvePlan) -> None:
         started_s = self._clock.now_s()
         try:
             async with asyncio.timeout(SOLVE_LIMIT_S):

@@ -36,13 +36,13 @@ async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
         start_new_session=True,
     )
     try:
-        answer, said = await process.communicate(pickle.dumps((solve, action)))
+        answer, stderr_output = await process.communicate(pickle.dumps((solve, action)))
     finally:
         if process.returncode is None:  # Cancelled. The supervisor kills the remaining processes.
             process.terminate()
             await process.communicate()  # `wait` would never return with a full pipe.
     if process.returncode:
-        lines = said.decode(errors="replace").strip().splitlines() or ["it said nothing"]
+        lines = stderr_output.decode(errors="replace").strip().splitlines() or ["it said nothing"]
         raise PolicyError(f"the solver ended with status {process.returncode}: {lines[-1]}")
     found, refusal = pickle.loads(answer)
     if refusal:

@@ -157,7 +157,7 @@ class TaskSource:
             if not all(each.done() for each in group.pending):
                 self._spawn(self._fetch_later(action_id, wanted, count, group), "prompts of new episodes")
                 return
-            count, group = count + self._arrive(group), None
+            count, group = count + self._emit_group(group), None
         # A requeue must not report exhaustion: it may finish while the last fetch is still opening groups.
         exhausted = wanted > 0 and self._order.task_of(self._next) is None
         self._emit(ev.PromptsFetched(action_id, count, exhausted))
@@ -183,7 +183,7 @@ class TaskSource:
         opened = [self._first_prompt(episode) for episode in episodes]
         return _Group(number, index, episodes, [each for each in opened if asyncio.isfuture(each)])
 
-    def _arrive(self, group: _Group) -> int:
+    def _emit_group(self, group: _Group) -> int:
         number, index, episodes, _ = group
         task, group_id = self._tasks[index], GroupId(number)
         if all(len(episode.tokens) >= self._store.max_model_len for episode in episodes):

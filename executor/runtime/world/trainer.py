@@ -260,14 +260,14 @@ class RealTrainer:
             started_s = self._clock.now_s() - batching_s
             self._asked_version = version
             result = await self._trainer.step(batch, version)
-        self._count_empty(result, len(group_ids), episodes, min(masked, default=1) == 1)
+        self._check_learning_signal(result, len(group_ids), episodes, min(masked, default=1) == 1)
         self._version = version
         self._progress.version = version
         self._progress.finish(int(group_id) for group_id in group_ids)
         for episode in episodes:
             self._store.remove(episode.trajectory_id)
         finished_s = self._clock.now_s()
-        log = _log_of(version, episodes, group_ids, started_s, finished_s, result)
+        log = _build_step_log(version, episodes, group_ids, started_s, finished_s, result)
         log.endings = self._store.take_endings()
         log.masked_fraction = sum(masked) / max(1, len(episodes))
         log.length_penalty_mean = sum(penalties) / max(1, len(episodes))
@@ -293,7 +293,7 @@ class RealTrainer:
             )
         )
 
-    def _count_empty(
+    def _check_learning_signal(
         self, result: StepFigures, num_groups: int, episodes: list[Episode], all_masked: bool
     ) -> None:
         all_equal = result.num_zero_variance_groups >= num_groups
@@ -414,7 +414,7 @@ def _agent_calls(episodes: list[Episode]) -> dict[str, int]:
     }
 
 
-def _log_of(
+def _build_step_log(
     version: int,
     episodes: list[Episode],
     group_ids: tuple[GroupId, ...],

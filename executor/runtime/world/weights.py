@@ -234,7 +234,7 @@ class PublishedWeights:
         done = await self.turns.begin_transfer()  # The trainer may restart during this wait.
         try:
             if version != self._rescued and (rounds := handover or self._broadcast_rounds):
-                return await self._joint(rounds, replica_id, version, tp, done)
+                return await self._joint_update(rounds, replica_id, version, tp, done)
             if version != self._rescued:
                 return await self._broadcast(replica_id, version, tp, done)
         except BaseException:
@@ -247,7 +247,7 @@ class PublishedWeights:
         """Allow the weight directory that a stopped replica last loaded to be deleted."""
         self._told.pop(replica_id, None)
 
-    async def _joint(
+    async def _joint_update(
         self,
         rounds: Rounds,
         replica_id: ReplicaId,
@@ -325,7 +325,7 @@ class PublishedWeights:
         probe = self._probes.get(int(version))
         if probe is None:
             return
-        if gap := await self._disagreement(probe, client):
+        if gap := await self._compare_logprobs(probe, client):
             raise UserError(f"replica {replica_id}: serves other weights than version {version}: {gap}")
 
     async def probe_model(self, vocab_size: int, length: int, tries_adapter: bool = False) -> Probe:
@@ -357,7 +357,7 @@ class PublishedWeights:
             ) from error
 
     async def _check_model(self, probe: Probe, client: EngineClient) -> None:
-        if gap := await self._disagreement(probe, client):
+        if gap := await self._compare_logprobs(probe, client):
             if self._tolerance > MAX_PROBE_ERROR["bfloat16"]:
                 raise UserError(
                     f"model {self._start_path}: the engines in FP8 and the trainer disagree, so training would "
@@ -376,7 +376,7 @@ class PublishedWeights:
         folder, adapted = probe.adapter
         error = await client.call_workers("libra_try_adapter", folder=str(folder))
         effect = float(np.abs(adapted.expected[0] - probe.expected[0]).mean())
-        if why := error or await self._disagreement(adapted, client, _ADAPTER_ROUNDING * effect):
+        if why := error or await self._compare_logprobs(adapted, client, _ADAPTER_ROUNDING * effect):
             raise UserError(
                 f"vLLM does not apply an adapter to {self._start_path} as the trainer does: {why}",
                 key="trainer.lora",
@@ -385,7 +385,7 @@ class PublishedWeights:
         await client.call_workers("libra_try_adapter", folder="")
         await client.reset_prefix_cache()
 
-    async def _disagreement(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
+    async def _compare_logprobs(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
         """Describe how the engine's log-probs differ from the trainer's, or return "" if they match.
 
         Only each sample's last tokens are compared, which lie beyond any attention window.
@@ -395,16 +395,16 @@ class PublishedWeights:
         """
         num_ranks = (await client.model_info()).num_ranks
         if num_ranks == 1:
-            return self._gap(
+            return self._describe_mismatch(
                 probe, [await client.score(each.tokens.tolist()) for each in probe.samples], in_bfloat16
             )
         for rank in range(num_ranks):  # Each rank has its own copy of the non-expert weights.
             found = [await client.score(each.tokens.tolist(), dp_rank=rank) for each in probe.samples]
-            if gap := self._gap(probe, found, in_bfloat16):
+            if gap := self._describe_mismatch(probe, found, in_bfloat16):
                 return f"on attention rank {rank}, {gap}"
         return ""
 
-    def _gap(self, probe: Probe, found: list[list[float]], in_bfloat16: float) -> str:
+    def _describe_mismatch(self, probe: Probe, found: list[list[float]], in_bfloat16: float) -> str:
         pairs = zip(found, probe.expected, strict=True)
         errors = np.concatenate([np.abs(own - expected[1:])[-PROBE_TOKENS:] for own, expected in pairs])
         by_mean = self._tolerance >= MAX_PROBE_ERROR["bfloat16"]

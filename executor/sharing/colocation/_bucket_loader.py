@@ -57,12 +57,12 @@ class BucketLoader:
                 raise ConnectionError("the trainer ended the handover")
             num_read += 1
 
-        with stack, trainer.dup() as last_word, loading_in_place(self.get_model()) as targets:
+        with stack, trainer.dup() as ack_socket, loading_in_place(self.get_model()) as targets:
             self.reload_weights(
                 weights_iterator=arriving_weights(json.loads(weights), buffer, refill, targets)
             )
             stack.close()  # Unmap first: the trainer frees the buffer after the last acknowledgement.
-            last_word.sendall(b"r")
+            ack_socket.sendall(b"r")
         return self.libra_empty_cache()
 
     def libra_close_handover(self: Any) -> dict[str, str]:

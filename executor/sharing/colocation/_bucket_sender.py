@@ -74,7 +74,7 @@ class BucketSender:
         tensors = self._stream.pieces(self._piece_bytes) if ranks else iter(())
         try:
             if self._rank in ranks:
-                self._feed(tensors, timeout_s)
+                self._send_buckets(tensors, timeout_s)
         except OSError as raised:
             error = f"trainer rank {self._rank}: the engine stopped reading ({raised})"
         finally:
@@ -82,7 +82,7 @@ class BucketSender:
         deque(tensors, maxlen=0)  # Drain the iterator, since the other ranks need this one in every gather.
         return {"errors": all_gather_json(error, self._control)}
 
-    def _feed(self, tensors: Iterator[Tensor], timeout_s: float) -> None:
+    def _send_buckets(self, tensors: Iterator[Tensor], timeout_s: float) -> None:
         assert self._offer is not None
         buffer, listener, token = self._offer
         with _accept(listener, token) as worker:

@@ -26,7 +26,7 @@ def loading_in_place(model: Any) -> Iterator[set[int]]:
     Yield the storage addresses of their parameters, which can be loaded in place.
     """
     modules = list(model.modules())
-    plain = set(filter(_is_plain, modules))
+    plain = set(filter(_can_load_in_place, modules))
     model.modules = lambda *_, **__: (each for each in modules if each not in plain)
     try:
         yield {_address(each) for module in plain for each in module.parameters(recurse=False)}
@@ -34,7 +34,7 @@ def loading_in_place(model: Any) -> Iterator[set[int]]:
         del model.modules
 
 
-def _is_plain(module: Any) -> bool:
+def _can_load_in_place(module: Any) -> bool:
     """Return whether vLLM's own loaders fill this module, and nothing processes its weights afterwards."""
     method = getattr(module, "quant_method", None)
     if type(method).__name__ == "UnquantizedFusedMoEMethod":
@@ -71,12 +71,12 @@ def arriving_weights(
         if like.nbytes <= whole_bytes:
             yield name, reader.whole(like)
         else:
-            weight = _Arriving(name, like, reader, targets)
+            weight = _IncomingWeight(name, like, reader, targets)
             yield name, _Placeholder(weight, like)
             weight.finish()
 
 
-class _Arriving:
+class _IncomingWeight:
     """A weight whose bytes are next in the stream.
 
     Attributes:
@@ -145,11 +145,11 @@ class _Placeholder(Tensor):
     Any operation except another view or a copy into a target parameter materializes the weight.
     """
 
-    weight: _Arriving
+    weight: _IncomingWeight
     like: Tensor
     __torch_function__: Any = torch._C._disabled_torch_function_impl
 
-    def __new__(cls, weight: _Arriving, like: Tensor) -> "_Placeholder":
+    def __new__(cls, weight: _IncomingWeight, like: Tensor) -> "_Placeholder":
         make: Any = Tensor._make_wrapper_subclass
         self = make(
             cls,

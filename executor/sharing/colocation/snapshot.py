@@ -49,7 +49,7 @@ class Snapshot:
         self.release()
         buffer = None
         try:
-            self._require_room(engine_bytes)
+            self._check_free_memory(engine_bytes)
             buffer, handle = self._held.enter_context(allocated(self._num_bytes, self._device))
         except OSError as error:
             handle = {"error": f"trainer rank {self._place.rank}: {error}"}
@@ -65,7 +65,7 @@ class Snapshot:
         """Free this rank's buffer, if it has one."""
         self._held.close()
 
-    def _require_room(self, engine_bytes: int) -> None:
+    def _check_free_memory(self, engine_bytes: int) -> None:
         if self._device.type == "cuda":
             # Gathering a tensor, and loading it, each take up to two temporary copies of it.
             needed = self._num_bytes + engine_bytes + 2 * self._largest_bytes

@@ -73,13 +73,13 @@ class Link:
     def send(self, message: dict[str, Any]) -> None:
         """Send a JSON message, blocking until the peer receives it."""
         data = json.dumps(message).encode()
-        self._move(torch.tensor([len(data)], device="cpu"), _SIZE, sends=True)
-        self._move(torch.frombuffer(bytearray(data), dtype=torch.uint8), _JSON, sends=True)
+        self._transfer(torch.tensor([len(data)], device="cpu"), _SIZE, sends=True)
+        self._transfer(torch.frombuffer(bytearray(data), dtype=torch.uint8), _JSON, sends=True)
 
     def receive(self, timeout_s: float | None = None) -> dict[str, Any]:
         """Receive the next JSON message, waiting up to `timeout_s` for it to start."""
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
-        self._move(size, _SIZE, sends=False, timeout_s=timeout_s)
+        self._transfer(size, _SIZE, sends=False, timeout_s=timeout_s)
         with self._closing_on_error():
             if not 0 < int(size) <= _MAX_JSON_BYTES:
                 raise ValueError(f"a message of {int(size)} bytes")
@@ -87,7 +87,7 @@ class Link:
 
     def send_bytes(self, data: bytes) -> None:
         """Send raw bytes, whose length the peer must already know."""
-        self._move(torch.frombuffer(bytearray(data), dtype=torch.uint8), _TENSOR, sends=True)
+        self._transfer(torch.frombuffer(bytearray(data), dtype=torch.uint8), _TENSOR, sends=True)
 
     def receive_bytes(self, size: int) -> bytes:
         """Receive `size` bytes sent with `send_bytes`."""
@@ -95,33 +95,33 @@ class Link:
 
     def _receive_bytes(self, size: int, tag: int) -> bytes:
         data = bytearray(size)
-        self._move(torch.frombuffer(data, dtype=torch.uint8), tag, sends=False)
+        self._transfer(torch.frombuffer(data, dtype=torch.uint8), tag, sends=False)
         return bytes(data)
 
     def send_tensors(self, tensors: Iterable[Tensor]) -> None:
         """Send tensors to the peer, whose buffers must match in size and device type."""
         for chunk in chunks(tensors):
-            self._move(chunk, _TENSOR, sends=True)
+            self._transfer(chunk, _TENSOR, sends=True)
 
     def receive_into(self, tensors: Iterable[Tensor]) -> None:
         """Overwrite `tensors` with the data that the peer sends with `send_tensors`."""
         for chunk in chunks(tensors):
-            self._move(chunk, _TENSOR, sends=False)
+            self._transfer(chunk, _TENSOR, sends=False)
 
     def receive_like(self, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield each chunk of `tensors` paired with the peer's matching chunk, once fully received."""
         for chunk in chunks(tensors):
             arrived = torch.empty_like(chunk)
-            self._move(arrived, _TENSOR, sends=False)
+            self._transfer(arrived, _TENSOR, sends=False)
             yield chunk, arrived
 
     def send_snapshot(self, version: int, tensors: Sequence[Tensor]) -> None:
         """Send host tensors, preceded by their version and description and followed by a checksum."""
-        self.send({"version": version, "tensors": _described(tensors)})
+        self.send({"version": version, "tensors": _describe_tensors(tensors)})
         checksum = 0
         for chunk in chunks(tensors):
             checksum = zlib.crc32(chunk.view(torch.uint8).numpy().data, checksum)
-            self._move(chunk, _TENSOR, sends=True)
+            self._transfer(chunk, _TENSOR, sends=True)
         self.send({"checksum": checksum})
 
     def receive_snapshot(self, tensors: Sequence[Tensor]) -> int:
@@ -130,13 +130,13 @@ class Link:
         After a LinkError, their contents are undefined.
         """
         head = self.receive()
-        if head.get("tensors") != _described(tensors):
+        if head.get("tensors") != _describe_tensors(tensors):
             raise self.reject("the snapshot is of another model or layout")
         checksum = 0
         try:
             for chunk in chunks(tensors):
                 host = torch.empty_like(chunk, device="cpu")
-                self._move(host, _TENSOR, sends=False)
+                self._transfer(host, _TENSOR, sends=False)
                 checksum = zlib.crc32(host.view(torch.uint8).numpy().data, checksum)
                 chunk.copy_(host)
             tail = self.receive()
@@ -151,18 +151,18 @@ class Link:
         self.close()
         return LinkError(why)
 
-    def _move(self, tensor: Tensor, tag: int, *, sends: bool, timeout_s: float | None = None) -> None:
+    def _transfer(self, tensor: Tensor, tag: int, *, sends: bool, timeout_s: float | None = None) -> None:
         gloo, timeout_s = self._gloo, timeout_s or self.timeout_s
         if gloo is None:
             raise LinkError("the link is closed")
         with self._closing_on_error():
             if tensor.is_cuda:
-                self._move_on_gpu(tensor, self._rank if sends else self._peer, timeout_s)
+                self._transfer_on_gpu(tensor, self._rank if sends else self._peer, timeout_s)
             else:
                 work = (gloo.send if sends else gloo.recv)([tensor], self._peer, tag)
                 work.wait(timedelta(seconds=timeout_s))
 
-    def _move_on_gpu(self, tensor: Tensor, source: int, timeout_s: float) -> None:
+    def _transfer_on_gpu(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Transfer a GPU tensor over NCCL, polling for completion.
 
         `wait` would block the training stream on a kernel that may never finish.
@@ -186,8 +186,8 @@ class Link:
         try:
             yield
         except (RuntimeError, OSError, ValueError) as error:
-            said = (str(error).strip().splitlines() or [type(error).__name__])[0]
-            raise self.reject(said.rpartition("] ")[2].partition(". This is typically")[0]) from None
+            first_line = (str(error).strip().splitlines() or [type(error).__name__])[0]
+            raise self.reject(first_line.rpartition("] ")[2].partition(". This is typically")[0]) from None
 
 
 def chunks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
@@ -196,7 +196,7 @@ def chunks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
         yield from tensor.detach().view(-1).split(CHUNK)
 
 
-def _described(tensors: Iterable[Tensor]) -> list[list[Any]]:
+def _describe_tensors(tensors: Iterable[Tensor]) -> list[list[Any]]:
     return [[str(tensor.dtype), *tensor.shape] for tensor in tensors]
 
 

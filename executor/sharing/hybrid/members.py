@@ -28,7 +28,7 @@ from executor.trainer._common.work import Split, Work, add_sums
 from executor.trainer.spec import TrainerSpec, running_layout
 from libra.core.errors import UserError
 
-_SLOWER: Final = 2.0
+_MAX_SLOWDOWN: Final = 2.0
 """A joiner's extra reply time beyond `silence_s`, as a multiple of the core trainer's time for equal work."""
 
 
@@ -140,11 +140,11 @@ class Members:
                 member.fetch.join(member.silence_s)
                 if member.fetch.is_alive():
                     member.error = "it has not fetched the snapshot"
-        self._tell(joining, "zero_sync")
-        self._each(joining, self._take_zeros)
+        self._send_command(joining, "zero_sync")
+        self._for_each_link(joining, self._receive_zero_gradients)
         self._send_weights([member for member in joining if member.updates != self._updates])
-        self._tell(joining, "activate")
-        self._each(joining, lambda _, link: self._answer(link))
+        self._send_command(joining, "activate")
+        self._for_each_link(joining, lambda _, link: self._receive_reply(link))
         if errors := self._errors(joining):
             for member in joining:
                 _close(member)
@@ -152,8 +152,8 @@ class Members:
             raise UserError(f"trainer: joiner {number} did not join: {why}")
         self._active, self._epoch = [*self._active, *joining], self._epoch + 1
 
-    def _take_zeros(self, member: _Member, link: Link) -> None:
-        self._answer(link)
+    def _receive_zero_gradients(self, member: _Member, link: Link) -> None:
+        self._receive_reply(link)
         if sum(arrived.count_nonzero() for _, arrived in link.receive_like(self._worker.gradients)):
             raise link.reject("its gradients in the zero-sync are not zero")
 
@@ -161,8 +161,8 @@ class Members:
         """Remove these replicas, whether joining or active, and reject later invitations for them."""
         self._newest = max([self._newest, *numbers])
         leaving = [member for member in self._active if member.number in numbers]
-        self._tell(leaving, "leave")
-        self._each(leaving, lambda _, link: self._answer(link))
+        self._send_command(leaving, "leave")
+        self._for_each_link(leaving, lambda _, link: self._receive_reply(link))
         self._drop(leaving)
         for number in numbers:
             self._lost.pop(number, None)
@@ -186,17 +186,17 @@ class Members:
 
         If a replica is lost, all ranks return None and the buffers are invalid.
         """
-        split, start_s = self._deal("gradients", work), time.monotonic()
+        split, start_s = self._distribute_work("gradients", work), time.monotonic()
         sums = self._worker.accumulate(work, split)
-        allowed_s = _SLOWER * (time.monotonic() - start_s)
+        allowed_s = _MAX_SLOWDOWN * (time.monotonic() - start_s)
 
         def add(member: _Member, link: Link) -> None:
             nonlocal sums
-            sums = add_sums(sums, self._answer(link, allowed_s)["sums"])
+            sums = add_sums(sums, self._receive_reply(link, allowed_s)["sums"])
             for own, arrived in link.receive_like(self._worker.gradients):
                 own += arrived
 
-        self._each(self._active, add)
+        self._for_each_link(self._active, add)
         return sums if self._is_complete() else None
 
     def logprobs(self, work: Work) -> Tensor:
@@ -210,16 +210,16 @@ class Members:
         return flat
 
     def _try_logprobs(self, work: Work) -> Tensor | None:
-        split, start_s = self._deal("logprobs", work), time.monotonic()
+        split, start_s = self._distribute_work("logprobs", work), time.monotonic()
         flat = self._worker.logprobs(work, split)
-        allowed_s = _SLOWER * (time.monotonic() - start_s)
+        allowed_s = _MAX_SLOWDOWN * (time.monotonic() - start_s)
 
         def add(member: _Member, link: Link) -> None:
-            self._answer(link, allowed_s)
+            self._receive_reply(link, allowed_s)
             for own, arrived in link.receive_like([flat]):
                 own += arrived
 
-        self._each(self._active, add)
+        self._for_each_link(self._active, add)
         return flat if self._is_complete() else None
 
     def updated(self) -> None:
@@ -229,16 +229,16 @@ class Members:
         self._drop_lost()
 
     def _send_weights(self, members: list[_Member]) -> None:
-        self._tell(members, "weights")
-        self._each(members, lambda _, link: link.send_tensors(self._worker.weights))
+        self._send_command(members, "weights")
+        self._for_each_link(members, lambda _, link: link.send_tensors(self._worker.weights))
 
-    def _deal(self, name: str, work: Work) -> Split:
+    def _distribute_work(self, name: str, work: Work) -> Split:
         """Send each borrowed replica its part of the batch, and return the core trainer's `Split`.
 
         A liveness check comes first, to avoid a wasted pass.
         """
-        self._tell(self._active, "roll_call")
-        self._each(self._active, lambda _, link: self._answer(link))
+        self._send_command(self._active, "roll_call")
+        self._for_each_link(self._active, lambda _, link: self._receive_reply(link))
         self._drop_lost()
         core_dp, active = self._place.dp_size, self._active
         count = core_dp + len(active) * self._joiner_dp
@@ -247,8 +247,8 @@ class Members:
             link.send(asdict(Split(count, core_dp + active.index(member) * self._joiner_dp, core_dp)))
             work.send(link)
 
-        self._tell(active, name)
-        self._each(active, give)
+        self._send_command(active, name)
+        self._for_each_link(active, give)
         return Split(count, 0, core_dp)
 
     def _is_complete(self) -> bool:
@@ -258,7 +258,7 @@ class Members:
 
     # Messages and agreement
 
-    def _each(self, members: Iterable[_Member], talk: Callable[[_Member, Link], object]) -> None:
+    def _for_each_link(self, members: Iterable[_Member], talk: Callable[[_Member, Link], object]) -> None:
         """Call `talk` for each healthy replica linked to this rank.
 
         Link failures are recorded rather than raised, so all ranks stay in lockstep.
@@ -270,13 +270,13 @@ class Members:
                 except LinkError as error:
                     member.error = str(error)
 
-    def _tell(self, members: Iterable[_Member], name: str) -> None:
+    def _send_command(self, members: Iterable[_Member], name: str) -> None:
         self._order += 1
-        self._each(
+        self._for_each_link(
             members, lambda _, link: link.send({"do": name, "epoch": self._epoch, "order": self._order})
         )
 
-    def _answer(self, link: Link, more_s: float = 0.0) -> dict[str, Any]:
+    def _receive_reply(self, link: Link, more_s: float = 0.0) -> dict[str, Any]:
         answer = link.receive(link.timeout_s + more_s)
         if (answer.get("epoch"), answer.get("order")) != (self._epoch, self._order):
             raise link.reject(

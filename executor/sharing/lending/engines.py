@@ -54,7 +54,11 @@ class WarmEngines(VllmEngines):
             await self.before_new_replica()
         elif (replica := self._asleep.pop(replica_id, None)) is not None:
             try:
-                if replica_id in self.were_lent and replica.plan == life.plan and await self._woken(replica):
+                if (
+                    replica_id in self.were_lent
+                    and replica.plan == life.plan
+                    and await self._try_wake(replica)
+                ):
                     return replica, self._models[replica_id]
             except BaseException:
                 await replica.stop(0.0)
@@ -63,7 +67,7 @@ class WarmEngines(VllmEngines):
         replica, self._models[replica_id] = await super()._bring_up(life)
         return replica, self._models[replica_id]
 
-    async def _woken(self, replica: RealReplica) -> bool:
+    async def _try_wake(self, replica: RealReplica) -> bool:
         if not await is_up(replica.client):
             self._note(f"{replica.name}: died in its sleep, and is launched again")
             return False

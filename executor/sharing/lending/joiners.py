@@ -105,7 +105,7 @@ class Joiners:
             async with asyncio.timeout_at(deadline_s):
                 await self._gather_workers(groups, joining)
                 await together(
-                    *(_of_worker(joiner.worker.wait_ready, 2 * self._timeout_s) for joiner in joining)
+                    *(_call_worker(joiner.worker.wait_ready, 2 * self._timeout_s) for joiner in joining)
                 )
             state, left_s = LoanState.FETCHING_STATE, deadline_s - loop.time()
             for joiner in joining:
@@ -123,7 +123,7 @@ class Joiners:
             if isinstance(error, TrainerLost) or not isinstance(error, UserError | OSError):
                 raise
             if numbers:  # The GPUs are free, so the loan need not wait for the train step in flight.
-                self._hooks.spawn(self._forget(numbers), "end of an invitation")
+                self._hooks.spawn(self._cancel_invitations(numbers), "end of an invitation")
             if isinstance(error, TimeoutError):
                 late = f"{state} took longer than elastic_hybrid_join_timeout_s ({self._timeout_s:g} s)"
                 raise ResizeFailed(late, FailureKind.TIMEOUT) from None
@@ -142,7 +142,7 @@ class Joiners:
         there = [joiner for joiner in self._idle if wanted.intersection(joiner.slots)]
         self._idle = [joiner for joiner in self._idle if joiner not in there]
         found += there
-        fits = await asyncio.gather(*(self._rests(joiner) for joiner in there))
+        fits = await asyncio.gather(*(self._wait_until_idle(joiner) for joiner in there))
         unfit = [
             joiner for joiner, fit in zip(there, fits, strict=True) if not (fit and joiner.slots in groups)
         ]
@@ -155,12 +155,12 @@ class Joiners:
 
     async def _fetch(self, joiner: _Joiner, invited: dict[str, Any]) -> None:
         address = invited["host"], invited["port"], joiner.number
-        if (version := await _of_worker(joiner.worker.fetch, *address, self._timeout_s)) != invited[
+        if (version := await _call_worker(joiner.worker.fetch, *address, self._timeout_s)) != invited[
             "version"
         ]:
             raise UserError(f"joiner {joiner.number} has fetched version {version}, not {invited['version']}")
 
-    async def _forget(self, numbers: list[int]) -> None:
+    async def _cancel_invitations(self, numbers: list[int]) -> None:
         with contextlib.suppress(UserError):  # The core trainer is monitored separately.
             await self._core.ask("dismiss", numbers=numbers)
 
@@ -196,12 +196,12 @@ class Joiners:
                 assert joiner.watch is not None
                 joiner.watch.cancel()
             await self._core.ask("dismiss", numbers=[joiner.number for joiner in leaving])
-        rested = await asyncio.gather(*map(self._rests, leaving))
+        rested = await asyncio.gather(*map(self._wait_until_idle, leaving))
         self._idle += [joiner for joiner, rests in zip(leaving, rested, strict=True) if rests]
         await self._kill([joiner for joiner in leaving if joiner not in self._idle])
         return started_s
 
-    async def _rests(self, joiner: _Joiner) -> bool:
+    async def _wait_until_idle(self, joiner: _Joiner) -> bool:
         if joiner.end is None:
             with contextlib.suppress(UserError, TimeoutError):
                 await asyncio.wait_for(joiner.worker.rest(), self._silence_s)
@@ -230,7 +230,7 @@ class Joiners:
         self._all = [joiner for joiner in self._all if joiner not in joiners]
 
 
-async def _of_worker(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
+async def _call_worker(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
     """Call a temporary replica, converting TrainerLost to UserError since the core trainer is intact."""
     try:
         return await call(*arguments)

@@ -84,13 +84,13 @@ class Loans:
         self._slots: dict[ReplicaId, list[Slot]] = {}
         self._lost: set[ReplicaId] = set()
         self._num_failed = 0
-        engines.before_new_replica = self._end_idle
+        engines.before_new_replica = self._stop_idle_processes
 
     async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
         """Lend or recall replicas, or else restart the trainer, and return the time when training paused."""
         coming, going = sorted({*action.lent} - {*self._lent}), sorted({*self._lent} - {*action.lent})
         if not (coming or going):
-            await self._end_idle()
+            await self._stop_idle_processes()
             return await self._restarts.resize(action, between_steps)
         self._engines.were_lent.update(coming)
         if not self._decoupled:
@@ -100,7 +100,7 @@ class Loans:
         elif coming:
             started_s = await self._lend(coming, between_steps)
         else:
-            started_s = await self._give_back(going, between_steps)
+            started_s = await self._recall(going, between_steps)
         self._lent = action.lent
         return started_s
 
@@ -108,7 +108,7 @@ class Loans:
         """Kill all borrowed trainer replicas at the end of the run, and wait for them."""
         await self._joiners.close()
 
-    async def _end_idle(self) -> None:
+    async def _stop_idle_processes(self) -> None:
         """Terminate idle trainer replicas and unlent sleeping engines, which a new plan cannot reuse."""
         await self._joiners.end_idle()
         await self._engines.end_sleepers(but={*self._lent, *self._slots})
@@ -116,15 +116,15 @@ class Loans:
     async def _lend(self, coming: Sequence[ReplicaId], between_steps: BetweenSteps) -> float:
         try:
             for replica_id in coming:
-                await self._take(replica_id)
+                await self._reserve_gpus(replica_id)
             groups = self._grouped(slot for replica_id in coming for slot in self._slots[replica_id])
             log = f"joiner_{groups[0][0].replica_id}_{groups[0][0].part}/trainer_rank0.log"
-            with _progress.stage(f"loan of {_named(coming)}", "joining the trainer", log):
+            with _progress.stage(f"loan of {_format_replicas(coming)}", "joining the trainer", log):
                 started_s = await self._joiners.join(groups, between_steps)
         except ResizeFailed as error:
             self._release(coming)
             self._num_failed += 1
-            self._hooks.say(f"{_named(coming)} did not join the trainer: {error}")
+            self._hooks.say(f"{_format_replicas(coming)} did not join the trainer: {error}")
             if self._num_failed < MAX_FAILED_JOINS:
                 raise
             self._hooks.say(
@@ -134,7 +134,7 @@ class Loans:
         self._num_failed = 0
         return started_s
 
-    async def _take(self, replica_id: ReplicaId) -> None:
+    async def _reserve_gpus(self, replica_id: ReplicaId) -> None:
         (node_id, had), tp = self._gpus.left_by(replica_id), self._engines.lives[replica_id].plan.tp
         try:
             gpus = self._gpus.take(node_id, tp, had)
@@ -156,7 +156,7 @@ class Loans:
             raise ResizeFailed(message, FailureKind.REFUSED)
         return [tuple(ordered[first : first + size]) for first in range(0, len(ordered), size)]
 
-    async def _give_back(self, going: Sequence[ReplicaId], between_steps: BetweenSteps) -> float:
+    async def _recall(self, going: Sequence[ReplicaId], between_steps: BetweenSteps) -> float:
         leaving = [slots for slots in self._joiners.active if any(slot.replica_id in going for slot in slots)]
         started_s = await self._joiners.leave(leaving, between_steps)
         self._release(going)
@@ -179,12 +179,12 @@ class Loans:
 
     def _on_lost(self, slots: Slots, why: str) -> None:
         replica_ids = sorted({slot.replica_id for slot in slots})
-        self._hooks.say(f"the joiner on {_named(replica_ids)} is lost, and its loan returns: {why}")
+        self._hooks.say(f"the joiner on {_format_replicas(replica_ids)} is lost, and its loan returns: {why}")
         for replica_id in replica_ids:
             if replica_id not in self._lost:
                 self._lost.add(replica_id)
                 self._hooks.emit(ev.ReplicaLost(replica_id))
 
 
-def _named(replica_ids: Sequence[ReplicaId]) -> str:
+def _format_replicas(replica_ids: Sequence[ReplicaId]) -> str:
     return f"replica{'s' * (len(replica_ids) > 1)} {', '.join(map(str, replica_ids))}"

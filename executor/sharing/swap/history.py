@@ -75,12 +75,12 @@ class PlanHistory:
             self._loan_changed(closed, step)
         for action_id, action in enumerate(step.actions, step.first_action_id):
             if isinstance(action, act.SolvePlan):
-                self._reason = action.reason + _correction(action)
+                self._reason = action.reason + _describe_correction(action)
                 self._num_searches += 1
             elif isinstance(action, act.DeclinePlan) and self._found is not None:
                 self._add(Entry("declined", self._version, str(self._found), action.reason), shown=False)
             elif isinstance(action, _STEPS):
-                self._asked(action_id, action, step.now_s)
+                self._on_action_issued(action_id, action, step.now_s)
         if self._change is not None and not self._pending:
             self._change_ended(step.now_s)
         if self._num_searches or self._change is not None:
@@ -94,16 +94,16 @@ class PlanHistory:
         `failure` is the attempt's error, or "".
         """
         if failure and self._fallback not in (None, self._file.in_force):
-            given_up, self._file.in_force = self._file.in_force, self._fallback
+            abandoned_plan, self._file.in_force = self._file.in_force, self._fallback
             why = f"the attempt failed before a step under it: {failure}"
-            self._add(Entry("rolled back", self._version, str(given_up), why))
+            self._add(Entry("rolled back", self._version, str(abandoned_plan), why))
         self._close_entries()
 
     @property
     def _version(self) -> int:
         return int(self._view.trainer.version)
 
-    def _asked(
+    def _on_action_issued(
         self,
         action_id: int,
         action: act.DrainReplica | act.StopReplica | act.StartReplica | act.ResizeTrainer,
@@ -182,7 +182,7 @@ class PlanHistory:
             self._show(f"warning: the plan in force was not stored: {error}")
 
 
-def _correction(asked: act.SolvePlan) -> str:
+def _describe_correction(asked: act.SolvePlan) -> str:
     if (asked.train_scale, asked.rollout_scale) == (1.0, 1.0):
         return ""
     scales = f"training x {asked.train_scale:g}, rollout x {asked.rollout_scale:g}"

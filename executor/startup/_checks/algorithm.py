@@ -46,9 +46,9 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
             Verdict("plug-ins", "skipped", f"executor.trainer_python does not start here ({error.strerror})")
         ]
     if done.returncode or not done.stdout.endswith(b"}\n"):
-        said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        last_error_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise UserError(
-            f"{grpo.advantage} or {grpo.loss} ended with status {done.returncode} ({said}); fix it",
+            f"{grpo.advantage} or {grpo.loss} ended with status {done.returncode} ({last_error_line}); fix it",
             key=SECTION,
         )
     answer = json.loads(done.stdout.splitlines()[-1])

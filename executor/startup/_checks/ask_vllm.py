@@ -64,21 +64,23 @@ def ask_vllm(plan: RunPlan) -> list[Verdict]:
         return [
             Verdict("engines", "skipped", "vLLM was not asked, since its container starts only in the job")
         ]
-    vllm, refusal = f"{installed.package} {installed.version}", _answer(plan, engine_commands(plan))
+    vllm, refusal = f"{installed.package} {installed.version}", _dry_run(plan, engine_commands(plan))
     if refusal is None:
         return [Verdict("engines", "ok", f"{vllm} accepts their settings")]
-    said = " ".join(refusal["error"].replace("Value error, ", "").split()).rstrip(".")
+    message = " ".join(refusal["error"].replace("Value error, ", "").split()).rstrip(".")
     causes = refusal.get("causes")
-    if not causes or _NEEDS_GPU.search(said):
-        return [Verdict("engines", "warning", f"{vllm} could not check their settings on this host ({said})")]
+    if not causes or _NEEDS_GPU.search(message):
+        return [
+            Verdict("engines", "warning", f"{vllm} could not check their settings on this host ({message})")
+        ]
     if causes == [_dry_start.MODEL]:
         raise UserError(
-            f"{vllm} cannot serve {plan.model_path} ({said}); use another model, or a newer vLLM (Libra "
+            f"{vllm} cannot serve {plan.model_path} ({message}); use another model, or a newer vLLM (Libra "
             f"supports {supported_versions()})",
             key="executor.model_path",
         )
     fix = "change it" if len(causes) == 1 else "change one of them"
-    raise UserError(f"{' or '.join(causes)}: {vllm} refuses this ({said}); {fix}")
+    raise UserError(f"{' or '.join(causes)}: {vllm} refuses this ({message}); {fix}")
 
 
 def engine_commands(plan: RunPlan) -> list[EngineCommand]:
@@ -101,7 +103,7 @@ def engine_commands(plan: RunPlan) -> list[EngineCommand]:
     return commands
 
 
-def _without_each(argv: Sequence[str], extra_args: Sequence[str]) -> dict[str, list[str]]:
+def _argv_without_each_setting(argv: Sequence[str], extra_args: Sequence[str]) -> dict[str, list[str]]:
     """Map each setting's config key to a copy of the command line that omits that setting."""
     found: dict[str, list[str]] = {}
     for flag in filter(argv.__contains__, _KEYS):
@@ -113,7 +115,7 @@ def _without_each(argv: Sequence[str], extra_args: Sequence[str]) -> dict[str, l
     return found
 
 
-def _answer(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] | None:
+def _dry_run(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] | None:
     """Dry-run the commands in vLLM and return the rejection's details, or None if all are accepted.
 
     If `_dry_start` gives no result, the dict has only `error`.
@@ -127,7 +129,8 @@ def _answer(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] 
             "count": plan.layout.gpus_per_node,
         },
         "engines": [
-            {"argv": each.argv, "without": _without_each(each.argv, config.extra_args)} for each in commands
+            {"argv": each.argv, "without": _argv_without_each_setting(each.argv, config.extra_args)}
+            for each in commands
         ],
     }
     container = plan.slurm.container if plan.on_slurm else ()

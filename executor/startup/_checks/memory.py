@@ -70,13 +70,16 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         found += f", of which a paused engine keeps {engine_gib:.1f}"
     elif plan.layout.colocated:
         found += f", of which a sleeping engine keeps {engine_gib:g}"
-    doubt_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
-    if memory.total_gib - doubt_gib <= room_gib:
+    margin_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
+    if memory.total_gib - margin_gib <= room_gib:
         return Verdict("memory fit", "ok" if memory.total_gib <= room_gib else "warning", found)
     if gpu_gib < OTHER_GPU * named.memory_gib:
         fix = f"hardware_config is {named.name} with {named.memory_gib:g} GiB, so name the GPU in use there"
     else:
-        fix = _advice(plan, room_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
+        fix = (
+            _suggest_layout(plan, room_gib)
+            or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
+        )
     raise UserError(f"{found} at {_layout(plan)} ({memory.parts()}); {fix}", key="trainer")
 
 
@@ -118,9 +121,12 @@ def check_host_memory(plan: RunPlan, node_id: NodeId, name: str, available_gib: 
                 processes_gib + sum(_state_gib(plan, layout, ranks, exports=True).values()) <= available_gib
             )
 
-        fix = _advice(plan, 0.0, fits) or "no layout fits; use nodes with more memory, or more of them"
+        fix = (
+            _suggest_layout(plan, 0.0, fits) or "no layout fits; use nodes with more memory, or more of them"
+        )
     raise UserError(
-        f"{name} has {available_gib:.1f} GiB, and the run needs about {sum(parts.values()):.1f}: {_listed(parts)}; "
+        f"{name} has {available_gib:.1f} GiB, and the run needs about {sum(parts.values()):.1f}: "
+        f"{_format_parts(parts)}; "
         f"{fix}"
     )
 
@@ -136,10 +142,10 @@ def host_fit(plan: RunPlan) -> Verdict:
     name, available_gib = slurm_node_gib(plan)
     if not available_gib:
         return Verdict(
-            "host memory", "skipped", f"{found} ({_listed(parts)}); the nodes' memory is unknown here"
+            "host memory", "skipped", f"{found} ({_format_parts(parts)}); the nodes' memory is unknown here"
         )
     check_host_memory(plan, node_id, name, available_gib)
-    return Verdict("host memory", "ok", f"{found} of {available_gib:.1f} ({_listed(parts)})")
+    return Verdict("host memory", "ok", f"{found} of {available_gib:.1f} ({_format_parts(parts)})")
 
 
 def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
@@ -227,7 +233,7 @@ def _layout(plan: RunPlan) -> TrainLayout:
     return running_layout(plan.trainer, colocated=plan.layout.colocated)
 
 
-def _advice(
+def _suggest_layout(
     plan: RunPlan, gpu_gib: float, accepts: Callable[[TrainLayout], bool] = lambda layout: True
 ) -> str:
     """Suggest a trainer layout that fits, possibly on GPUs unused by rollout, or return ""."""
@@ -244,5 +250,5 @@ def _advice(
     return working_layout(trainer, _model(plan), pool, works, most_gpus)
 
 
-def _listed(parts: dict[str, float]) -> str:
+def _format_parts(parts: dict[str, float]) -> str:
     return ", ".join(f"{name} {gib:.1f}" for name, gib in parts.items() if gib >= 0.05)

@@ -182,10 +182,10 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
 
 def look_at_environment(environment: Environment) -> list[str]:
     """Run the environment's `preflight` hook, if any, and return its notes. Failures raise UserError."""
-    return asyncio.run(_look(environment))
+    return asyncio.run(_run_environment_preflight(environment))
 
 
-async def _look(environment: Environment) -> list[str]:
+async def _run_environment_preflight(environment: Environment) -> list[str]:
     name = f"{type(environment).__name__}.preflight"
     try:
         if not isinstance(environment, Prepared):
@@ -215,7 +215,8 @@ async def knock(endpoints: Sequence[str], key: str = "") -> None:
 
     async with new_session(key) as session:
         answers = await asyncio.gather(
-            *(_knock(EngineHttp(endpoint, session)) for endpoint in endpoints), return_exceptions=True
+            *(_check_engine_health(EngineHttp(endpoint, session)) for endpoint in endpoints),
+            return_exceptions=True,
         )
     for answer in answers:
         if isinstance(answer, EngineError):
@@ -224,7 +225,7 @@ async def knock(endpoints: Sequence[str], key: str = "") -> None:
             raise answer
 
 
-async def _knock(engine: "EngineHttp") -> None:
+async def _check_engine_health(engine: "EngineHttp") -> None:
     await engine.read("GET", "/health", timeout_s=HEALTH_TIMEOUT_S)
     try:
         await engine.read("GET", "/v1/models", timeout_s=HEALTH_TIMEOUT_S)
@@ -314,7 +315,7 @@ def disk_needed_gib(plan: RunPlan, out: Path) -> float:
 Facts: TypeAlias = Mapping[Node, Mapping[str, Any]]
 """The properties of each node, such as its memory and GPUs, as reported by `Node.look`."""
 
-_BUSY_SHARE: Final = 0.1
+_MAX_BUSY_FRACTION: Final = 0.1
 """The maximum fraction of a GPU's memory that other processes may be using.
 
 The limit may be lower, because vLLM starts only if its own fraction is free.
@@ -436,7 +437,11 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
         return [Verdict("GPUs", "skipped", "this run computes on CPUs"), trainer_fit(plan)]
     needed = _gpus_needed(plan)
     gpus: list[Mapping[str, Any]] = []
-    busy_share = min(_BUSY_SHARE, max(0.01, 1 - plan.engine_memory_share)) if plan.installed else _BUSY_SHARE
+    busy_share = (
+        min(_MAX_BUSY_FRACTION, max(0.01, 1 - plan.engine_memory_share))
+        if plan.installed
+        else _MAX_BUSY_FRACTION
+    )
     for node, fact in facts.items():
         if fact["gpus"] is None:
             raise UserError(
@@ -491,11 +496,11 @@ async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
         ) from None
     finally:
         await probe.stop(0.0)
-    said = re.findall(r"^trainer: (.*)", probe.log_tail(1000), re.MULTILINE)
-    if said and not status:
-        return said[-1]
+    probe_lines = re.findall(r"^trainer: (.*)", probe.log_tail(1000), re.MULTILINE)
+    if probe_lines and not status:
+        return probe_lines[-1]
     crashed = f"{last_words(probe).partition(' (log: ')[0]}; check executor.trainer_python"
-    raise UserError(f"{node.name}: {said[-1] if said else crashed}")
+    raise UserError(f"{node.name}: {probe_lines[-1] if probe_lines else crashed}")
 
 
 async def check_links(launcher: Launcher) -> list[Verdict]:
@@ -548,14 +553,14 @@ async def check_collective(
             stack.push_async_callback(ranks[-1].stop, 0.0)
         try:
             async with asyncio.timeout(timeout_s):
-                await asyncio.gather(*map(_succeeds, ranks))
+                await asyncio.gather(*map(_wait_for_success, ranks))
         except TimeoutError:
             raise UserError(
                 f"collective: no all-reduce within {timeout_s:g} s; check slurm.addresses and "
                 "NCCL_SOCKET_IFNAME"
             ) from None
-        said = [line for line in ranks[0].log_tail(1000).splitlines() if "all-reduce of" in line]
-        return Verdict("collective", "ok", said[-1])
+        result_lines = [line for line in ranks[0].log_tail(1000).splitlines() if "all-reduce of" in line]
+        return Verdict("collective", "ok", result_lines[-1])
 
 
 @contextlib.contextmanager
@@ -576,7 +581,7 @@ def _logs_kept_on_failure(out: Path | None) -> Generator[Path]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-async def _succeeds(rank: Process) -> None:
+async def _wait_for_success(rank: Process) -> None:
     if await rank.wait():
         words = last_words(rank).partition(" (log: ")[0]
         raise UserError(

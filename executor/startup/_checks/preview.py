@@ -26,7 +26,7 @@ from executor.tasks.environments.base import (
 )
 from executor.tasks.tools.queueing import WorkLimit
 
-_FORMS: Final = (
+_ANSWER_FORMATS: Final = (
     "{}",
     "\\boxed{{{}}}",
     "Answer: {}",
@@ -121,21 +121,21 @@ class Previewer:
         except BaseException as error:
             found.fault = f"it does not start: {fault_of(error)}"
             return found
-        if responses := _right_responses(task):
+        if responses := _reference_responses(task):
             try:
                 async with WorkLimit(_TASK_S):
-                    await self._try(index, responses, found)
+                    await self._score_responses(index, responses, found)
             except TimeoutError:
                 found.fault = f"scoring its reference took more than {_TASK_S:g} s"
         return found
 
-    async def _try(self, index: int, responses: Sequence[str], found: TaskPreview) -> None:
+    async def _score_responses(self, index: int, responses: Sequence[str], found: TaskPreview) -> None:
         rewards = rewards_of(self._trial.environment)
         in_groups = rewards if rewards and rewards.of_groups else None
         empty = None if in_groups else await self._reward(index, "", found)
         for response in responses:
             if in_groups:
-                reward, empty = await self._beside_empty(in_groups, index, response, found)
+                reward, empty = await self._score_against_empty(in_groups, index, response, found)
             else:
                 reward = await self._reward(index, response, found)
             if found.response is None or (
@@ -145,7 +145,7 @@ class Previewer:
             if found.is_paid:
                 break
 
-    async def _beside_empty(
+    async def _score_against_empty(
         self, rewards: WeightedRewards, index: int, response: str, found: TaskPreview
     ) -> tuple[float | None, float | None]:
         """Score `response` in a group filled with empty responses, and return its reward and an empty one's."""
@@ -190,14 +190,14 @@ class Previewer:
         return None
 
 
-def _right_responses(task: Task) -> list[str]:
+def _reference_responses(task: Task) -> list[str]:
     """Return the task's reference solution, and its answer in each commonly expected format."""
     solution, answer = getattr(task, "solution", ""), "" if task.answer is None else str(task.answer)
     stored = getattr(task, "meta", {}).get("answer")
     stored = stored.get("target") if isinstance(stored, dict) else stored
     answers = [answer, answer.rpartition("####")[2].strip()]
     answers += [str(each) for each in stored[:1]] if isinstance(stored, list) else []
-    responses = [form.format(each) for each in dict.fromkeys(answers) if each for form in _FORMS]
+    responses = [form.format(each) for each in dict.fromkeys(answers) if each for form in _ANSWER_FORMATS]
     return [solution, *responses] if solution else responses
 
 

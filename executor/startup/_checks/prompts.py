@@ -33,7 +33,7 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
     trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
     # TRL gives every prompt the full completion length, so warn its users about prompts that get less.
     room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
-    survey = _Survey(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
+    survey = _PromptScan(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
     trial.run(survey.look)
     for warning, place in survey.warnings.items():
         _LOG.warning("warning: %s (first in %s)", warning, place)
@@ -47,7 +47,7 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
     _report_lengths(survey, plan)
 
 
-def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
+def _report_lengths(survey: "_PromptScan", plan: RunPlan) -> None:
     kind, tasks = plan.environment_kind, plan.environment.tasks
     if huge := survey.oversized:
         place, found = (
@@ -83,7 +83,7 @@ def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
     )
 
 
-class _Survey:
+class _PromptScan:
     """A scan of the tasks' initial prompts for length problems and errors.
 
     Attributes:

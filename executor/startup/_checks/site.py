@@ -19,7 +19,7 @@ from libra.core.errors import UserError
 from libra.system.slurm._options import for_containers
 from libra.system.slurm.config import SlurmConfig
 
-_IMAGE_S: Final = 1800.0
+_CONTAINER_START_TIMEOUT_S: Final = 1800.0
 """The container start timeout, which allows for downloading and unpacking the image."""
 
 
@@ -37,14 +37,14 @@ def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> I
         return vllm_on_paper(resolved)
     if pyxis:
         srun = ["srun", "--quiet", f"--jobid={job_id}", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none"]
-        return find_vllm(python, *srun, *pyxis, timeout_s=_IMAGE_S)
+        return find_vllm(python, *srun, *pyxis, timeout_s=_CONTAINER_START_TIMEOUT_S)
     if not shutil.which(site.container[0]):
         raise UserError(
             f"there is no program {site.container[0]} in this job; load its module in slurm.prologue, or give "
             "its whole path",
             key="slurm.container",
         )
-    return find_vllm(python, *site.container, timeout_s=_IMAGE_S)
+    return find_vllm(python, *site.container, timeout_s=_CONTAINER_START_TIMEOUT_S)
 
 
 def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
@@ -69,7 +69,7 @@ async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence
     """Raise UserError unless the container starts on every node and can see Libra and `paths`."""
     libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
     with tempfile.TemporaryDirectory() as logs:
-        looks = (_unseen(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)
+        looks = (_container_access_error(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)
         problems = await asyncio.gather(*looks, return_exceptions=True)
     for node, problem in zip(nodes, problems, strict=True):
         if isinstance(problem, BaseException):
@@ -83,15 +83,15 @@ async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence
             )
 
 
-async def _unseen(node: Node, paths: Sequence[str], log: Path) -> str:
+async def _container_access_error(node: Node, paths: Sequence[str], log: Path) -> str:
     """List `paths` inside the node's container, and return the error message, or "" on success."""
     step = await node.start(Program("container check", ["ls", "-dL", *paths], log))
     try:
-        status = await asyncio.wait_for(step.wait(), _IMAGE_S)
+        status = await asyncio.wait_for(step.wait(), _CONTAINER_START_TIMEOUT_S)
     except TimeoutError:
-        return f"it did not start within {_IMAGE_S:g} s"
+        return f"it did not start within {_CONTAINER_START_TIMEOUT_S:g} s"
     finally:
         await step.stop(0.0)
     lines = [line for line in step.log_tail(len(paths) + 20).splitlines() if not line.startswith("/")]
-    said = [line for line in lines if not line.startswith("srun:")] or lines
-    return "" if not status else said[-1] if said else f"status {status}"
+    error_lines = [line for line in lines if not line.startswith("srun:")] or lines
+    return "" if not status else error_lines[-1] if error_lines else f"status {status}"

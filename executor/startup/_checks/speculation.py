@@ -112,11 +112,11 @@ def described(experiment: ExperimentConfig, document: Document | None = None) ->
         rows = engine_of(experiment, tp).speculation.num_speculative_tokens_per_batch_size
         lengths = ", ".join(f"{length} up to batch {last}" for _, last, length in rows)
         lines.append(f"speculation  {method} at TP {tp} drafts {lengths} ({basis})")
-        lines.append(f"             {_priced_speed(experiment, tp)}")
+        lines.append(f"             {_describe_predicted_speedup(experiment, tp)}")
     return lines
 
 
-def _priced_speed(experiment: ExperimentConfig, tp: int) -> str:
+def _describe_predicted_speedup(experiment: ExperimentConfig, tp: int) -> str:
     speculation, cost = experiment.heterogeneous_rollout.engine.speculation, _cost_of(experiment, tp)
     if speculation.method == "ngram_gpu":
         return "no published measurement supports the costs of ngram_gpu, so it may not pay"

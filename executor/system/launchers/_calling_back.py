@@ -14,7 +14,7 @@ from executor.system.launchers.base import Launcher, Node
 Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _CONNECT_S: Final = 180.0
-_GREETING_S: Final = 10.0
+_HANDSHAKE_TIMEOUT_S: Final = 10.0
 _WATCH_S: Final = 1.0
 
 
@@ -63,7 +63,7 @@ async def call_from(address: str) -> AsyncIterator[Call]:
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, asyncio.IncompleteReadError):
-            given = await asyncio.wait_for(reader.readexactly(len(secret)), _GREETING_S)
+            given = await asyncio.wait_for(reader.readexactly(len(secret)), _HANDSHAKE_TIMEOUT_S)
             if hmac.compare_digest(given, secret.encode()) and not connected.done():
                 connected.set_result((reader, writer))
                 return

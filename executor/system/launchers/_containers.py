@@ -19,7 +19,7 @@ from libra.system.slurm._options import for_containers, option_values
 from libra.system.slurm.config import SlurmConfig
 
 _ENV_PREFIXES: Final = {"apptainer": "APPTAINERENV_", "singularity": "SINGULARITYENV_"}
-_EVALUATED: Final = re.compile(r"""[$`"\\]""")
+_SHELL_CHARACTERS: Final = re.compile(r"""[$`"\\]""")
 """Characters that Apptainer would pass to a shell for evaluation in an `APPTAINERENV_` value."""
 
 
@@ -54,6 +54,6 @@ def step_command(site: SlurmConfig, program: Program, shared: Mapping[str, str],
         options = [*pyxis, f"--container-env={','.join(names)}"]
         return StepCommand(options, [python, *as_task, *program.argv], env | own)
     if prefix := _ENV_PREFIXES.get(Path(site.container[0]).name):
-        own |= {prefix + name: value for name, value in env.items() if not _EVALUATED.search(value)}
+        own |= {prefix + name: value for name, value in env.items() if not _SHELL_CHARACTERS.search(value)}
         own[task.ENV_PREFIX] = prefix
     return StepCommand([], [sys.executable, *as_task, *site.container, *program.argv], env | own)

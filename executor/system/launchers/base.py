@@ -145,5 +145,5 @@ def last_words(process: Process) -> str:
     lines = [line.strip() for line in process.log_tail().splitlines() if line.strip()]
     # Skip torch's warning about an open process group, which follows a rank's traceback.
     lines = [line for line in lines if "destroy_process_group() was not called" not in line] or lines
-    said = lines[-1] if lines else "it said nothing"
-    return f"{process.name} ended with status {process.returncode}: {said} (log: {process.log_path})"
+    last_line = lines[-1] if lines else "it said nothing"
+    return f"{process.name} ended with status {process.returncode}: {last_line} (log: {process.log_path})"

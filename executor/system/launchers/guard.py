@@ -27,7 +27,7 @@ KILL_NOW = signal.SIGUSR2
 WATCHED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD, PARENT_DIED, KILL_NOW}
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_SWEEP_GRACE_S = 2.0
+_CLEANUP_GRACE_S = 2.0
 OWN_TMPDIR = "_LIBRA_OWN_TMPDIR"
 _LONGEST_TMPDIR = 55
 """The maximum length of the temporary directory's path. A socket path is limited to 107 bytes, of which our
@@ -77,13 +77,13 @@ def run(
     with _temporary_folder():
         try:
             child = subprocess.Popen(
-                program, preexec_fn=_as_child, close_fds=True, stdout=output, stderr=output
+                program, preexec_fn=_prepare_child, close_fds=True, stdout=output, stderr=output
             )
         except OSError as error:
             sys.stderr.write(f"{program[0]}: cannot be run ({error.strerror})\n")
             return 127
         status = _watch(child.pid, parent, grace_s, wait_s)
-        _sweep()
+        _kill_leftovers()
     return status
 
 
@@ -106,7 +106,7 @@ def _temporary_folder() -> contextlib.AbstractContextManager[object]:
     return contextlib.nullcontext()
 
 
-def _as_child() -> None:
+def _prepare_child() -> None:
     """Prepare the child before exec: unblock all signals, and make it die with the supervisor."""
     _LIBC.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     signal.pthread_sigmask(signal.SIG_SETMASK, set())
@@ -156,9 +156,9 @@ def _signal_all(number: int) -> bool:
     return bool(found)
 
 
-def _sweep() -> None:
+def _kill_leftovers() -> None:
     """Terminate leftover descendants with SIGTERM, then SIGKILL after a grace period."""
-    deadline = time.monotonic() + _SWEEP_GRACE_S
+    deadline = time.monotonic() + _CLEANUP_GRACE_S
     if not _signal_all(signal.SIGTERM):
         return
     while True:

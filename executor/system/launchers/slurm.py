@@ -34,8 +34,8 @@ from libra.core.ids import NodeId
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import find_job
 
-_BEAT_S: Final = 2.0
-_FIRST_ANSWER_S: Final = 180.0
+_HEARTBEAT_S: Final = 2.0
+_FIRST_REPLY_TIMEOUT_S: Final = 180.0
 """The timeout for an agent's first reply, which may be delayed by the cluster's prolog and a cold file system."""
 _END_S: Final = 5.0
 _CANCEL_AGAIN_S: Final = 15.0
@@ -102,12 +102,14 @@ class SlurmNode:
         )
         is_given = self.name in self._settings.site.addresses
         with_nccl, routed_to = is_given or bool(peers), () if is_given else peers
-        self._env |= await self._ask("network_env", with_nccl, routed_to, silence_s=_FIRST_ANSWER_S)
-        self._beating = asyncio.create_task(self._beat())
+        self._env |= await self._call_agent(
+            "network_env", with_nccl, routed_to, silence_s=_FIRST_REPLY_TIMEOUT_S
+        )
+        self._beating = asyncio.create_task(self._heartbeat_loop())
 
     async def start(self, program: Program) -> SlurmStep:
         """Start a program as a Slurm step on this node."""
-        await self._ask("ping")  # srun takes ten seconds or more to detect a dead node.
+        await self._call_agent("ping")  # srun takes ten seconds or more to detect a dead node.
         command = step_command(self._settings.site, program, self._env, self._settings.python)
         step = SlurmStep(self._job_id, await self._srun(program.name, command, program.log_path))
         self._steps = [*(each for each in self._steps if each.returncode is None), step]
@@ -115,32 +117,34 @@ class SlurmNode:
 
     async def run_helper(self, program: Program) -> int:
         """Run a program through the agent, outside any container, and return its exit status."""
-        number = await self._ask("start_helper", program.argv, program.env, str(program.log_path.absolute()))
-        while (status := await self._ask("helper_status", number)) is None:
+        number = await self._call_agent(
+            "start_helper", program.argv, program.env, str(program.log_path.absolute())
+        )
+        while (status := await self._call_agent("helper_status", number)) is None:
             await asyncio.sleep(_HELPER_POLL_S)
         return status
 
     async def take_port(self) -> int:
         """Reserve a free port from the configured range."""
-        return await self._ask("take_port")
+        return await self._call_agent("take_port")
 
     async def give_back(self, port: int) -> None:
         """Release a reserved port, unless the node is lost."""
         with contextlib.suppress(NodeLost):
-            await self._ask("give_back", port)
+            await self._call_agent("give_back", port)
 
     async def any_port(self) -> int:
         """Reserve a kernel-chosen free port for one minute."""
-        return await self._ask("any_port")
+        return await self._call_agent("any_port")
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:
         """Inspect the node's network, memory and GPUs, and whether `paths` are readable."""
-        return await self._ask("look", paths, silence_s=_FIRST_ANSWER_S)
+        return await self._call_agent("look", paths, silence_s=_FIRST_REPLY_TIMEOUT_S)
 
     async def is_alive(self) -> bool:
         """Ping the node and return whether it responds."""
         with contextlib.suppress(NodeLost):
-            await self._ask("ping")
+            await self._call_agent("ping")
         return not self.why_lost
 
     async def close(self) -> None:
@@ -163,15 +167,15 @@ class SlurmNode:
             name, argv, command.env, log_path, inherited=inherited, talks=True, orphan_wait_s=orphan_wait_s
         )
 
-    async def _beat(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         while await self.is_alive():
-            await asyncio.sleep(_BEAT_S)
+            await asyncio.sleep(_HEARTBEAT_S)
         # The node may only be unresponsive, in which case its programs keep running until Slurm reaches it
         # again.
         while await cancel_steps(self._job_id, self._settings.prefix, self.name):
             await asyncio.sleep(_CANCEL_AGAIN_S)
 
-    async def _ask(self, *call: object, silence_s: float = 0.0) -> Any:
+    async def _call_agent(self, *call: object, silence_s: float = 0.0) -> Any:
         silence_s = silence_s or self._settings.silence_s
         async with self._asking:
             if self.why_lost:
@@ -179,7 +183,7 @@ class SlurmNode:
             try:
                 answer = await unless_silent(self._exchange(call), silence_s)
             except TimeoutError:
-                raise self._lose(f"no heartbeat for {silence_s:g} s") from None
+                raise self._mark_lost(f"no heartbeat for {silence_s:g} s") from None
         if "error" in answer:
             raise UserError(f"node {self.name}: {answer['error']}")
         return answer["result"]
@@ -192,9 +196,9 @@ class SlurmNode:
             self._num_unanswered -= 1
             if not self._num_unanswered:  # Earlier replies belong to cancelled calls.
                 return answer
-        raise self._lose(self._agent.log_tail(1) or "its agent ended")
+        raise self._mark_lost(self._agent.log_tail(1) or "its agent ended")
 
-    def _lose(self, why: str) -> NodeLost:
+    def _mark_lost(self, why: str) -> NodeLost:
         assert self._agent is not None
         self.why_lost, self._cause = f"node {self.name} is lost: {why}", why
         if self._beating is not None:  # Before the heartbeat starts, the loss surfaces as a startup error.
@@ -236,9 +240,9 @@ class SlurmLauncher:
     async def roll_call(self) -> None:
         """Ping every node, so that `nodes` excludes any that have just failed."""
         await asyncio.gather(*(node.is_alive() for node in self._all))
-        await self._notice_isolation()
+        await self._shut_down_if_isolated()
 
-    async def _notice_isolation(self) -> None:
+    async def _shut_down_if_isolated(self) -> None:
         """Shut down the driver's node if it is cut off from Slurm and all other nodes.
 
         Slurm will restart the job elsewhere.
@@ -250,24 +254,26 @@ class SlurmLauncher:
             await asyncio.to_thread(find_job, own._job_id)
         except UserError:
             with contextlib.suppress(NodeLost, ProcessLookupError):
-                agent = await own._ask("_pid")
-                own._lose("it runs the driver, and reaches neither Slurm nor another node")
+                agent = await own._call_agent("_pid")
+                own._mark_lost("it runs the driver, and reaches neither Slurm nor another node")
                 for step in own._steps:
                     step.kill_on_this_host()
                 os.kill(agent, signal.SIGKILL)
 
     async def _watch_isolation(self) -> None:
         while len(self.nodes) > 1:
-            await asyncio.sleep(_BEAT_S)
+            await asyncio.sleep(_HEARTBEAT_S)
         while self.nodes:
-            await self._notice_isolation()
+            await self._shut_down_if_isolated()
             await asyncio.sleep(_CANCEL_AGAIN_S)
 
     async def check_links(self) -> str:
         """Test that every node can reach a port on every other, and return a summary or raise UserError."""
         nodes = self.nodes
-        targets = [(node.address, await node._ask("listen")) for node in nodes]
-        asked = (node._ask("first_unreachable", targets, silence_s=_FIRST_ANSWER_S) for node in nodes)
+        targets = [(node.address, await node._call_agent("listen")) for node in nodes]
+        asked = (
+            node._call_agent("first_unreachable", targets, silence_s=_FIRST_REPLY_TIMEOUT_S) for node in nodes
+        )
         for node, failure in zip(nodes, await asyncio.gather(*asked), strict=True):
             if failure:
                 (address, port), other = targets[failure[0]], nodes[failure[0]]

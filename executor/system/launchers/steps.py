@@ -50,7 +50,7 @@ _FOR_SRUN: Final = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SL
 """Slurm variables that are always passed on. SLURM_NETWORK is the job's `--network`, which steps on Slingshot
 need to communicate across nodes.
 """
-_NEVER: Final = (
+_WITHHELD: Final = (
     *("SLURM*", "SRUN_*", "PMI*", "*_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
     *("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "*WORLD_SIZE", "ROLE_*", "MASTER_*", "TORCHELASTIC_*"),
 )
@@ -58,11 +58,11 @@ _NEVER: Final = (
 and torch as its rank.
 """
 _FOR_CONTAINERS: Final = ("NVIDIA_VISIBLE_DEVICES", "MELLANOX_VISIBLE_DEVICES")
-"""Exceptions to `_NEVER`, which enroot's hooks use to give a container its GPUs and InfiniBand devices."""
+"""Exceptions to `_WITHHELD`, which enroot's hooks use to give a container its GPUs and InfiniBand devices."""
 
 _IMMEDIATE_S: Final = 60
 _KILL_WAIT_S: Final = 10.0
-_UNSEEN: Final = 137
+_UNOBSERVED_EXIT_STATUS: Final = 137
 """The status reported if a program's exit was not observed, the same as for SIGKILL."""
 
 
@@ -72,16 +72,16 @@ def step_environment(environ: Mapping[str, str], keep: Sequence[str]) -> dict[st
     return {
         name: value
         for name, value in environ.items()
-        if name in _FOR_SRUN or (_is_among(name, wanted) and not is_withheld(name))
+        if name in _FOR_SRUN or (_matches_any(name, wanted) and not is_withheld(name))
     }
 
 
 def is_withheld(name: str) -> bool:
     """Return whether Slurm steps never inherit a variable, even if `slurm.keep_env` lists it."""
-    return _is_among(name, _NEVER) and name not in (*_FOR_SRUN, *_FOR_CONTAINERS)
+    return _matches_any(name, _WITHHELD) and name not in (*_FOR_SRUN, *_FOR_CONTAINERS)
 
 
-def _is_among(name: str, patterns: Sequence[str]) -> bool:
+def _matches_any(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
@@ -166,7 +166,7 @@ class SlurmStep:
     async def _follow(self) -> int:
         while (record := await next_record(self._srun)) is not None:
             self._records |= record
-        return self._records.get("status", await self._srun.wait() or _UNSEEN)
+        return self._records.get("status", await self._srun.wait() or _UNOBSERVED_EXIT_STATUS)
 
     @property
     def returncode(self) -> int | None:

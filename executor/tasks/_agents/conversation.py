@@ -25,7 +25,7 @@ from executor.tasks.environments.base import Observation, ParsedCall
 from executor.tasks.episodes import Episode, TokenSequence
 from libra.core.errors import UserError
 
-_PIECE_CHARACTERS: Final = 32_768
+_CHUNK_CHARACTERS: Final = 32_768
 _MAX_NAME_CHARACTERS: Final = 64
 
 
@@ -93,9 +93,9 @@ class Conversation(ActionReader):
         known, earlier = _last_answered(path[:-1])
         before = earlier.end if earlier else 0
         try:
-            self._refuse_if_far_too_long(request, known, before)
+            self._reject_if_far_too_long(request, known, before)
             added = self._new_tokens(request, variables, known, earlier)
-            self._refuse_if_too_long(before + len(added))
+            self._reject_if_too_long(before + len(added))
         except ContextFull:
             self._overflowed = earlier
             raise
@@ -106,7 +106,7 @@ class Conversation(ActionReader):
         variables, request = self._template_variables(request), with_system_joined(request, self._tokens)
         path = self._history.known_path((request.tools, variables), request.messages[:-1])
         known, earlier = _last_answered(path)
-        self._refuse_if_far_too_long(request, known, 0)
+        self._reject_if_far_too_long(request, known, 0)
         return (earlier.end if earlier else 0) + len(self._new_tokens(request, variables, known, earlier))
 
     def _new_tokens(
@@ -124,8 +124,8 @@ class Conversation(ActionReader):
             )
         except UserError as error:
             # Omit the advice to disable chat, since agents always use it.
-            said = UserError(error.statement) if error.fix == (NO_CHAT,) else error
-            raise ApiError(str(said), param="messages") from None
+            reported_error = UserError(error.statement) if error.fix == (NO_CHAT,) else error
+            raise ApiError(str(reported_error), param="messages") from None
 
     def _template_variables(self, request: ChatRequest) -> dict[str, Any]:
         """Return the chat template variables that a request overrides, or raise `ApiError`.
@@ -150,23 +150,23 @@ class Conversation(ActionReader):
         own = self._tokens.template_options
         return {name: value for name, value in variables.items() if name not in own or own[name] != value}
 
-    def _refuse_if_too_long(self, num_tokens: int) -> None:
+    def _reject_if_too_long(self, num_tokens: int) -> None:
         if num_tokens >= self._max_model_len:
             raise protocol.context_length_exceeded(self._max_model_len, num_tokens)
 
-    def _refuse_if_far_too_long(self, request: ChatRequest, known: int, num_tokens: int) -> None:
+    def _reject_if_far_too_long(self, request: ChatRequest, known: int, num_tokens: int) -> None:
         """Reject a request that is far too long for the context, without tokenizing all of it.
 
         Tokenizing megabytes would stall the driver for seconds, so huge texts are counted in chunks.
         """
         messages = request.messages[known:]
-        self._refuse_if_too_long(num_tokens + len(messages))
+        self._reject_if_too_long(num_tokens + len(messages))
         texts = [text for each in messages for text in (each.content, *chain(*each.calls))]
         text = "".join(texts) + ("" if known else json.dumps(request.tools, ensure_ascii=False))
-        if len(text) > max(_PIECE_CHARACTERS, 8 * self._max_model_len):
-            for start in range(0, len(text), _PIECE_CHARACTERS):
-                num_tokens += len(self._tokens.encode(text[start : start + _PIECE_CHARACTERS], plain=True))
-                self._refuse_if_too_long(num_tokens)
+        if len(text) > max(_CHUNK_CHARACTERS, 8 * self._max_model_len):
+            for start in range(0, len(text), _CHUNK_CHARACTERS):
+                num_tokens += len(self._tokens.encode(text[start : start + _CHUNK_CHARACTERS], plain=True))
+                self._reject_if_too_long(num_tokens)
 
     def begin_turn(self, episode: Episode, call: Call) -> int:
         """Start a turn for a call, and return the length of the prefix shared with the previous turn."""
@@ -218,7 +218,11 @@ class Conversation(ActionReader):
         if not reply.calls:
             return ""
         name = reply.calls[0][0]
-        return _storable(name) if any(tool["function"]["name"] == name for tool in request.tools) else INVALID
+        return (
+            _sanitize_tool_name(name)
+            if any(tool["function"]["name"] == name for tool in request.tools)
+            else INVALID
+        )
 
     async def next_turn(self, episode: Episode) -> NextTurn | None:
         """Send the response once all choices are done, and start the next turn.
@@ -239,7 +243,7 @@ class Conversation(ActionReader):
         answer = call.prepared.response["choices"][-1]["message"]
         name, is_ok = tool_outcome(answer, following.request.body["messages"])
         wait_s = max(0.0, following.arrived_s - answered_s)
-        return NextTurn(_storable(name), is_ok, wait_s, self.begin_turn(episode, following))
+        return NextTurn(_sanitize_tool_name(name), is_ok, wait_s, self.begin_turn(episode, following))
 
     def finish(self, episode: Episode, error: BaseException | None) -> None:
         """Record in the episode how the agent ended, and mask the responses that it never received.
@@ -257,9 +261,11 @@ class Conversation(ActionReader):
         kind = episode.fault_kind = getattr(error, "fault_kind", INFRASTRUCTURE)
         # A parallel call may have been accepted after the rejection that crashed the agent.
         refused_for = session.last_limit if kind == REFUSED else session.open_limit
-        episode.cut_off_by = self._cut_off_by(episode)
+        episode.cut_off_by = self._truncating_limit(episode)
         if error is not None:
-            episode.limit = self._limit_behind(episode, kind, refused_for, getattr(error, "unparsed", ""))
+            episode.limit = self._limit_causing_failure(
+                episode, kind, refused_for, getattr(error, "unparsed", "")
+            )
         episode.ending = ending_at(refused_for, "") if refused_for and error is None else session.ending
         if refused_for == "context":
             episode.out_of_context = True
@@ -267,7 +273,7 @@ class Conversation(ActionReader):
                 self._overflowed.sequence if self._overflowed else episode.turn_sequences[-1]
             ).out_of_context = True
 
-    def _cut_off_by(self, episode: Episode) -> str:
+    def _truncating_limit(self, episode: Episode) -> str:
         """Return the limit that truncated the last response that the agent received, or "".
 
         A deliberately small `max_tokens` does not count.
@@ -280,7 +286,7 @@ class Conversation(ActionReader):
                 return cutting_limit(episode.turn_spans[turn][1], self._max_model_len)
         return ""
 
-    def _limit_behind(self, episode: Episode, kind: str, refused_for: str, unparsed: str) -> str:
+    def _limit_causing_failure(self, episode: Episode, kind: str, refused_for: str, unparsed: str) -> str:
         is_cut_off, is_unparsable = bool(episode.cut_off_by), False
         if (last := self.session.last_delivered) is not None:
             request = last.request
@@ -296,7 +302,7 @@ def _last_answered(path: list[Node[_Answered]]) -> tuple[int, _Answered | None]:
     return known, path[known - 1].value if known else None
 
 
-def _storable(name: str) -> str:
+def _sanitize_tool_name(name: str) -> str:
     return name[:_MAX_NAME_CHARACTERS].encode(errors="replace").decode()
 
 

@@ -24,7 +24,7 @@ from libra.core.errors import UserError
 from libra.system._usercode.loading import is_file
 
 _MAX_NOTES: Final = 32
-_NUM_JUDGES: Final = 8
+_REWARD_CONCURRENCY: Final = 8
 """The maximum number of concurrent calls to each reward function."""
 
 
@@ -56,7 +56,7 @@ class Agent:
         self._reward = None
         if config.rewards:
             self._reward = WeightedRewards.load(
-                config.rewards, config.reward_timeout_s, _NUM_JUDGES, None, False
+                config.rewards, config.reward_timeout_s, _REWARD_CONCURRENCY, None, False
             )
             self._reward.assume_groups()
             if self._reward.of_responses:
@@ -130,13 +130,13 @@ class Agent:
             why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
         else:
             why = "has no effect: Libra does not know that key"
-        self._note(name, value, why)
+        self._warn_once(name, value, why)
 
     def note_unread(self, name: str, value: Any) -> None:
         """Warn, once per name, that the model's chat template does not use a variable."""
-        self._note(name, value, "has no effect: the model's chat template has no such variable")
+        self._warn_once(name, value, "has no effect: the model's chat template has no such variable")
 
-    def _note(self, name: str, value: Any, why: str) -> None:
+    def _warn_once(self, name: str, value: Any, why: str) -> None:
         if name not in self._noted and len(self._noted) < _MAX_NOTES:
             self._noted.add(name)
             logging.getLogger(__name__).warning("note: the agent's %.40s=%.60r %s", name, value, why)

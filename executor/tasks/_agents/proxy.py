@@ -13,7 +13,7 @@ from executor.tasks._agents.protocols import protocol
 from executor.tasks._agents.protocols.protocol import ApiError
 from executor.tasks._agents.trace import Exchange
 
-_OWN_HEADERS: Final = frozenset(
+_UNFORWARDED_HEADERS: Final = frozenset(
     (
         "host",
         "content-length",
@@ -62,7 +62,9 @@ class Proxy:
         elif http.method == "POST":
             self._on_skipped(f"{http.path[:80]} is not Chat Completions")
         headers = {
-            name.lower(): value for name, value in http.headers.items() if name.lower() not in _OWN_HEADERS
+            name.lower(): value
+            for name, value in http.headers.items()
+            if name.lower() not in _UNFORWARDED_HEADERS
         }
         if self._api_key is not None:
             headers.pop("authorization", None)
@@ -70,7 +72,7 @@ class Proxy:
 
         def note(parts: list[bytes]) -> None:
             if body is not None and parts:
-                self._note(body, parts, asked_s, on_answer)
+                self._record_exchange(body, parts, asked_s, on_answer)
 
         url = self._upstream + http.path_qs.removeprefix("/v1")
         try:
@@ -78,7 +80,9 @@ class Proxy:
                 http.method, url, data=data or None, headers=headers, allow_redirects=False
             ) as answer:
                 kept = {
-                    name: value for name, value in answer.headers.items() if name.lower() not in _OWN_HEADERS
+                    name: value
+                    for name, value in answer.headers.items()
+                    if name.lower() not in _UNFORWARDED_HEADERS
                 }
                 if answer.status == 200 and answer.content_type == "text/event-stream":
                     hides_usage = body is not None and not protocol.wants_usage(body)
@@ -93,12 +97,12 @@ class Proxy:
             self._on_skipped(why := f"{self._upstream} did not answer: {error}")
             raise ApiError(why, status=502) from None
 
-    def _note(
+    def _record_exchange(
         self, body: dict[str, Any], parts: list[bytes], asked_s: float, on_answer: Callable[[Exchange], None]
     ) -> None:
         try:
             request = protocol.read_chat(body)
-            message, usage = _joined(map(json.loads, parts))
+            message, usage = _merge_chunks(map(json.loads, parts))
             reply = protocol.read_message(message, len(request.messages))
         except (ApiError, ValueError, LookupError, TypeError, AttributeError) as error:
             self._on_skipped(f"it cannot be read: {str(error)[:120]}")
@@ -140,7 +144,7 @@ async def _relay(
     return response
 
 
-def _joined(responses: Iterable[dict[str, Any]]) -> tuple[dict[str, Any], tuple[int, int] | None]:
+def _merge_chunks(responses: Iterable[dict[str, Any]]) -> tuple[dict[str, Any], tuple[int, int] | None]:
     """Return the first choice's message and the token counts from a response or its stream chunks."""
     content, calls, usage, has_choice = "", dict[int, dict[str, str]](), None, False
     for response in responses:

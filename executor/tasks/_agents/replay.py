@@ -21,15 +21,15 @@ async def answers_broke_files(start: Callable[[], Awaitable[Session]], answers: 
     """
 
     async def fails_without() -> bool:
-        return await _outcome(start, ()) != ""
+        return await _rerun_agent(start, ()) != ""
 
     async def fails_with() -> bool:
-        return await _outcome(start, answers) == FILES
+        return await _rerun_agent(start, answers) == FILES
 
     return await is_caused_by_actions(fails_without=fails_without, fails_with=fails_with)
 
 
-async def _outcome(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> str | None:
+async def _rerun_agent(start: Callable[[], Awaitable[Session]], answers: Sequence[Json]) -> str | None:
     """Rerun the agent with `answers` and then empty responses, and return its failure category.
 
     Returns "" on success, or None if the agent cannot run.

@@ -159,7 +159,7 @@ class AgentRunner:
 
     def failure(self, why: str, kind: str = INFRASTRUCTURE, log_path: Path | None = None) -> AgentFailed:
         """Build an `AgentFailed` error that names the agent and points to its log."""
-        log = f"; see {log_path or self._log_of('*' * self._config.all_nodes)}" if self.log_path else ""
+        log = f"; see {log_path or self._log_path_for('*' * self._config.all_nodes)}" if self.log_path else ""
         process = self._servers[None].process if None in self._servers else None
         if not log and isinstance(process, ManagedProcess) and (line := process.log_tail(1)[:200].strip()):
             log = "" if line[:40] in why else f"; its output ends with {line!r}"
@@ -190,7 +190,7 @@ class AgentRunner:
             if endpoint is not None:
                 await endpoint.close()
 
-    def _log_of(self, node_name: str) -> Path:
+    def _log_path_for(self, node_name: str) -> Path:
         if self.log_path is None:
             self._own_log = self._own_log or tempfile.NamedTemporaryFile(prefix="libra-agents-")  # noqa: SIM115
             return Path(self._own_log.name)
@@ -203,12 +203,12 @@ class AgentRunner:
         python = os.path.abspath(self._config.interpreter_path or sys.executable)
         argv, hidden = (python, "-P", "-u", worker.__file__), [SECRET_VARIABLE, *self.hidden_variables]
         if node is None or self.launcher is None:
-            base_url, log = endpoint.base_url, self._log_of("")
+            base_url, log = endpoint.base_url, self._log_path_for("")
             inherited = {name: value for name, value in os.environ.items() if name not in hidden}
             process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, talks=True)
         else:
             address = await asyncio.to_thread(address_seen_from, node)
-            base_url, log = await endpoint.base_url_at(address), self._log_of(node.name)
+            base_url, log = await endpoint.base_url_at(address), self._log_path_for(node.name)
             process = await nodes.start_on(self.launcher, node, address, argv, log)
         server = _ForkServer(process, log)
         await self._import_agent(server, base_url, hidden)

@@ -111,7 +111,7 @@ class Session:
         self.answers: list[Json] = []
         self._posted: float | None = None
         self._agent = asyncio.create_task(
-            runner.run(row, _Handler(self._handle, self._note_refusal, self._note_reward)), name="agent"
+            runner.run(row, _Handler(self._handle, self._record_rejection, self._note_reward)), name="agent"
         )
         self._agent.add_done_callback(self._on_exit)
 
@@ -195,14 +195,14 @@ class Session:
         self._unconfirmed.clear()
         for call in self.undelivered:
             if not call.answer.done():
-                call.answer.set_result(_ended())
+                call.answer.set_result(_trajectory_ended_error())
         self._changed.set()
 
     async def _handle(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
         if http.transport is not None:  # A client that reuses a connection has read the previous response.
             self._unconfirmed.pop(http.transport, None)
         if http.method == "POST" and self._count and (path := COUNTS.get(path_of(http))):
-            request = _to_count(self._apis[path].to_chat(protocol.read_body(data)))
+            request = _parse_for_counting(self._apis[path].to_chat(protocol.read_body(data)))
             return json_response(self._apis[path].from_count(self._count(request)))
         if http.method != "POST" or (api := self._apis.get(path_of(http))) is None:
             return local_models(http)
@@ -211,7 +211,7 @@ class Session:
         call = self._earlier_attempt(api, data, attempt) or self._accept(api, data)
         call.num_clients, call.attempt = call.num_clients + 1, attempt
         try:
-            return await self._answer(http, call)
+            return await self._send_response(http, call)
         finally:
             call.num_clients -= 1
             if call in self._queue:
@@ -239,7 +239,7 @@ class Session:
 
     def _accept(self, api: Api, data: bytes) -> Call:
         if self._agent.done():
-            raise _ended()
+            raise _trajectory_ended_error()
         try:
             body = protocol.read_body(data)
             request = protocol.read_served(
@@ -253,7 +253,7 @@ class Session:
                 )
             prepared, answer = self._prepare(request), self._loop.create_future()
         except ApiError as error:
-            self._note_refusal(error)
+            self._record_rejection(error)
             raise
         call = Call(data, request, prepared, answer, self._loop.time(), api=api, body=body)
         self.last_refusal, self.open_limit = None, ""
@@ -266,11 +266,11 @@ class Session:
     def _note_reward(self, reward: float) -> None:
         self._posted = reward
 
-    def _note_refusal(self, error: ApiError) -> None:
+    def _record_rejection(self, error: ApiError) -> None:
         self.last_refusal, self.open_limit = error, _LIMITS.get(error.code or "", "")
         self.last_limit = self.open_limit
 
-    async def _answer(self, http: web.BaseRequest, call: Call) -> web.StreamResponse:
+    async def _send_response(self, http: web.BaseRequest, call: Call) -> web.StreamResponse:
         """Wait for a call's result and send it as the HTTP response.
 
         Even a streamed response is sent all at once, since a turn may be paused or migrated before it
@@ -309,7 +309,7 @@ class Session:
                 self.answers.append(answer)
 
 
-def _to_count(chat: Json) -> ChatRequest:
+def _parse_for_counting(chat: Json) -> ChatRequest:
     """Parse a chat request for token counting.
 
     This also accepts histories that the model could not continue, such as one that ends in a tool call.
@@ -326,7 +326,7 @@ def _response_to(call: Call, completion: Json) -> Json:
     return call.response
 
 
-def _ended() -> ApiError:
+def _trajectory_ended_error() -> ApiError:
     return ApiError("This trajectory has ended, and its key has expired.", status=401, code="invalid_api_key")
 
 

@@ -81,7 +81,7 @@ class Trace:
         request = exchange.request
         path = self._history.path(request.tools, request.messages)
         if trajectory is None:
-            trajectory = self._sessions.get(session) if session else self._continued(path)
+            trajectory = self._sessions.get(session) if session else self._find_continued_trajectory(path)
         if trajectory is None:
             trajectory = Trajectory(self._tasks.setdefault(path[-1], str(len(self._tasks))))
             if session:
@@ -90,7 +90,7 @@ class Trace:
                 self.trajectories.append(trajectory)
         self._append(trajectory, exchange, path)
 
-    def _continued(self, path: Sequence[Node[list[Trajectory]]]) -> Trajectory | None:
+    def _find_continued_trajectory(self, path: Sequence[Node[list[Trajectory]]]) -> Trajectory | None:
         """Return the trajectory that a request's messages continue, or None.
 
         This matches even if the agent edited the last response, for example by removing its reasoning.

@@ -54,7 +54,7 @@ def reward_in(value: Any) -> float | str:
     return f"returned {value!r:.80}, not a finite number or a dict with one as reward"
 
 
-def _described(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     traceback.print_exception(error)
     frames = [each for each in traceback.extract_tb(error.__traceback__)[1:] if each.filename[:1] != "<"]
     frames = [each for each in frames if "-packages" not in each.filename and each.filename != __file__]
@@ -72,7 +72,7 @@ def _load(source: str, attribute: str) -> Callable[..., Any] | str:
     try:
         module = loader["load_module"](source, shadows=True)
     except BaseException as error:
-        return f"importing it failed with {_described(error)}"
+        return f"importing it failed with {_describe_error(error)}"
     function = getattr(module, attribute, None)
     return function if callable(function) else f"it has no function {attribute!r}"
 
@@ -115,7 +115,7 @@ class _Server:
                     return
                 *lines, self._unread = (self._unread + data).split(b"\n")
                 for line in lines:
-                    self._obey(json.loads(line))
+                    self._handle_request(json.loads(line))
             for number, pid in list(self._keepers.items()) if self._has_ended_child() else ():
                 if (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     del self._keepers[number]
@@ -125,13 +125,13 @@ class _Server:
     def _has_ended_child(self) -> bool:
         return bool(self._keepers and os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT))
 
-    def _obey(self, request: dict[str, Any]) -> None:
+    def _handle_request(self, request: dict[str, Any]) -> None:
         number = request["id"]
         if "settings" in request:
             self._report(number, {"error": self._prepare(request["settings"])})
         elif "row" in request:
             try:
-                self._keepers[number] = self._fork(self._keep, request, os.getpid())
+                self._keepers[number] = self._fork(self._supervise_agent, request, os.getpid())
             except OSError as error:
                 self._report(number, {"error": f"it could not be started: {error}"})
         elif number in self._keepers:
@@ -180,7 +180,7 @@ class _Server:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
-    def _keep(self, request: dict[str, Any], server: int) -> None:
+    def _supervise_agent(self, request: dict[str, Any], server: int) -> None:
         """Run one agent, kill every process that it started, and report the result."""
         os.close(self._requests)
         self._prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -190,7 +190,7 @@ class _Server:
         with tempfile.TemporaryFile() as output:
             agent = self._fork(self._run, request, output)
             status = self._wait_for(agent)
-            self._end_descendants()
+            self._kill_descendants()
             output.seek(max(0, output.seek(0, os.SEEK_END) - _TAIL_BYTES))
             self._report(request["id"], self._outcome(status, output.read()))
 
@@ -214,9 +214,9 @@ class _Server:
             return last
         if not (isinstance(last, dict) and "reward" in last):
             return {}
-        return self._rewarded(last)
+        return self._reward_result(last)
 
-    def _rewarded(self, value: Any) -> dict[str, Any]:
+    def _reward_result(self, value: Any) -> dict[str, Any]:
         if isinstance(reward := reward_in(value), str):
             return {"error": reward, "kind": self._faults["UNKNOWN"]}
         return {"reward": reward}
@@ -229,12 +229,12 @@ class _Server:
                     return os.waitstatus_to_exitcode(ended[1])
         return None
 
-    def _end_descendants(self) -> None:
+    def _kill_descendants(self) -> None:
         """Stop and reap all descendant processes, with SIGTERM and then SIGKILL.
 
         Scanning /proc is slow with thousands of agents, so it only happens while a child remains.
         """
-        number, due_s = signal.SIGTERM, 0.0
+        signal_number, due_s = signal.SIGTERM, 0.0
         with contextlib.suppress(ChildProcessError):
             while True:
                 while os.waitpid(-1, os.WNOHANG)[0]:
@@ -242,9 +242,9 @@ class _Server:
                 if time.monotonic() >= due_s:
                     for pid in self._descendants(os.getpid()):
                         with contextlib.suppress(ProcessLookupError, PermissionError):
-                            os.kill(pid, number)
-                    due_s = time.monotonic() + (GRACE_S if number == signal.SIGTERM else 0.1)
-                    number = signal.SIGKILL
+                            os.kill(pid, signal_number)
+                    due_s = time.monotonic() + (GRACE_S if signal_number == signal.SIGTERM else 0.1)
+                    signal_number = signal.SIGKILL
                 signal.sigtimedwait({signal.SIGCHLD}, 0.1)
 
     def _run(self, request: dict[str, Any], output: IO[bytes]) -> None:
@@ -281,8 +281,8 @@ class _Server:
         except BaseException as error:
             unparsed = self._faults["unparsed_text"](error).strip()[:_MAX_UNPARSED_CHARACTERS]
             kind = self._faults["kind_in_agent"](error)
-            return {"error": _described(error), "kind": kind, "unparsed": unparsed}
-        return {} if value is None else self._rewarded(value)
+            return {"error": _describe_error(error), "kind": kind, "unparsed": unparsed}
+        return {} if value is None else self._reward_result(value)
 
 
 async def _awaited(value: Any) -> Any:

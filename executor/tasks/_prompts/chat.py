@@ -33,16 +33,16 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 
 NO_CHAT: Final = "set chat: false"
-_NO_TEXT: Final = "\ufffd"
+_REPLACEMENT_CHARACTER: Final = "\ufffd"
 _PROBE: Final = "a 1"
 _OWN_OPTIONS: Final = ("messages", "tools", "tokenize", "add_generation_prompt")
 _PLACEHOLDER: Final = "\ue000{}\ue001"
 """A placeholder for message content during template rendering, made of Unicode private-use characters."""
-_SAID: Final = _PLACEHOLDER.format("said")
-_CUT: Final = _PLACEHOLDER.format("cut")
+_RESPONSE_MARK: Final = _PLACEHOLDER.format("said")
+_CONTINUE_MARK: Final = _PLACEHOLDER.format("cut")
 _OWN_TAGS: Final = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 _CALLED_NAME: Final = re.compile(r'<tool_call>\{"name": "([\w.-]{1,64})"')
-_SO_FAR: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "content": _SAID})
+_DUMMY_CHAT: Final = ({"role": "user", "content": "?"}, {"role": "assistant", "content": _RESPONSE_MARK})
 
 
 def import_tokenizers_only() -> None:
@@ -104,7 +104,7 @@ class ChatTokens:
     def _message_end(self) -> list[int]:
         """Return the added token that ends an assistant message in the chat template, or an empty list."""
         try:
-            ending = self._render(_SO_FAR, None, prompt=False).partition(_SAID)[2]
+            ending = self._render(_DUMMY_CHAT, None, prompt=False).partition(_RESPONSE_MARK)[2]
         except UserError:
             return []
         return self.encode(self._leading_token(ending))[-1:]
@@ -257,7 +257,9 @@ class ChatTokens:
         ):
             ids, skip = list(run), not (special or is_tag)
             pieces.append(
-                self._tokenizer.decode(ids, skip_special_tokens=skip) if known else _NO_TEXT * len(ids)
+                self._tokenizer.decode(ids, skip_special_tokens=skip)
+                if known
+                else _REPLACEMENT_CHARACTER * len(ids)
             )
         return "".join(pieces)
 
@@ -305,17 +307,19 @@ class ChatTokens:
         if observation.text:
             return self._first_text(observation)
         if not observation.messages:
-            return self._bare(observation)
+            return self._encode_non_chat(observation)
         messages = observation.messages
         tools = [dict(tool) for tool in observation.tools] or None
         if self._has_special_tokens(messages):
-            return self._filled(self._render(_marks(messages), tools, prompt=True), messages)
+            return self._fill_placeholders(
+                self._render(_with_placeholders(messages), tools, prompt=True), messages
+            )
         if any(message.extra for message in messages):
             # Some templates drop the text beside a tool call by design, so that is not an error.
             marked = [
                 replace(each, content="") if each.extra.get("tool_calls") else each for each in messages
             ]
-            self._filled(self._render(_marks(marked), tools, prompt=True), marked)
+            self._fill_placeholders(self._render(_with_placeholders(marked), tools, prompt=True), marked)
         else:
             self._check_roles(tuple(message.role for message in messages))
         return self.encode(self._render(_chat(messages), tools, prompt=True))
@@ -338,17 +342,19 @@ class ChatTokens:
         """
         messages = observation.messages
         if not messages:
-            return self._bare(observation)
+            return self._encode_non_chat(observation)
         names = self._result_names(messages, called)
         ending, frame = self._continuation(tuple(message.role for message in messages), names)
         if self._has_special_tokens(messages):
-            tokens = self._filled(ending + frame, messages)
+            tokens = self._fill_placeholders(ending + frame, messages)
         else:
             tokens = self.encode(self._after_turn(_chat(messages), names))
         if not context or context[-1] not in self.stop_token_ids:
             return tokens
         # GLM has no end-of-message token, and stops on the token that opens the next message.
-        return tokens[self._num_said(ending, context[-1]) or int(tokens[:1] == [context[-1]]) :]
+        return tokens[
+            self._num_ending_tokens_covered(ending, context[-1]) or int(tokens[:1] == [context[-1]]) :
+        ]
 
     def _result_names(self, messages: Sequence[Message], called: Sequence[str]) -> tuple[str, ...]:
         """Return the tool name for each leading tool result, if the template needs the matching calls."""
@@ -364,16 +370,20 @@ class ChatTokens:
             names: The tool names from `_result_names`.
         """
         if not (names and self._dialect):
-            return self._render([*_SO_FAR, *chat], None, prompt=True).partition(_SAID)[2]
+            return self._render([*_DUMMY_CHAT, *chat], None, prompt=True).partition(_RESPONSE_MARK)[2]
         ids = [f"call{number:05}" for number in range(len(names))]  # Mistral requires nine-character ids.
         calls = [
-            {"id": each, "type": "function", "function": {"name": name, "arguments": {"value": _SAID}}}
+            {
+                "id": each,
+                "type": "function",
+                "function": {"name": name, "arguments": {"value": _RESPONSE_MARK}},
+            }
             for each, name in zip(ids, names, strict=True)
         ]
         results = [{**chat[i], "name": name, "tool_call_id": ids[i]} for i, name in enumerate(names)]
         turn = {"role": "assistant", "content": "", "tool_calls": calls}
-        text = self._render([_SO_FAR[0], turn, *results, *chat[len(names) :]], None, prompt=True)
-        return "".join(text.partition(_SAID)[2].partition(self._dialect.after_calls)[1:])
+        text = self._render([_DUMMY_CHAT[0], turn, *results, *chat[len(names) :]], None, prompt=True)
+        return "".join(text.partition(_RESPONSE_MARK)[2].partition(self._dialect.after_calls)[1:])
 
     def ignores_tools(self, observation: Observation) -> bool:
         """Return whether the observation offers tools that the chat template omits from the prompt."""
@@ -406,7 +416,7 @@ class ChatTokens:
         return [text for text, applies in found.items() if applies]
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
-    def _num_said(self, ending: str, stop_token: int) -> int:
+    def _num_ending_tokens_covered(self, ending: str, stop_token: int) -> int:
         """Return how many tokens of the template's end-of-message text the sampled stop token replaces.
 
         A stop token that the template never emits, such as Qwen's `<|endoftext|>`, ends the turn but not the
@@ -442,7 +452,7 @@ class ChatTokens:
     def _check_roles(self, roles: tuple[str, ...]) -> None:
         """Raise `UserError` if the chat template drops a message from a chat with these roles."""
         messages = [Message(role, "") for role in roles]
-        self._filled(self._render(_marks(messages), None, prompt=True), messages)
+        self._fill_placeholders(self._render(_with_placeholders(messages), None, prompt=True), messages)
 
     @lru_cache(maxsize=16)  # noqa: B019 - an instance lasts for the whole run
     def allowed_token_ids(self, characters: str) -> tuple[int, ...]:
@@ -464,7 +474,7 @@ class ChatTokens:
             )
         return tuple(sorted({*found, *self.stop_token_ids}))
 
-    def _bare(self, observation: Observation) -> list[int]:
+    def _encode_non_chat(self, observation: Observation) -> list[int]:
         if not observation.token_ids:
             return self.encode(observation.text, plain=not observation.formatted)
         try:
@@ -481,11 +491,11 @@ class ChatTokens:
         if prompt and self._continues:
             *before, last = messages
             text = self._render(
-                [*before, {**last, "content": f"{last['content']}{_CUT} "}], tools, prompt=False
+                [*before, {**last, "content": f"{last['content']}{_CONTINUE_MARK} "}], tools, prompt=False
             )
-            if _CUT not in text:
+            if _CONTINUE_MARK not in text:
                 raise UserError("the model's chat template leaves out the message that is to be continued")
-            text, _, rest = text.rpartition(_CUT)
+            text, _, rest = text.rpartition(_CONTINUE_MARK)
             return text if rest.startswith(" ") else text.rstrip()  # The template may strip whitespace.
         try:
             return str(
@@ -507,17 +517,20 @@ class ChatTokens:
         render whole chats, so both texts come from comparing two renderings.
         """
         messages = [Message(role, "") for role in roles]
-        before = self._render(_SO_FAR, None, prompt=False)
-        ending, frame = before.partition(_SAID)[2], self._after_turn(_marks(messages), names)
+        before = self._render(_DUMMY_CHAT, None, prompt=False)
+        ending, frame = (
+            before.partition(_RESPONSE_MARK)[2],
+            self._after_turn(_with_placeholders(messages), names),
+        )
         if not frame.startswith(ending) and (token := self._leading_token(frame)):
             # Tool calls and a chat's last message have a different ending.
             ending = frame[: frame.index(token)] + token
-        if _SAID not in before or not frame.startswith(ending):
+        if _RESPONSE_MARK not in before or not frame.startswith(ending):
             raise UserError("the model's chat template cannot continue after a tool", fix=NO_CHAT)
-        self._filled(frame, messages)  # Raises if the template drops a message.
+        self._fill_placeholders(frame, messages)  # Raises if the template drops a message.
         return ending, frame.removeprefix(ending)
 
-    def _filled(self, frame: str, messages: Sequence[Message]) -> list[int]:
+    def _fill_placeholders(self, frame: str, messages: Sequence[Message]) -> list[int]:
         """Tokenize a rendered template, replacing each placeholder with its message's content as plain text."""
         tokens: list[int] = []
         for i, message in enumerate(messages):
@@ -536,7 +549,7 @@ def _chat(messages: Sequence[Message]) -> list[dict[str, Any]]:
     return [{"role": message.role, "content": message.content, **message.extra} for message in messages]
 
 
-def _marks(messages: Sequence[Message]) -> list[dict[str, Any]]:
+def _with_placeholders(messages: Sequence[Message]) -> list[dict[str, Any]]:
     """Return the messages as dicts, with each content replaced by a placeholder.
 
     A message with only tool calls stays empty, as templates expect.

@@ -145,12 +145,14 @@ def _mistral(text: str) -> str:
 
     Older models write one JSON list of calls, and newer models write each call as `name[ARGS]arguments`.
     """
-    said, *calls = text.replace("[THINK]", "<think>").replace("[/THINK]", "</think>").split("[TOOL_CALLS]")
+    rewritten, *calls = (
+        text.replace("[THINK]", "<think>").replace("[/THINK]", "</think>").split("[TOOL_CALLS]")
+    )
     for each in calls:
         name, separator, arguments = each.partition("[ARGS]")
         is_list = not separator or each.lstrip().startswith("[")
-        said += _listed_calls(each) if is_list else _call(name.partition("[CALL_ID]")[0], arguments)
-    return said
+        rewritten += _listed_calls(each) if is_list else _call(name.partition("[CALL_ID]")[0], arguments)
+    return rewritten
 
 
 def _phi(text: str) -> str:

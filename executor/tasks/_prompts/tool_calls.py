@@ -149,7 +149,7 @@ def _calls_in(
         for each in (parsed, *parsed.following):
             yield _read_object({"name": each.name, "arguments": each.arguments or {}}, known)
         return
-    said, hidden = _said(turn_text, known)
+    said, hidden = _strip_reasoning(turn_text, known)
     firsts = [match for pattern in call_patterns(known) if (match := pattern.search(hidden))]
     if not firsts:
         if bare := _read_bare(said, known):
@@ -226,10 +226,10 @@ def without_thoughts(turn_text: str) -> str:
 
     The first opening tag may be absent, because some chat templates put it in the prompt.
     """
-    return _said(turn_text, ())[0]
+    return _strip_reasoning(turn_text, ())[0]
 
 
-def _said(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
+def _strip_reasoning(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
     """Return the text without `<think>` blocks, and a copy with tags inside arguments masked."""
     hidden = masked(turn_text, tool_names)
     edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
@@ -280,7 +280,7 @@ def _read_object(call: Any, known: Mapping[str, Tool]) -> ReadCall:
     if isinstance(arguments, str):  # OpenAI's API encodes arguments as a JSON string.
         with contextlib.suppress(ValueError, RecursionError):
             arguments = json.loads(arguments)
-    return _checked(call["name"], arguments, known)
+    return _validate_call(call["name"], arguments, known)
 
 
 def _read_function(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
@@ -291,11 +291,11 @@ def _read_function(match: re.Match[str], said: str, known: Mapping[str, Tool]) -
         each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")
         for each in PARAMETER.finditer(match.string, *match.span(2))
     }
-    return _checked(match[1].strip(), arguments, known)
+    return _validate_call(match[1].strip(), arguments, known)
 
 
 def _read_plain(tool: Tool, value: str) -> ReadCall:
-    return _checked(tool.name, {next(iter(tool.parameters)): value.strip()}, {tool.name: tool})
+    return _validate_call(tool.name, {next(iter(tool.parameters)): value.strip()}, {tool.name: tool})
 
 
 def _read_bare(said: str, known: Mapping[str, Tool]) -> ReadCall | None:
@@ -309,7 +309,7 @@ def _read_bare(said: str, known: Mapping[str, Tool]) -> ReadCall | None:
     return _read_object(call, known) if isinstance(call, dict) and str(call.get("name")) in known else None
 
 
-def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
+def _validate_call(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
     tool = known.get(name)
     if tool is None:
         return BadCall(INVALID, f"there is no tool {name[:80]!r}; there is {', '.join(known)}")
@@ -323,7 +323,7 @@ def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
                 name, f"{name} has no parameter {str(key)[:80]!r}; it has {', '.join(tool.parameters)}"
             )
         try:
-            converted[key] = _converted(value, parameter.type)
+            converted[key] = _convert_argument(value, parameter.type)
         except (ValueError, RecursionError):
             return BadCall(name, f"{key} must be of type {parameter.type}")
     for key, parameter in tool.parameters.items():
@@ -332,7 +332,7 @@ def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
     return Call(name, converted)
 
 
-def _converted(value: Any, kind: str) -> Any:
+def _convert_argument(value: Any, kind: str) -> Any:
     """Convert an argument to the JSON Schema type `kind`, or raise `ValueError`.
 
     Strings are parsed, because tag formats carry only text.

@@ -29,11 +29,11 @@ from executor.tasks.tools.result import EnvironmentFailed
 from libra.system._usercode.loading import is_file, module_name
 from libra.system._usercode.submitted import as_submitted
 
-_IMPORT_S: Final = 900.0
+_IMPORT_TIMEOUT_S: Final = 900.0
 """The import timeout, which is long because the user's file may load a reward model."""
 _EXIT_S: Final = 5.0
 _POLL_S: Final = 0.02
-_MOST_FILES: Final = 256
+_MAX_TRACKED_FILES: Final = 256
 """The cap on tracked files, since a reward function may open new files in every call."""
 _Loaded: TypeAlias = tuple[inspect.Signature, str, str]
 """A function's signature, code digest and source location."""
@@ -148,9 +148,9 @@ class RewardPool:
         self._greeting = ([*map(os.path.abspath, sys.path), *folders], module, source, attribute)
         began_s, worker = time.monotonic(), _Worker()
         try:
-            loaded = worker.ask_blocking(self._greeting, _IMPORT_S)
+            loaded = worker.ask_blocking(self._greeting, _IMPORT_TIMEOUT_S)
         except TimeoutError:
-            loaded = f"importing {source} took more than {_IMPORT_S:g} s"
+            loaded = f"importing {source} took more than {_IMPORT_TIMEOUT_S:g} s"
         except (EOFError, ConnectionError):
             loaded = f"importing {source} ended its process"
         self.signature, self.digest, self.place = _checked(loaded, worker)
@@ -194,7 +194,7 @@ class RewardPool:
             answer, read, written = await worker.ask(arguments, limit_s)
         finally:
             self._num_busy -= 1
-        if len(self._is_written) < _MOST_FILES:
+        if len(self._is_written) < _MAX_TRACKED_FILES:
             self._is_written = dict.fromkeys(read, False) | self._is_written | dict.fromkeys(written, True)
         self._idle.append(worker)
         while self._waiting:
@@ -227,9 +227,9 @@ class RewardPool:
         worker = _Worker()
         self._num_starting += 1
         try:
-            _checked(await worker.ask(self._greeting, _IMPORT_S), worker)
+            _checked(await worker.ask(self._greeting, _IMPORT_TIMEOUT_S), worker)
         except TimeoutError:
-            raise EnvironmentFailed(f"importing it took more than {_IMPORT_S:g} s") from None
+            raise EnvironmentFailed(f"importing it took more than {_IMPORT_TIMEOUT_S:g} s") from None
         finally:
             self._num_starting -= 1
         return worker

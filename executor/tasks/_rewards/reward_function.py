@@ -106,7 +106,7 @@ class RewardFunction:
             signature.bind(**dict.fromkeys(self._wanted), **kwargs)
         except (TypeError, ValueError) as error:
             raise UserError(
-                _about(name, f": {error}"),
+                _error_text(name, f": {error}"),
                 fix=f"its parameters can be {', '.join(_ARGUMENTS)}, and it must take the keys of reward_kwargs",
             ) from error
         required = {
@@ -126,7 +126,7 @@ class RewardFunction:
     async def __call__(self, task: Task, text: str) -> float:
         """Return the reward for one response, or raise `RewardFailed`."""
         if "score" not in (scores := await self.scores(task, text, ())):
-            raise RewardFailed(_about(self._name, f", task {task.prompt_id}: returned None"))
+            raise RewardFailed(_error_text(self._name, f", task {task.prompt_id}: returned None"))
         return scores["score"]
 
     async def settle_form(self, task: Task) -> None:
@@ -140,13 +140,13 @@ class RewardFunction:
         """
         schedule, is_given_as_trls = Schedule(), self._runner.signature == GIVEN_AS_TRLS
         group = trial_group(task, schedule.group_size)
-        of_group = self._of_group(task, group, schedule.state_at(0))
+        of_group = self._group_arguments(task, group, schedule.state_at(0))
         answers = {"group": await self._call(of_group, self._timeout_s * len(group))}
-        as_group, as_response = _fit(answers["group"]), 0
+        as_group, as_response = _rate_test_call(answers["group"]), 0
         if not (is_given_as_trls and as_group):
-            answers["response"] = await self._call(self._of_response(task, ""), self._timeout_s)
-            as_response = _fit(answers["response"])
-        opening = UserError(_about(self._name, " names neither `response` nor `completions`"))
+            answers["response"] = await self._call(self._response_arguments(task, ""), self._timeout_s)
+            as_response = _rate_test_call(answers["response"])
+        opening = UserError(_error_text(self._name, " names neither `response` nor `completions`"))
         if not (as_group or as_response or is_given_as_trls):
             failures = f"with one response ({answers['response']}) and with a group ({answers['group']})"
             raise UserError((opening, f", and fails {failures}{_WRAPPER_FIX}"))
@@ -171,18 +171,22 @@ class RewardFunction:
         if self.is_trls:
             group = [Completion.of(task, text, token_ids)]
             return (await self.group_scores(task, group, Schedule().state_at(0)))["scores"][0]
-        return await self._answer(task, self._of_response(task, text), self._timeout_s)
+        return await self._call_or_raise(task, self._response_arguments(task, text), self._timeout_s)
 
     async def group_scores(
         self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
     ) -> dict[str, Any]:
         """Score a group in one call and return its `scores`, `metrics` and `columns`, or raise `RewardFailed`."""
-        return await self._answer(task, self._of_group(task, group, state), self._timeout_s * len(group))
+        return await self._call_or_raise(
+            task, self._group_arguments(task, group, state), self._timeout_s * len(group)
+        )
 
-    def _of_response(self, task: Task, text: str) -> dict[str, Any]:
+    def _response_arguments(self, task: Task, text: str) -> dict[str, Any]:
         return {key: _ARGUMENTS[_ALIASES.get(key, key)](task, text) for key in self._wanted} | self._kwargs
 
-    def _of_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> dict[str, Any]:
+    def _group_arguments(
+        self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
+    ) -> dict[str, Any]:
         columns = {name: [value] * len(group) for name, value in task.meta["row"].items()}
         offered = columns | {
             "prompts": [each.prompt for each in group],
@@ -191,7 +195,7 @@ class RewardFunction:
         }
         return accepted(self._runner.signature, offered) | self._kwargs | {GROUP: (len(group), dict(state))}
 
-    async def _answer(self, task: Task, arguments: dict[str, Any], limit_s: float) -> dict[str, Any]:
+    async def _call_or_raise(self, task: Task, arguments: dict[str, Any], limit_s: float) -> dict[str, Any]:
         await self._slots.acquire()
         call = asyncio.create_task(self._call(arguments, limit_s), name="reward function")
         self._calls.add(call)
@@ -205,12 +209,12 @@ class RewardFunction:
 
     def _failure(self, task: Task, call: FailedCall) -> RewardFailed:
         place = self._runner.place
-        said = f", task {task.prompt_id} ({task.text[:40]!r}): {call}"
+        detail = f", task {task.prompt_id} ({task.text[:40]!r}): {call}"
         if place and not call.has_place and Path(place.rpartition(":")[0]).name not in self._name:
-            said += f" (defined at {place})"
+            detail += f" (defined at {place})"
         if call.raised == "TypeError" and not form_of(self._runner.signature.parameters):
-            said += _WRAPPER_FIX
-        failure = RewardFailed(_about(self._name, said))
+            detail += _WRAPPER_FIX
+        failure = RewardFailed(_error_text(self._name, detail))
         if call.raised:
             failure.fault_kind = kind_of_name(call.raised)
         return failure
@@ -256,7 +260,7 @@ def _without(arguments: dict[str, Any], names: set[str]) -> dict[str, Any]:
     return kept | {GROUP: (*kept[GROUP], *names)} if GROUP in kept else kept
 
 
-def _fit(answer: dict[str, Any] | str) -> int:
+def _rate_test_call(answer: dict[str, Any] | str) -> int:
     """Rate how well a test call's arguments suited the reward function, from 0 to 2.
 
     A reward rates 2, a missing argument or an invalid result 0, and any other failure 1.
@@ -312,7 +316,7 @@ def in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
     return asyncio.wrap_future(future)
 
 
-def _about(name: str, said: str) -> Text:
+def _error_text(name: str, said: str) -> Text:
     return "reward_function ", Function(name), said
 
 
@@ -335,4 +339,4 @@ def _load(name: str) -> RewardPool | _InThread:
     try:
         return RewardPool(source, attribute)
     except EnvironmentFailed as error:
-        raise UserError(_about(name, f": {error}")) from error
+        raise UserError(_error_text(name, f": {error}")) from error

@@ -125,7 +125,7 @@ class WeightedRewards:
             }
             return self._summed(task, scores, None)
         except RewardFailed as error:
-            if isinstance(fallback := self._instead_of(error), RewardFailed):
+            if isinstance(fallback := self._fallback_for(error), RewardFailed):
                 raise
             return fallback
 
@@ -136,7 +136,7 @@ class WeightedRewards:
         if failure := next((each for each in answers if isinstance(each, BaseException)), None):
             if not isinstance(failure, RewardFailed):
                 raise failure
-            return [self._instead_of(failure)] * len(group)
+            return [self._fallback_for(failure)] * len(group)
         metrics = {name: fmean(values) for answer in answers for name, values in answer["metrics"].items()}
         rewards: Scores = []
         for number, member in enumerate(group):
@@ -147,7 +147,7 @@ class WeightedRewards:
                 own = member.own
                 reward = own if own is not None and own.is_fallback else self._summed(task, scores, own)
             except RewardFailed as error:
-                rewards.append(self._instead_of(error))
+                rewards.append(self._fallback_for(error))
                 continue
             reward.metrics = metrics
             reward.columns = {name: each[number] for a in answers for name, each in a["columns"].items()}
@@ -173,7 +173,7 @@ class WeightedRewards:
         reward.parts = parts
         return reward
 
-    def _instead_of(self, error: RewardFailed) -> Reward | RewardFailed:
+    def _fallback_for(self, error: RewardFailed) -> Reward | RewardFailed:
         if self._on_error is None:
             return error
         self._num_failures += 1
@@ -202,7 +202,7 @@ class WeightedRewards:
         except RewardFailed as error:
             if self._on_error is None:
                 raise UserError(f"scoring a trial group: {error}; fix it") from error
-            self._instead_of(error)
+            self._fallback_for(error)
         return f"each prompt's {size} completions go to {', '.join(self.of_groups)} in one call, as a group"
 
     async def close(self) -> None:

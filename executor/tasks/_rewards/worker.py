@@ -24,7 +24,7 @@ from typing import Any, SupportsFloat
 HEADER_BYTES = 8
 GROUP = "libra group"
 """The argument key that marks a group call. It cannot collide with a parameter name."""
-_TEXTS = ("response", "solution_str", "model_output", "predict_str")
+_RESPONSE_PARAMETERS = ("response", "solution_str", "model_output", "predict_str")
 GIVEN_AS_TRLS = inspect.signature(lambda *args, **given_as_reward_funcs: None)
 """The sentinel signature with which `in_trls_form` marks a reward function as TRL-style."""
 
@@ -118,7 +118,7 @@ def form_of(names: Collection[str]) -> str:
     """
     if "completions" in names:
         return "group"
-    if any(name in names for name in _TEXTS):
+    if any(name in names for name in _RESPONSE_PARAMETERS):
         return "response"
     return "group" if "prompts" in names or "completion_ids" in names else ""
 
@@ -172,17 +172,17 @@ def _takes_all(parameters: Mapping[str, inspect.Parameter]) -> bool:
     return any(each.kind is each.VAR_KEYWORD for each in parameters.values())
 
 
-def _described(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     text = str(error).strip().partition("\n")[0][:500]
-    return f"{type(error).__name__}: {text}{_place(error)}".encode("utf-8", "replace").decode()
+    return f"{type(error).__name__}: {text}{_error_location(error)}".encode("utf-8", "replace").decode()
 
 
-def _place(error: BaseException) -> str:
+def _error_location(error: BaseException) -> str:
     frames = [each for each in traceback.extract_tb(error.__traceback__)[1:] if each.filename[:1] != "<"]
     return f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
 
 
-def _end_with_driver(pipe: int) -> None:
+def _exit_with_driver(pipe: int) -> None:
     """Make the kernel kill this process group with SIGIO when `pipe` closes, even during a C call."""
     fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpgrp())
     fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
@@ -204,7 +204,7 @@ def _serve(connection: socket.socket) -> None:
         if callable(function):
             loaded = signature_of(function), *identity(function)
     except BaseException as error:
-        loaded, function = f"importing {source} failed with {_described(error)}", None
+        loaded, function = f"importing {source} failed with {_describe_error(error)}", None
     connection.sendall(framed(loaded))
     loop = None
     while data := receive():
@@ -218,7 +218,7 @@ def _serve(connection: socket.socket) -> None:
                     value = loop.run_until_complete(value)
                 answer = group.answer(value) if group else scores_in(value, arguments)
             except BaseException as error:
-                answer = _described(error), type(error).__name__, bool(_place(error))
+                answer = _describe_error(error), type(error).__name__, bool(_error_location(error))
         connection.sendall(framed((answer, reads.files(), reads.written)))
 
 
@@ -228,7 +228,7 @@ if __name__ in ("__main__", "__mp_main__"):  # `__mp_main__` is a process spawne
     importlib.import_module("libra")
     del sys.path[0]
 if __name__ == "__main__":
-    _end_with_driver(int(sys.argv[2]))
+    _exit_with_driver(int(sys.argv[2]))
     with (
         socket.socket(fileno=int(sys.argv[1])) as _connection,
         contextlib.suppress(ConnectionError, EOFError),

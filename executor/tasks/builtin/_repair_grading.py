@@ -56,7 +56,7 @@ class Grader:
 
     async def run(self, place: Place, command: str, stdin: bytes, time_limit_s: float) -> ToolResult:
         """Run one of the agent's commands."""
-        return await self._take(place, lambda on: on.run(command, stdin=stdin, time_limit_s=time_limit_s))
+        return await self._run_step(place, lambda on: on.run(command, stdin=stdin, time_limit_s=time_limit_s))
 
     async def grade(self, place: Place) -> tuple[float, ToolResult]:
         """Run the hidden tests, and return the reward and the test output.
@@ -64,16 +64,16 @@ class Grader:
         Raises:
             NoVerdictError: If the tests report nothing, even on the unmodified repository.
         """
-        result, expected = await self._take(place, self._test), self._repair.expected
+        result, expected = await self._run_step(place, self._test), self._repair.expected
         reward = credit(read_outcomes(result.payload), expected, partial=self._partial_credit)
         is_late = result.status is ToolStatus.TIMEOUT
         if not is_late and have_started(result.payload, expected):
             return reward, result
         # The result is not cached, because the machine may have failed since the last episode.
-        async with self._spare_place() as spare:
+        async with self._spare_workspace() as spare:
             untouched = await self._test(spare)
         # The spare workspace may have revealed that this workspace's node is broken.
-        await self._take(place, _probe)
+        await self._run_step(place, _probe)
         # If tests report results before hanging, an infinite loop may be the bug that the agent had to fix.
         if (
             is_late
@@ -101,7 +101,7 @@ class Grader:
         result = await test()
         return await test() if result.exit_code == _KILLED else result
 
-    async def _take(self, place: Place, step: _Step) -> ToolResult:
+    async def _run_step(self, place: Place, step: _Step) -> ToolResult:
         self._steps.append(step)
         try:
             return await step(place)
@@ -128,7 +128,7 @@ class Grader:
         Raises:
             EnvironmentFailed: If none can be opened.
         """
-        async with self._spare_place() as place:
+        async with self._spare_workspace() as place:
             try:
                 for step in steps:
                     await step(place)
@@ -141,7 +141,7 @@ class Grader:
         return False
 
     @contextlib.asynccontextmanager
-    async def _spare_place(self) -> AsyncIterator[Place]:
+    async def _spare_workspace(self) -> AsyncIterator[Place]:
         place = await self._open_place()
         try:
             yield place

@@ -75,7 +75,7 @@ TOOLS: Final = (
 )
 
 
-def _own_command(call: Call, repair: RepairTask) -> Command:
+def _libra_command(call: Call, repair: RepairTask) -> Command:
     given = call.arguments
     if call.name == "edit":
         return Command(_EDIT, json.dumps([given["path"], given["old"], given["new"]]).encode())
@@ -133,7 +133,7 @@ def _r2e_command(call: Call, repair: RepairTask) -> Command:
     return Command(_PROGRAMS[call.name], json.dumps(given).encode())
 
 
-def _r2e_shown(call: Call, result: ToolResult) -> ToolResult:
+def _format_r2e_result(call: Call, result: ToolResult) -> ToolResult:
     """Prefix a tool result with the header that R2E-Gym's models were trained on."""
     has_code = call.name == _BASH.name and result.exit_code is not None
     code = f"Exit code: {result.exit_code}\n" if has_code else ""
@@ -157,7 +157,7 @@ TOOL_SETS: Final = {
             '<tool_call>{"name": "edit", "arguments": {"path": "...", "old": "...", "new": "..."}}</tool_call>.'
         ),
         plain_stops=(*closing_tags(TOOLS), "</tool_call>"),
-        command=_own_command,
+        command=_libra_command,
     ),
     "r2e_gym": ToolSet(
         offered=_R2E_TOOLS,
@@ -166,7 +166,7 @@ TOOL_SETS: Final = {
         plain_usage=_usage(_R2E_TOOLS),
         plain_stops=("</function>", "</tool_call>"),
         command=_r2e_command,
-        shown=_r2e_shown,
+        shown=_format_r2e_result,
         reminder=BadCall(INVALID, "each turn must call a tool; call finish when the repository is repaired"),
     ),
 }

@@ -116,7 +116,7 @@ class CipherEpisode:
 def guess_reward(guess: str, word: str, elsewhere_credit: float) -> float:
     """Return the mean credit per position: 1 for a match, `elsewhere_credit` for a misplaced character."""
     credits = [
-        1.0 if said == meant else elsewhere_credit if said in word else 0.0
-        for said, meant in zip(guess, word, strict=False)
+        1.0 if guessed == expected else elsewhere_credit if guessed in word else 0.0
+        for guessed, expected in zip(guess, word, strict=False)
     ]
     return sum(credits) / len(word)

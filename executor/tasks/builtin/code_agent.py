@@ -215,8 +215,8 @@ class ProgramEpisode(ActionReader):
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
         calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
-        if not calls and (said := self._said_code(turn_text)):
-            calls = [HALF_CALL if self._has_half_a_program(turn_text) else Call("submit", {"code": said})]
+        if not calls and (code := self._extract_code(turn_text)):
+            calls = [HALF_CALL if self._is_program_truncated(turn_text) else Call("submit", {"code": code})]
         elif not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         submits = [i for i, call in enumerate(calls) if isinstance(call, Call) and call.name == "submit"]
@@ -237,14 +237,14 @@ class ProgramEpisode(ActionReader):
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")
 
-    def _has_half_a_program(self, turn_text: str) -> bool:
+    def _is_program_truncated(self, turn_text: str) -> bool:
         """Return whether the turn was truncated mid-program. Text after a closed code block counts as prose."""
         if not self.is_cut_off:
             return False
         blocks = list(_BLOCK.finditer(without_thoughts(turn_text)))
         return not (blocks and is_closed(blocks[-1]))
 
-    def _said_code(self, turn_text: str) -> str:
+    def _extract_code(self, turn_text: str) -> str:
         said = without_thoughts(turn_text)
         blocks = _BLOCK.findall(said)
         # An unlabeled code block after the program usually shows its output.

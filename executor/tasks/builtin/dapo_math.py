@@ -146,7 +146,7 @@ class CheckedDialogue(Dialogue):
         assert outcome.score is not None
         if self.turns_left == 0:
             return outcome
-        return ToolCall(CHECKER, _checked(outcome.score))
+        return ToolCall(CHECKER, _make_checker(outcome.score))
 
     def observe(self, result: ToolResult) -> Observation | End:
         """End the episode if the answer was correct, and otherwise show the checker's feedback."""
@@ -155,7 +155,7 @@ class CheckedDialogue(Dialogue):
         )
 
 
-def _checked(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:
+def _make_checker(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:
     async def check() -> ToolResult:
         if await score() == 1.0:
             return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)

@@ -381,7 +381,7 @@ class RepairEpisode(ActionReader):
         try:
             place = self._place = self._place or await _open(self._make_place)
             begun_s = clock()
-            result = await self._carry_out(place, call)
+            result = await self._execute(place, call)
             self._used_s += clock() - begun_s - result.waited_s
             if call.name == "test" and self._config.stop_reward > 0:
                 with contextlib.suppress(NoVerdictError):  # The final grading reports it.
@@ -395,7 +395,7 @@ class RepairEpisode(ActionReader):
             raise
         return replace(result, latency_s=clock() - called_s)
 
-    async def _carry_out(self, place: Place, call: Call) -> ToolResult:
+    async def _execute(self, place: Place, call: Call) -> ToolResult:
         left_s = max(1.0, self._config.tool_time_limit_s - self._used_s)
         limit_s = min(self._config.sandbox.time_limit_s, left_s)
         command = self._tools.command(call, self._repair)

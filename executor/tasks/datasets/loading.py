@@ -98,7 +98,7 @@ def collect(
         try:
             if isinstance(row, BadRow):
                 raise row
-            _leave_out_if_no_data(row)
+            _skip_header_or_totals(row)
             item = make(row)
         except BadRow as error:
             left_out["unusable"] += 1
@@ -116,9 +116,9 @@ def collect(
                 continue
         items.append(item)
     if first_bad and not (skip_bad_rows and items):
-        mend = ("fix them, or set ", _SKIP, ": true") if items else "name a data set with these columns"
+        remedy = ("fix them, or set ", _SKIP, ": true") if items else "name a data set with these columns"
         count = left_out["unusable"]
-        raise UserError(first_bad, fix=(f"{count:,} of {num_rows:,} rows cannot be used: ", mend))
+        raise UserError(first_bad, fix=(f"{count:,} of {num_rows:,} rows cannot be used: ", remedy))
     if not items:
         reasons = ", ".join(f"{count:,} {reason}" for reason, count in left_out.items())
         raise UserError(
@@ -128,7 +128,7 @@ def collect(
     return Loaded(name, tuple(items), num_rows, dict(left_out), str(first_bad or ""), with_repeats)
 
 
-def _leave_out_if_no_data(row: Row) -> None:
+def _skip_header_or_totals(row: Row) -> None:
     """Raise `LeftOut` for a repeated header or a totals row, as found in spreadsheets and concatenated files."""
     if row.container != "delimited":
         return

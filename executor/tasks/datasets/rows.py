@@ -61,7 +61,7 @@ class Row:
     def value(self, path: str) -> Any:
         """Return a column's raw value, or raise `BadRow` if the column is missing."""
         if (found := self._find(path)) is _MISSING:
-            raise BadRow(f"has no column {path} (it has {_listed(self._values)})")
+            raise BadRow(f"has no column {path} (it has {_format_column_names(self._values)})")
         return found
 
     def _find(self, path: str) -> Any:
@@ -119,11 +119,11 @@ class Row:
 
 
 def _key(name: str, values: Mapping[str, Any]) -> str | None:
-    return name if name in values else _spelling(name, tuple(values))
+    return name if name in values else _match_column_name(name, tuple(values))
 
 
 @lru_cache(maxsize=1024)
-def _spelling(name: str, names: tuple[Any, ...]) -> str | None:
+def _match_column_name(name: str, names: tuple[Any, ...]) -> str | None:
     """Return the entry of `names` that matches `name` up to spelling variations, or None.
 
     The result is cached, because every row is queried for the same missing columns.
@@ -179,7 +179,7 @@ def _text(value: Any, path: str, may_be_empty: bool) -> str:
     return value
 
 
-def _listed(values: Mapping[str, Any]) -> str:
+def _format_column_names(values: Mapping[str, Any]) -> str:
     names = [str(name) for name in values]
     more = f" and {len(names) - _MAX_COLUMNS_SHOWN} more" if len(names) > _MAX_COLUMNS_SHOWN else ""
     return ", ".join(names[:_MAX_COLUMNS_SHOWN]) + more if names else "none"

@@ -46,9 +46,9 @@ def gsm8k_rows(count: int, seed: int) -> Iterator[dict[str, Any]]:
     """Yield synthetic word problems in GSM8K's format: calculations in `<<>>`, the answer after `####`."""
     rng = stream(seed, "datasets.gsm8k")
     for _ in range(count):
-        name, thing = _one_of(_NAMES, rng), _one_of(_THINGS, rng)
-        boxes, each = _between(2, 3, rng), _between(2, 3, rng)
-        given = _between(1, boxes * each - 1, rng)
+        name, thing = _random_choice(_NAMES, rng), _random_choice(_THINGS, rng)
+        boxes, each = _random_int(2, 3, rng), _random_int(2, 3, rng)
+        given = _random_int(1, boxes * each - 1, rng)
         total, left = boxes * each, boxes * each - given
         yield {
             "question": f"{name} has {boxes} boxes with {each} {thing} in each of them. {name} gives {given} {thing} "
@@ -95,13 +95,13 @@ def _towns(count: int, seed: int) -> Iterator[tuple[str, str, str, int]]:
     taken: set[str] = set()
     for _ in range(count):
         town, country = _new_name(taken, rng), _new_name(taken, rng)
-        yield town, country, _one_of(_COUNTED, rng), _between(1, 9, rng)
+        yield town, country, _random_choice(_COUNTED, rng), _random_int(1, 9, rng)
 
 
 def _new_name(taken: set[str], rng: np.random.Generator) -> str:
     length = 3
     while True:
-        name = "".join(_one_of(_SYLLABLES, rng) for _ in range(length)).capitalize()
+        name = "".join(_random_choice(_SYLLABLES, rng) for _ in range(length)).capitalize()
         if name not in taken:
             taken.add(name)
             return name
@@ -109,17 +109,17 @@ def _new_name(taken: set[str], rng: np.random.Generator) -> str:
 
 
 def _remainder(rng: np.random.Generator) -> tuple[str, int]:
-    a, b, divisor = _between(11, 99, rng), _between(11, 99, rng), _between(3, 10, rng)
+    a, b, divisor = _random_int(11, 99, rng), _random_int(11, 99, rng), _random_int(3, 10, rng)
     return f"What is the remainder when ${a} \\cdot {b}$ is divided by ${divisor}$?", a * b % divisor
 
 
 def _units_digit(rng: np.random.Generator) -> tuple[str, int]:
-    base, exponent = _between(2, 19, rng), _between(5, 99, rng)
+    base, exponent = _random_int(2, 19, rng), _random_int(5, 99, rng)
     return f"Find the units digit of ${base}^{{{exponent}}}$.", pow(base, exponent, 10)
 
 
 def _reduced_fraction(rng: np.random.Generator) -> tuple[str, int]:
-    p, q, factor = _between(1, 9, rng), _between(11, 29, rng), _between(2, 9, rng)
+    p, q, factor = _random_int(1, 9, rng), _random_int(11, 29, rng), _random_int(2, 9, rng)
     numerator = p // math.gcd(p, q)
     fraction = f"\\frac{{{p * factor}}}{{{q * factor}}}"
     return f"The fraction ${fraction}$ is written in lowest terms as $\\frac{{p}}{{q}}$. Find $p$.", numerator
@@ -132,9 +132,9 @@ _PROBLEMS: Final[tuple[Callable[[np.random.Generator], tuple[str, int]], ...]] =
 )
 
 
-def _one_of(words: tuple[str, ...], rng: np.random.Generator) -> str:
+def _random_choice(words: tuple[str, ...], rng: np.random.Generator) -> str:
     return words[int(rng.integers(len(words)))]
 
 
-def _between(least: int, most: int, rng: np.random.Generator) -> int:
+def _random_int(least: int, most: int, rng: np.random.Generator) -> int:
     return int(rng.integers(least, most, endpoint=True))

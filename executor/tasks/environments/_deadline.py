@@ -21,9 +21,9 @@ from executor.tasks.tools.queueing import WorkLimit
 from executor.tasks.tools.result import EnvironmentFailed
 
 _T = TypeVar("_T")
-_AGAIN_S: Final = 1.0
-_LONGEST_S: Final = 1e8
-_SHORTEST_BLOCK_S: Final = 1.0
+_ALARM_INTERVAL_S: Final = 1.0
+_MAX_ALARM_S: Final = 1e8
+_MIN_BLOCKING_S: Final = 1.0
 """The time for which async code may block even near its deadline, as other tasks may have used up its time."""
 _GRACE_S: Final = 2.0
 """The time that timed-out code gets to clean up before its caller continues."""
@@ -49,11 +49,11 @@ def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *argumen
 
     The timeout works only on the main thread.
     """
-    if limit_s > _LONGEST_S or threading.current_thread() is not threading.main_thread():
+    if limit_s > _MAX_ALARM_S or threading.current_thread() is not threading.main_thread():
         return function(*arguments)
     stage = _progress.Stage("environment", f"blocked by {what}")
     began_s, handler = time.monotonic(), signal.signal(signal.SIGALRM, _interrupt)
-    delay_s, interval_s = signal.setitimer(signal.ITIMER_REAL, limit_s, _AGAIN_S)
+    delay_s, interval_s = signal.setitimer(signal.ITIMER_REAL, limit_s, _ALARM_INTERVAL_S)
     try:
         try:
             return function(*arguments)
@@ -119,7 +119,7 @@ async def _result_of(function: Callable[[], Any]) -> Any:
     return await value if inspect.isawaitable(value) else value
 
 
-_left_behind: Final[set["_Call"]] = set()
+_abandoned_calls: Final[set["_Call"]] = set()
 _suspended: Final[list[Any]] = []
 
 
@@ -146,12 +146,12 @@ class _Call:
         """Cancel the call, and abandon it if it does not finish within `grace_s`."""
 
         def ended(task: asyncio.Task[Any]) -> None:
-            _left_behind.discard(self)
+            _abandoned_calls.discard(self)
             if on_late and not task.cancelled() and not self._errors:
                 on_late(task.result())
             self._errors.clear()
 
-        _left_behind.add(self)
+        _abandoned_calls.add(self)
         self.task.add_done_callback(ended)
         self.task.cancel()
         try:
@@ -160,7 +160,7 @@ class _Call:
             self._is_past_grace = True
             if self._is_unwanted:
                 self.stop()
-        if not self.task.done() and not any(each._is_reported for each in _left_behind):
+        if not self.task.done() and not any(each._is_reported for each in _abandoned_calls):
             self._is_reported = True
             _LOG.warning(
                 "warning: %s ignores its cancellation and is left running; let CancelledError pass",
@@ -189,7 +189,7 @@ class _Call:
 
         while not (self._is_unwanted and self._is_past_grace):
             try:
-                awaited = [_with_alarm(self._what, max(_SHORTEST_BLOCK_S, self._limit.left_s), step)]
+                awaited = [_with_alarm(self._what, max(_MIN_BLOCKING_S, self._limit.left_s), step)]
             except StopIteration as end:
                 return end.value
             try:
@@ -218,5 +218,5 @@ def _keep_suspended(coroutine: Any) -> None:
 def stop_left_behind() -> None:
     """Force-stop the calls that ignored cancellation, since their tasks keep the event loop from exiting."""
     loop = asyncio.get_running_loop()
-    for call in [each for each in _left_behind if each.task.get_loop() is loop]:
+    for call in [each for each in _abandoned_calls if each.task.get_loop() is loop]:
         call.stop()

@@ -8,7 +8,7 @@ from executor.tasks.episodes import Episode
 from libra.core._endings import Ending
 from libra.core.errors import UserError
 
-_OF_LIMIT: Final = {"calls": Ending.TURNS}
+_ENDING_BY_LIMIT: Final = {"calls": Ending.TURNS}
 """The end reason for each value of `Episode.limit` that is not itself an `Ending`."""
 
 
@@ -45,7 +45,7 @@ def ending_at(limit: str, cut_off_by: str) -> str:
     """Return the end reason to record for an episode that hit `limit` and gets `executor.limit_reward`."""
     if limit == Ending.TOKENS and cut_off_by:
         return cut_off_by
-    return _OF_LIMIT.get(limit, limit)
+    return _ENDING_BY_LIMIT.get(limit, limit)
 
 
 class _Graded(float):

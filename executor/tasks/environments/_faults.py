@@ -65,13 +65,13 @@ def kind_in_agent(error: BaseException) -> str:
         if type(each).__name__ == "TimeoutExpired":
             return "time"
         if isinstance(each, FileNotFoundError | PermissionError | NotADirectoryError | IsADirectoryError):
-            return INFRASTRUCTURE if _is_about_a_program(each) else FILES
+            return INFRASTRUCTURE if _is_exec_failure(each) else FILES
         if _own_kind(each) != UNKNOWN:
             break
     return kind_of(error)
 
 
-def _is_about_a_program(error: OSError) -> bool:
+def _is_exec_failure(error: OSError) -> bool:
     """Return whether `subprocess` failed to execute its program, rather than to enter its working directory."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     is_start = bool(frames) and frames[-1].f_globals.get("__name__") == "subprocess"

@@ -11,7 +11,7 @@ from executor.tasks.environments._deadline import CANCEL_S, OverdueError, await_
 from executor.tasks.environments.base import Closing, Environment, EnvironmentFailed, describe_error
 from libra.core._parts import Key
 
-_CLOSE_S: Final = 120.0
+_CLOSE_TIMEOUT_S: Final = 120.0
 _LOG: Final = logging.getLogger(__name__)
 
 IS_TRIAL: Final = ContextVar("is_trial", default=False)
@@ -85,16 +85,16 @@ async def reset_in_time(
         ) from None
 
 
-async def close_environment(environment: Environment, limit_s: float = _CLOSE_S) -> None:
+async def close_environment(environment: Environment, limit_s: float = _CLOSE_TIMEOUT_S) -> None:
     """Call the environment's `close`, if any, and stop leftover calls. Log a warning if closing fails."""
     try:
-        if isinstance(environment, Closing) and (problem := await _closed(environment.close, limit_s)):
+        if isinstance(environment, Closing) and (problem := await _try_close(environment.close, limit_s)):
             _LOG.warning("warning: shutdown: %s.close %s", type(environment).__name__, problem)
     finally:
         stop_left_behind()
 
 
-async def _closed(close: Callable[[], Any], limit_s: float) -> str:
+async def _try_close(close: Callable[[], Any], limit_s: float) -> str:
     """Call `close` with a timeout, and return a description of its failure, or "" on success."""
     try:
         await await_in_time("close", limit_s, close)
@@ -156,7 +156,7 @@ class OpenEpisodes:
     async def _close(self, close: Callable[[], Any], after: asyncio.Task[Any] | None) -> None:
         if after is not None:
             await asyncio.wait([after], timeout=CANCEL_S)
-        if problem := await _closed(close, _CLOSE_S):
+        if problem := await _try_close(close, _CLOSE_TIMEOUT_S):
             self._num_failures += 1
             if self._num_failures.bit_count() == 1:
                 _LOG.warning("warning: an episode's close %s (%d so far)", problem, self._num_failures)

@@ -33,12 +33,12 @@ def is_quoted(unparsed: str, answer: str) -> bool:
 
 def has_malformed_call(text: str) -> bool:
     """Return whether the text starts a tool call whose name and arguments cannot be parsed."""
-    said = without_thoughts(text)
-    hidden = masked(said)
+    visible = without_thoughts(text)
+    hidden = masked(visible)
     if any(not each[0].endswith("</function>") for each in FUNCTION.finditer(hidden)):
         return True
     blocks = [each.span(1) for each in TAGGED.finditer(hidden) if not FUNCTION.search(each[1])]
-    return not all(_is_call(said[start:end]) for start, end in blocks)
+    return not all(_is_call(visible[start:end]) for start, end in blocks)
 
 
 def _is_call(text: str) -> bool:

@@ -4,14 +4,14 @@ from typing import Final
 
 from executor.tasks.environments.base import Observation
 
-_LEAST_CHARACTERS: Final = 1_000_000
+_MIN_CHARACTER_LIMIT: Final = 1_000_000
 _CHARACTERS_PER_TOKEN: Final = 16
 """A generous bound: four times the usual number of characters per token in English text."""
 
 
 def most_characters(max_model_len: int) -> int:
     """Return the maximum length, in characters, of a prompt that is worth tokenizing."""
-    return max(_LEAST_CHARACTERS, _CHARACTERS_PER_TOKEN * max_model_len)
+    return max(_MIN_CHARACTER_LIMIT, _CHARACTERS_PER_TOKEN * max_model_len)
 
 
 def is_oversized(prompt: Observation, max_model_len: int) -> bool:

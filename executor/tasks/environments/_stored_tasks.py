@@ -11,14 +11,14 @@ from typing import Any, Final
 
 from executor.tasks.environments.base import Task
 
-_MOST_BYTES_IN_MEMORY: Final = 2**23
+_MAX_BYTES_IN_MEMORY: Final = 2**23
 
 
 class StoredTasks(Sequence[Task]):
     """A file-backed sequence of tasks, numbered from 0 in insertion order. Call `finished` before reading."""
 
     def __init__(self) -> None:
-        self._file = tempfile.SpooledTemporaryFile(_MOST_BYTES_IN_MEMORY)  # noqa: SIM115 - closed below
+        self._file = tempfile.SpooledTemporaryFile(_MAX_BYTES_IN_MEMORY)  # noqa: SIM115 - closed below
         weakref.finalize(self, self._file.close)
         self._offsets = array("q", [0])
 
@@ -30,7 +30,7 @@ class StoredTasks(Sequence[Task]):
     def finished(self) -> Sequence[Task]:
         """Flush the file and return the tasks, as an in-memory tuple if they are small enough."""
         self._file.flush()
-        if self._offsets[-1] > _MOST_BYTES_IN_MEMORY:
+        if self._offsets[-1] > _MAX_BYTES_IN_MEMORY:
             return self
         self._file.seek(0)
         return tuple(pickle.load(self._file) for _ in range(len(self)))

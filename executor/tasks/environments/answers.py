@@ -53,15 +53,15 @@ def math_answer(text: str) -> str | None:
     markers that DAPO-Math's prompts, MATH and GSM8K use. `<think>` blocks are ignored. Prose after a marker,
     as in "this answer is correct" or a Markdown heading, counts only if nothing else is marked.
     """
-    said = without_thoughts(text)
-    box = max(_BOX.finditer(said), key=lambda match: match.start(), default=None)
-    boxed = _in_braces(said, box.end()) if box else None
+    visible = without_thoughts(text)
+    box = max(_BOX.finditer(visible), key=lambda match: match.start(), default=None)
+    boxed = _in_braces(visible, box.end()) if box else None
     if box and boxed is None:
         return None
-    start = said.index(boxed, box.end()) + len(boxed) if box and boxed else 0
+    start = visible.index(boxed, box.end()) + len(boxed) if box and boxed else 0
     words = None
-    for label in reversed(list(_LABEL.finditer(said, start))[-_MAX_MARKS:]):
-        rest = said[label.end() :]
+    for label in reversed(list(_LABEL.finditer(visible, start))[-_MAX_MARKS:]):
+        rest = visible[label.end() :]
         answer = _after_label(rest)
         is_heading = label["hashes"] and _NUMBERED_HEADING.match(rest.lstrip(" *"))
         is_prose = _PROSE.match(answer) and (label["hashes"] or label["verb"] or " " in answer)

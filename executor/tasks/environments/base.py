@@ -199,7 +199,7 @@ class End:
             ValueError: If the reward is not finite, or its magnitude is too large.
             EnvironmentFailed: If `score` times out.
         """
-        reward = self.reward if self.score is None else await _in_time(self.score, time_limit_s)
+        reward = self.reward if self.score is None else await _score_with_timeout(self.score, time_limit_s)
         if not math.isfinite(reward):
             raise ValueError(f"a reward must be a finite number, got {reward}")
         if abs(float(reward)) > _MAX_REWARD:
@@ -207,7 +207,7 @@ class End:
         return reward
 
 
-async def _in_time(score: Callable[[], Awaitable[float]], time_limit_s: float) -> float:
+async def _score_with_timeout(score: Callable[[], Awaitable[float]], time_limit_s: float) -> float:
     try:
         return await await_in_time("a reward", time_limit_s, score)
     except OverdueError:

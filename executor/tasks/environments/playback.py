@@ -58,9 +58,11 @@ class PlayedEpisode:
     @property
     def first_prompt(self) -> Observation:
         """A prompt of random tokens, which are identical across trajectories within a shared prefix."""
-        shared = [token for chain, count in self.chunk.prefix[self.index] for token in _tokens(chain, count)]
+        shared = [
+            token for chain, count in self.chunk.prefix[self.index] for token in _random_tokens(chain, count)
+        ]
         count = int(self.chunk.prompt_tokens[self.chunk.first_turn[self.index]]) - len(shared)
-        return Observation(token_ids=(*shared, *_tokens(self._id, count)))
+        return Observation(token_ids=(*shared, *_random_tokens(self._id, count)))
 
     async def start_sandbox(self) -> None:
         """Sleep for the environment's start latency. As in a simulation, no time limit applies."""
@@ -91,7 +93,7 @@ class PlayedEpisode:
         prompts, row = self.chunk.prompt_tokens, self._row
         count = int(prompts[row + 1] - prompts[row] - self.chunk.output_tokens[row])
         self.turn += 1
-        return Observation(token_ids=tuple(_tokens(self._id, count, self.turn)))
+        return Observation(token_ids=tuple(_random_tokens(self._id, count, self.turn)))
 
     async def _after(
         self, work: Callable[[int, int, float], Awaitable[None]], seconds: float, value: _T
@@ -112,7 +114,7 @@ class PlayedEpisode:
         return int(self.chunk.trajectory_id[self.index])
 
 
-def _tokens(chain: int, count: int, turn: int = 0) -> list[int]:
+def _random_tokens(chain: int, count: int, turn: int = 0) -> list[int]:
     """Return `count` deterministic random token ids. A larger count extends the same sequence."""
     rng = stream(0, f"playback.{chain}", turn)
     return rng.integers(0, _NUM_TOKEN_IDS, count).tolist()
@@ -162,10 +164,10 @@ class Playback:
                 _check(chunk, n_samples, max_model_len)
                 for first in range(0, chunk.num_trajectories, n_samples):
                     text = f"group {chunk.group_id[first]}"
-                    place: dict[str, object] = {"chunk": chunk, "first": first}
+                    meta: dict[str, object] = {"chunk": chunk, "first": first}
                     if chunk.data_source is not None:
-                        place["data_source"] = chunk.data_source[first]
-                    self.tasks.append(Task(int(chunk.prompt_id[first]), text, meta=place))
+                        meta["data_source"] = chunk.data_source[first]
+                    self.tasks.append(Task(int(chunk.prompt_id[first]), text, meta=meta))
         if not self.tasks:
             raise UserError("the workload has no trajectories; name one that has", key=_KEY)
 

@@ -21,7 +21,7 @@ from libra.system._usercode.classes import load_class
 from libra.system._usercode.loading import config_class, located
 from libra.system._usercode.snapshot import identity, is_saved, load_saved
 
-_OWN: Final = "file.py:Class or package.module:Class"
+_CUSTOM_KIND_HINT: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")
 """The key path of the environment section in an experiment's config."""
 
@@ -72,23 +72,23 @@ class EnvironmentEntry:
             num_tasks = len(made.tasks)
             _check_attributes(made)
         except MissingFile as error:
-            raise self._at_its_setting(error) from None
+            raise self._attribute_to_key(error) from None
         except UserError:
             raise
         except (Exception, SystemExit) as error:
             raise UserError(
-                f"{self.kind} cannot be made: {type(error).__name__}: {error}", key=_dotted()
+                f"{self.kind} cannot be made: {type(error).__name__}: {error}", key=_config_key()
             ) from error
         if num_tasks == 0:
-            raise UserError(f"{self.kind} has no task; give it at least one", key=_dotted())
+            raise UserError(f"{self.kind} has no task; give it at least one", key=_config_key())
         return made
 
-    def _at_its_setting(self, error: MissingFile) -> UserError:
+    def _attribute_to_key(self, error: MissingFile) -> UserError:
         """Return the missing-file error, attributed to the config key that specifies the file, if any."""
         for name in (field.name for field in dataclasses.fields(self.config)):
             if str(getattr(self.config, name)) == error.place:
                 return UserError(
-                    error, place=self._document.origin((*PLACE, name)), key=f"{_dotted()}.{name}"
+                    error, place=self._document.origin((*PLACE, name)), key=f"{_config_key()}.{name}"
                 )
         return error
 
@@ -114,9 +114,9 @@ def find_environment(settings: Mapping[str, Any], document: Document | None = No
     document = document if document is not None else Document()
     own = dict(settings)
     kind = own.pop("kind", None)
-    at = partial(UserError, place=document.origin((*PLACE, "kind")), key=f"{_dotted()}.kind")
+    at = partial(UserError, place=document.origin((*PLACE, "kind")), key=f"{_config_key()}.kind")
     if not isinstance(kind, str):
-        raise at(f"must name an environment; known: {', '.join(BUILT_IN)}, {_OWN}")
+        raise at(f"must name an environment; known: {', '.join(BUILT_IN)}, {_CUSTOM_KIND_HINT}")
     kind = located(kind, document.folder_of((*PLACE, "kind")))
     try:
         environment = BUILT_IN.get(kind) or _import(kind)
@@ -126,7 +126,7 @@ def find_environment(settings: Mapping[str, Any], document: Document | None = No
     if kind in BUILT_IN:
         own = _with_block_defaults(config, own)
     found = validate(config, own, document, PLACE)
-    return EnvironmentEntry(kind, environment, _with_files(found, document), document)
+    return EnvironmentEntry(kind, environment, _resolve_paths(found, document), document)
 
 
 def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, Any]:
@@ -143,7 +143,7 @@ def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, 
     return filled
 
 
-def _with_files(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
+def _resolve_paths(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
     """Return the config with its file paths resolved relative to the YAML files that set them.
 
     See rule 7 of `executor.tasks.environments.base.Environment`.
@@ -156,13 +156,13 @@ def _with_files(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
         if (name := getattr(config, field.name))
     }
     for name in (field.name for field in dataclasses.fields(config) if field.metadata.get("parts")):
-        files[name] = tuple(_with_files(each, document, (*place, name)) for each in getattr(config, name))
+        files[name] = tuple(_resolve_paths(each, document, (*place, name)) for each in getattr(config, name))
     return dataclasses.replace(config, **files) if files else config
 
 
 def _import(kind: str) -> type[Any]:
     if ":" not in kind:
-        raise UserError(f"no environment {kind!r}; known: {', '.join(BUILT_IN)}, {_OWN}")
+        raise UserError(f"no environment {kind!r}; known: {', '.join(BUILT_IN)}, {_CUSTOM_KIND_HINT}")
     environment = load_saved(Path(kind.rpartition(":")[0])) if is_saved(kind) else load_class(kind)
     loaded_digest(environment)
     return environment
@@ -186,5 +186,5 @@ def _config_class(environment: type[Any], kind: str) -> type[Any]:
     return config
 
 
-def _dotted() -> str:
+def _config_key() -> str:
     return ".".join(map(str, PLACE))

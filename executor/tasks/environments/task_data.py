@@ -77,12 +77,12 @@ class ColumnsConfig:
             system = (Message("system", row.text(self.system)),)
         solution = ""
         if messages := _chat_in(row, column):
-            said = [message.content for message in messages if message.role == "user"]
-            if not said:
+            user_texts = [message.content for message in messages if message.role == "user"]
+            if not user_texts:
                 raise BadRow(f"{column} has no user message")
             while messages[-1].role == "assistant":  # A reference solution, which the model must not see.
                 solution, messages = solution or messages[-1].content, messages[:-1]
-            text, messages = "\n\n".join(said), (*system, *messages)
+            text, messages = "\n\n".join(user_texts), (*system, *messages)
         else:
             text = row.text(column)
             messages = (*system, Message("user", text)) if system else ()
@@ -90,7 +90,7 @@ class ColumnsConfig:
         if not chat and (tools or any(message.extra.get("tool_calls") for message in messages)):
             what = f"{self.tools} describes tools" if tools else f"{column} has tool_calls"
             raise BadRow(f"{what}, which need the chat template, and chat is false")
-        _refuse_what_is_lost(row, text)
+        _reject_unsupported_content(row, text)
         meta = {name: row.values[name] for name in SOURCE_COLUMNS if name in row.values}
         return Task(0, text, meta=meta, messages=messages, tools=tools, solution=solution, place=row.place)
 
@@ -116,11 +116,11 @@ def _chat_in(row: Row, column: str) -> tuple[Message, ...]:
     """Parse a column as chat messages, or return an empty tuple if it contains ordinary text."""
     value = row.nested(column)
     if isinstance(value, dict):
-        value = [value] if _has_speaker(value) else value.get("messages")
+        value = [value] if _has_role(value) else value.get("messages")
     if isinstance(value, list) and value and isinstance(value[0], str):
         value = [Row({"message": each}).nested("message") for each in value]
     is_text = row.container == "delimited" or isinstance(row.value(column), str)
-    if not isinstance(value, list) or (is_text and not any(map(_has_speaker, value))):
+    if not isinstance(value, list) or (is_text and not any(map(_has_role, value))):
         if isinstance(value, str) and _CHAT_TEXT.match(value):
             raise BadRow(f"{column} begins like a chat in JSON, but is cut off or malformed")
         return ()
@@ -129,7 +129,7 @@ def _chat_in(row: Row, column: str) -> tuple[Message, ...]:
     return tuple(_message(each, f"message {i} of {column}") for i, each in enumerate(value, 1))
 
 
-def _has_speaker(value: Any) -> bool:
+def _has_role(value: Any) -> bool:
     return isinstance(value, dict) and any(
         str(Row(value).value(key)).strip().lower() in _ROLES
         for key in ("role", "from")
@@ -187,7 +187,7 @@ def _tools_in(row: Row, column: str | None) -> tuple[dict[str, Any], ...]:
         raise BadRow(f"{error} (set columns.tools to null if it describes no tools)") from error
 
 
-def _refuse_what_is_lost(row: Row, text: str) -> None:
+def _reject_unsupported_content(row: Row, text: str) -> None:
     for kind in ("image", "video", "audio") if "<" in text else ():
         if f"<{kind}>" in text and any(row.has(name) and row.value(name) for name in (kind, f"{kind}s")):
             raise BadRow(f"its prompt has <{kind}> for the column {kind}s, and only text can be trained on")
@@ -214,10 +214,10 @@ class TaskData:
 
         Identical rows share a task, and rows with the same question share a `prompt_id`.
         """
-        by_prompt = {_prompt(task): task for task in self.tasks}
+        by_prompt = {_dedup_key(task): task for task in self.tasks}
         found: list[Task] = []
         for row in self.with_repeats:
-            first = by_prompt[_prompt(row)]
+            first = by_prompt[_dedup_key(row)]
             task = dataclasses.replace(row, prompt_id=first.prompt_id)
             found.append(first if task == first else task)
         return found or list(self.tasks)
@@ -235,14 +235,14 @@ def load_tasks(
         UserError: If the dataset cannot be loaded.
     """
     if path:
-        data = load(path, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)
+        data = load(path, task_of, key=_dedup_key, skip_bad_rows=skip_bad_rows)
     else:
         rows = ((f"row {i}", Row(row)) for i, row in enumerate(made_up, 1))
-        data = collect("made-up tasks", rows, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)
+        data = collect("made-up tasks", rows, task_of, key=_dedup_key, skip_bad_rows=skip_bad_rows)
     tasks = tuple(dataclasses.replace(task, prompt_id=i) for i, task in enumerate(data.items))
     return TaskData(tasks, data.summary, data.with_repeats if path else ())
 
 
-def _prompt(task: Task) -> Hashable:
+def _dedup_key(task: Task) -> Hashable:
     extras = [message.extra for message in task.messages if message.extra]
     return task.text, task.messages, repr((task.tools, extras)) if task.tools or extras else ""

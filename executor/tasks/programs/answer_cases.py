@@ -49,7 +49,7 @@ def main() -> int:
     sys.stdout.write(READY)
     sys.stdout.flush()
     for given in job["given"]:
-        sys.stdout.write(f"{json.dumps(_answer(job, given, supplied))}\n")
+        sys.stdout.write(f"{json.dumps(_run_case(job, given, supplied))}\n")
         sys.stdout.flush()
     return 0
 
@@ -64,7 +64,7 @@ def _supplied_names() -> dict[str, Any]:
     return {name: value for name, value in names.items() if not hasattr(builtins, name)}
 
 
-def _answer(job: dict[str, Any], given: Any, supplied: dict[str, Any]) -> dict[str, Any]:
+def _run_case(job: dict[str, Any], given: Any, supplied: dict[str, Any]) -> dict[str, Any]:
     with (
         tempfile.TemporaryFile(buffering=0) as stdin,
         tempfile.TemporaryFile(buffering=0) as stdout,
@@ -78,7 +78,7 @@ def _answer(job: dict[str, Any], given: Any, supplied: dict[str, Any]) -> dict[s
             for number, file in enumerate((stdin, stdout, stderr)):
                 os.dup2(file.fileno(), number)
             builtins.__dict__.update(supplied)
-            _play(job, given, returned)
+            _run_in_child(job, given, returned)
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         if code == -signal.SIGALRM:
             return {"late": True}
@@ -95,7 +95,7 @@ def _answer(job: dict[str, Any], given: Any, supplied: dict[str, Any]) -> dict[s
         return {"error": "the result is too long"}
 
 
-def _play(job: dict[str, Any], given: Any, returned: IO[bytes]) -> NoReturn:
+def _run_in_child(job: dict[str, Any], given: Any, returned: IO[bytes]) -> NoReturn:
     """Run the program on one test case in the forked child process.
 
     Unless the program raises, exit by SystemExit so that the interpreter shuts down normally.

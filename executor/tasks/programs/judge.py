@@ -114,11 +114,15 @@ async def judge(
     right: list[bool] = []
     remark, late = "", False
     for i, case in enumerate(cases):
-        said = _read(lines[i]) if i < len(lines) else None
-        right.append(said is not None and "answer" in said and _is_right(said["answer"], case, function))
+        case_result = _read(lines[i]) if i < len(lines) else None
+        right.append(
+            case_result is not None
+            and "answer" in case_result
+            and _is_right(case_result["answer"], case, function)
+        )
         if not right[-1] and not remark:
-            late = run.status is ToolStatus.TIMEOUT if said is None else "late" in said
-            remark = _remark(case, said, late, run)
+            late = run.status is ToolStatus.TIMEOUT if case_result is None else "late" in case_result
+            remark = _describe_failure(case, case_result, late, run)
     return Verdict(tuple(right), remark, late), run
 
 
@@ -187,7 +191,7 @@ def _read(line: str) -> dict[str, Any] | None:
     return found if isinstance(found, dict) else None
 
 
-def _remark(case: Case, said: dict[str, Any] | None, late: bool, run: ToolResult) -> str:
+def _describe_failure(case: Case, said: dict[str, Any] | None, late: bool, run: ToolResult) -> str:
     given = _short(case.given)
     if late:
         return f"With {given} it ran out of time."

@@ -41,7 +41,7 @@ def read_task(row: Row) -> ProgramTask:
     """Parse a dataset row into a programming task. Raises BadRow if the row is invalid."""
     starter = row.text("starter_code", may_be_empty=True) if row.has("starter_code") else ""
     if row.has("question_content"):
-        return _read_live(row, starter)
+        return _read_livecodebench(row, starter)
     column = "input_output" if row.has("input_output") and not row.has("test_cases") else "test_cases"
     tests = Row(_mapping(row.decoded(column), column))
     function = tests.text("fn_name", may_be_empty=True) if tests.has("fn_name") else ""
@@ -61,19 +61,21 @@ def _solution(row: Row) -> str:
     return first if isinstance(first, str) and first != "[]" else ""
 
 
-def _read_live(row: Row, starter: str) -> ProgramTask:
+def _read_livecodebench(row: Row, starter: str) -> ProgramTask:
     about = _mapping(row.decoded("metadata"), "metadata") if row.has("metadata") else {}
     function = str(about.get("func_name") or "")
-    examples = _live_cases(row.decoded("public_test_cases"), "public_test_cases", function)
+    examples = _livecodebench_cases(row.decoded("public_test_cases"), "public_test_cases", function)
     hidden = examples
     if row.has("private_test_cases"):
-        hidden += _live_cases(_unpacked(row.value("private_test_cases")), "private_test_cases", function)
+        hidden += _livecodebench_cases(
+            _decode_private_tests(row.value("private_test_cases")), "private_test_cases", function
+        )
     if not hidden:
         raise BadRow("public_test_cases is empty, and there are no others")
     return ProgramTask(row.text("question_content"), hidden, examples, function, starter)
 
 
-def _live_cases(tests: Any, column: str, function: str) -> tuple[Case, ...]:
+def _livecodebench_cases(tests: Any, column: str, function: str) -> tuple[Case, ...]:
     cases: list[Case] = []
     for test in _list(tests, column):
         one = _mapping(test, column)
@@ -110,7 +112,7 @@ class _TextOnly(pickle.Unpickler):
         raise pickle.UnpicklingError(f"it holds a {module_name}.{global_name}")
 
 
-def _unpacked(value: Any) -> Any:
+def _decode_private_tests(value: Any) -> Any:
     """Decode LiveCodeBench's private tests: plain JSON, or JSON that is pickled, compressed and in base64."""
     if not isinstance(value, str):
         return value

@@ -260,7 +260,7 @@ class ContainerPlace:
         self._tests = b""
         self.has_started = False
         self._scratch = runtime.new_scratch(self.name)
-        end = self._line(runtime.commands.end)
+        end = self._command_line(runtime.commands.end)
         if runtime.backend == "apptainer":
             end = then_remove_logs(end, self.name)
         end = removal(end, self._scratch)
@@ -268,7 +268,7 @@ class ContainerPlace:
         self._is_starting = threading.Event()
         self._end = weakref.finalize(self, runtime.removals.begin, self.name, end, self._is_starting)
 
-    def _line(self, template: Sequence[str]) -> list[str]:
+    def _command_line(self, template: Sequence[str]) -> list[str]:
         return self._runtime.filled(template, self.name, self._image, self._scratch)
 
     async def open(self) -> str:
@@ -318,7 +318,7 @@ class ContainerPlace:
             EnvironmentFailed: If the command never started.
         """
         runtime, clock = self._runtime, asyncio.get_running_loop().time
-        shell = [*self._line(runtime.commands.call), "/bin/sh", "-c"]
+        shell = [*self._command_line(runtime.commands.call), "/bin/sh", "-c"]
         stdin = scripts.exports_line(runtime.variables.for_agent(os.environ)) + stdin
         called_s = clock()
         async with runtime.places:
@@ -334,12 +334,12 @@ class ContainerPlace:
                 await runtime.tell([*shell, scripts.KILL_REST, "sh", own], b"", _PROBE_S)
             before, started, payload = result.payload.partition(f"{STARTED}\n")
             if not started and result.status is not ToolStatus.SUCCESS:
-                said = reason_of(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or reason_of(result)
+                reason = reason_of(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or reason_of(result)
                 if (
-                    self._tests and "/bin/sh" in said
+                    self._tests and "/bin/sh" in reason
                 ):  # The shell worked when the tests were taken out, so the agent broke it.
-                    return ToolResult(ToolStatus.FAILURE, said, clock() - called_s, waited_s=waited_s)
-                raise EnvironmentFailed(f"the container of {self._image} runs no command: {said}")
+                    return ToolResult(ToolStatus.FAILURE, reason, clock() - called_s, waited_s=waited_s)
+                raise EnvironmentFailed(f"the container of {self._image} runs no command: {reason}")
         return replace(
             result, payload=payload if started else before, latency_s=clock() - called_s, waited_s=waited_s
         )

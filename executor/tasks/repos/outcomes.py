@@ -13,7 +13,7 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _PYTEST = re.compile(r"^(PASSED|FAILED|ERROR) [^:\s]+::(.+)$", re.MULTILINE)
 _SUMMARY_LINE = re.compile(r"^([A-Z]+) [^:\s]+::(.+)$", re.MULTILINE)
 _UNITTEST = re.compile(r"^(\w+) \(([\w.]+)\) \.\.\. .*?(ok|FAIL|ERROR)$", re.MULTILINE)
-_WORDS: Final = {"ok": "PASSED", "FAIL": "FAILED", "ERROR": "ERROR"}
+_UNITTEST_OUTCOMES: Final = {"ok": "PASSED", "FAIL": "FAILED", "ERROR": "ERROR"}
 
 
 class _PytestOutcomes(dict[str, str]):
@@ -35,11 +35,11 @@ def read_outcomes(output: str) -> dict[str, str]:
     _, summary, listed = text.rpartition("short test summary info")
     if summary:
         outcomes = _PytestOutcomes({_name(match[2]): match[1] for match in _PYTEST.finditer(listed)})
-        outcomes.as_published = _as_published(listed)
+        outcomes.as_published = _parse_like_r2e_gym(listed)
         return outcomes
     return {
         # Before Python 3.11, the parentheses give only the class. Later versions add the test name.
-        f"{match[2].removesuffix(f'.{match[1]}').rpartition('.')[2]}.{match[1]}": _WORDS[match[3]]
+        f"{match[2].removesuffix(f'.{match[1]}').rpartition('.')[2]}.{match[1]}": _UNITTEST_OUTCOMES[match[3]]
         for match in _UNITTEST.finditer(text)
     }
 
@@ -75,7 +75,7 @@ def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial:
     return max(matches) / len(expected)
 
 
-def _as_published(summary: str) -> dict[str, str]:
+def _parse_like_r2e_gym(summary: str) -> dict[str, str]:
     """Parse pytest's summary like R2E-Gym, which takes the first of PASSED, FAILED and ERROR found in a line.
 
     Unlike in R2E-Gym, PASSED counts only as the first word. Otherwise, a failing test could pass by printing

@@ -16,8 +16,8 @@ from typing import IO, Final
 
 _PAUSES_S: Final = (0, 2, 10, 50)
 """The delay before each cleanup pass. Passes repeat because a starting container may appear after the first."""
-_COMMAND_S: Final = 120
-_AT_ONCE: Final = 16
+_COMMAND_TIMEOUT_S: Final = 120
+_MAX_PARALLEL_COMMANDS: Final = 16
 _DETACH: Final = 'exec 3<&0; "$@" <&3 >/dev/null 2>&1 &'
 _THEN_REMOVE: Final = '"$@"; [ -z "$0" ] || { chmod -R u+rwX "$0"; rm -rf -- "$0"; }'
 
@@ -87,13 +87,13 @@ def _reap(lines: Iterable[str]) -> None:
                 del commands[key]
     for pause_s in _PAUSES_S if commands else ():
         time.sleep(pause_s)
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
+        with ThreadPoolExecutor(_MAX_PARALLEL_COMMANDS) as pool:
             pool.map(_run, commands.values())
 
 
 def _run(argv: Sequence[str]) -> None:
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        subprocess.run(argv, timeout=_COMMAND_S, check=False)
+        subprocess.run(argv, timeout=_COMMAND_TIMEOUT_S, check=False)
 
 
 if __name__ == "__main__":

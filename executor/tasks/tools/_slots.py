@@ -3,14 +3,14 @@
 import os
 from typing import Final
 
-_ON_ONE_HOST: Final = 8
-_SHARE_OF_CORES: Final = 0.75
+_DEFAULT_SLOTS: Final = 8
+_CORE_FRACTION: Final = 0.75
 """The fraction of cores for sandboxes. The rest are for the node's engines, trainer ranks and driver."""
 
 
 def slots_of(max_concurrent: int) -> int:
     """Return the sandbox concurrency limit on the driver's host: `max_concurrent`, or 8 if it is 0."""
-    return max_concurrent or _ON_ONE_HOST
+    return max_concurrent or _DEFAULT_SLOTS
 
 
 def slots_by_cores() -> int:
@@ -22,4 +22,4 @@ def slots_by_cores() -> int:
     cores = len(os.sched_getaffinity(0))
     if (granted := os.environ.get("SLURM_CPUS_ON_NODE", "")).isdecimal():
         cores = min(cores, int(granted))
-    return max(1, int(_SHARE_OF_CORES * cores))
+    return max(1, int(_CORE_FRACTION * cores))

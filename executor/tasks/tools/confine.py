@@ -25,7 +25,7 @@ from pathlib import Path
 
 CANNOT_CONFINE = 125
 TOO_MANY_PROCESSES = 128 + signal.SIGKILL
-_LOOK_EVERY_S = 0.02
+_POLL_INTERVAL_S = 0.02
 TMP_BYTES = 1 << 28
 """The size limit of the sandbox's /tmp, whose files occupy memory."""
 HIDDEN = ("/tmp", "/var/tmp", "/run")
@@ -59,7 +59,7 @@ def main(argv: list[str]) -> int:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
     try:
         if mounts == "mount":
-            _close_files(folder, hidden.split(os.pathsep), shown.split(os.pathsep) if shown else [])
+            _restrict_filesystem(folder, hidden.split(os.pathsep), shown.split(os.pathsep) if shown else [])
         if mounts != "mounted":
             _limit_processes(max_processes)
         os.chdir(folder)
@@ -68,17 +68,17 @@ def main(argv: list[str]) -> int:
         return CANNOT_CONFINE
     child = os.fork()
     if child == 0:
-        _become(program)
+        _exec_unprivileged(program)
     return _watch(child, max_processes)
 
 
-def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
+def _restrict_filesystem(folder: str, hidden: list[str], shown: list[str]) -> None:
     """Make all but `folder` read-only, hide the `hidden` folders and most devices, or raise OSError."""
     # Open these first, because they may be inside a folder that is about to be hidden.
     kept = {folder: os.open(folder, os.O_PATH)}
     kept |= {path: os.open(path, os.O_PATH) for name in _DEVICES if os.path.exists(path := f"/dev/{name}")}
     readable = {path: os.open(path, os.O_PATH) for path in shown}
-    _set_closed("/", recursive=True)
+    _set_read_only("/", recursive=True)
     for place in (*hidden, "/dev"):
         if os.path.isdir(place) and not os.path.islink(place):
             # Linux forbids opening another user's device in a world-writable folder.
@@ -93,7 +93,7 @@ def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
         if path != folder:
             Path(path).touch()
         _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)
-        _set_closed(path, undo=True)
+        _set_read_only(path, undo=True)
         os.close(file)
     Path("/dev/shm").mkdir()
     Path("/dev/shm").chmod(0o1777)
@@ -117,7 +117,7 @@ def _limit_processes(max_processes: int) -> None:
         allowed = resource.getrlimit(resource.RLIMIT_NPROC)[1]
         bound = bound if allowed == resource.RLIM_INFINITY else min(bound, allowed)
         resource.setrlimit(resource.RLIMIT_NPROC, (bound, bound))
-    _set_closed("/proc")
+    _set_read_only("/proc")
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int, options: str | None = None) -> None:
@@ -126,7 +126,7 @@ def _mount(source: str, target: str, kind: str | None, flags: int, options: str 
         _raise(f"mount {target}")
 
 
-def _set_closed(path: str, *, recursive: bool = False, undo: bool = False) -> None:
+def _set_read_only(path: str, *, recursive: bool = False, undo: bool = False) -> None:
     wanted = _MountAttributes(0, _CLOSED) if undo else _MountAttributes(_CLOSED)
     how = _AT_RECURSIVE if recursive else 0
     size = ctypes.c_size_t(ctypes.sizeof(wanted))
@@ -139,7 +139,7 @@ def _raise(what: str) -> None:
     raise OSError(number, f"{what}: {os.strerror(number)}")
 
 
-def _become(program: list[str]) -> None:
+def _exec_unprivileged(program: list[str]) -> None:
     """Permanently drop all privileges and exec the program. Call this in the forked child."""
     with contextlib.suppress(BaseException):  # The child must never return into the parent's code.
         for capability in range(_LAST_CAPABILITY + 1):
@@ -166,7 +166,7 @@ def _watch(child: int, max_processes: int) -> int:
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
     while True:
-        signal.sigtimedwait({signal.SIGCHLD}, _LOOK_EVERY_S)
+        signal.sigtimedwait({signal.SIGCHLD}, _POLL_INTERVAL_S)
         for _ in range(
             max_processes
         ):  # Bound the loop, because children may exit as fast as they are reaped.

@@ -34,11 +34,11 @@ def main() -> int:
     """Apply the edit given on stdin, print the outcome and return the exit code."""
     path, old, new = json.load(sys.stdin)
     try:
-        wrong = edit(Path(path), old, new)
+        problem = edit(Path(path), old, new)
     except (OSError, ValueError) as error:
-        wrong = f"{path}: {error}"
-    sys.stdout.write(f"{wrong or f'{path} is changed'}\n")
-    return int(bool(wrong))
+        problem = f"{path}: {error}"
+    sys.stdout.write(f"{problem or f'{path} is changed'}\n")
+    return int(bool(problem))
 
 
 if __name__ == "__main__":

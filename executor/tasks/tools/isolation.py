@@ -16,7 +16,7 @@ from typing import Final
 from executor.tasks.tools import confine
 from executor.tasks.tools.process import OutputLimits, run_program
 
-_TRY_S = 60.0
+_TRIAL_TIMEOUT_S = 60.0
 """The trial run's timeout. It is long, because a timeout on a busy machine would cost the whole run its isolation."""
 _NEEDED: Final = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[2]))
 """The paths of Python and Libra's scripts, which stay readable even if installed under a temporary folder."""
@@ -26,7 +26,7 @@ _TRIAL_FOLDER: Final = "/usr"
 _PARENT: Final = ("/bin/sh", "-c", '"$@"; exit $?', "sandbox")
 _CONFINE: Final = (sys.executable, "-I", "-S", "-B", confine.__file__)
 _PROCESSES: Final = ("--net", "--pid", "--fork", "--kill-child")
-_OPEN: Final = (
+_PREFIXES_WITHOUT_FOLDER: Final = (
     ("unshare", *_PROCESSES, "--"),
     ("unshare", "--map-root-user", *_PROCESSES, "--"),
     ("unshare", "--net", "--"),
@@ -38,12 +38,12 @@ _BUBBLEWRAP: Final = (
     *("--cap-drop", "ALL", "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc"),
 )  # fmt: skip
 _FOLDER: Final = ("--bind", "{folder}", "{folder}", "--", *_CONFINE)
-_MAY_LIMIT: Final = ("--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "CAP_SYS_ADMIN")
+_PROCESS_LIMIT_FLAGS: Final = ("--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "CAP_SYS_ADMIN")
 """Bubblewrap flags that let `confine` set a kernel process limit. The program itself gets no capabilities."""
-_IN_FOLDER: Final = (
-    (*_BUBBLEWRAP, *_MAY_LIMIT, "{sized}", *_FOLDER, "limit"),
-    (*_OPEN[0][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
-    (*_OPEN[1][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
+_PREFIXES_WITH_FOLDER: Final = (
+    (*_BUBBLEWRAP, *_PROCESS_LIMIT_FLAGS, "{sized}", *_FOLDER, "limit"),
+    (*_PREFIXES_WITHOUT_FOLDER[0][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
+    (*_PREFIXES_WITHOUT_FOLDER[1][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
     (*_BUBBLEWRAP, "--remount-ro", "/proc", "{hidden}", *_FOLDER, "mounted"),
 )
 """Candidate command prefixes for a program that may write only to its working folder, best first. The
@@ -68,15 +68,15 @@ class Isolation:
     async def find(cls, *, network: bool) -> "Isolation":
         """Return the best isolation that works on this machine, keeping network access if `network` is true."""
         in_folder = await _first_that_works(
-            _IN_FOLDER, network, lambda head: _filled(head, _TRIAL_FOLDER, (), 8)
+            _PREFIXES_WITH_FOLDER, network, lambda head: _expand_prefix(head, _TRIAL_FOLDER, (), 8)
         )
-        return cls(await _first_that_works(_OPEN, network, list) or (), in_folder)
+        return cls(await _first_that_works(_PREFIXES_WITHOUT_FOLDER, network, list) or (), in_folder)
 
     def head(self, folder: str | None, hidden: Sequence[str], max_processes: int) -> list[str]:
         """Return the command prefix that isolates a program, making the `hidden` folders appear empty."""
         if folder is None or self.folder_head is None:
             return [*self.open_head, *_PARENT]
-        return _filled(self.folder_head, folder, hidden, max_processes)
+        return _expand_prefix(self.folder_head, folder, hidden, max_processes)
 
     @property
     def name(self) -> str:
@@ -104,13 +104,13 @@ async def _first_that_works(
         trial = [*whole(head), sys.executable, "-I", "-S", "-c", ""]
         if (
             shutil.which(head[0], path=os.defpath)
-            and (await run_program(trial, b"", "/", _TRY_S, limits, env)).exit_code == 0
+            and (await run_program(trial, b"", "/", _TRIAL_TIMEOUT_S, limits, env)).exit_code == 0
         ):
             return head
     return None
 
 
-def _filled(head: Sequence[str], folder: str, hidden: Sequence[str], max_processes: int) -> list[str]:
+def _expand_prefix(head: Sequence[str], folder: str, hidden: Sequence[str], max_processes: int) -> list[str]:
     """Fill in a command prefix's placeholders and append the arguments of `confine.py`."""
     places = list(dict.fromkeys((*confine.HIDDEN, tempfile.gettempdir(), *hidden)))
     tmpfs = ("--size", str(confine.TMP_BYTES), "--tmpfs") if "{sized}" in head else ("--tmpfs",)

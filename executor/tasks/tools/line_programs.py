@@ -62,14 +62,14 @@ class LinePrograms:
             if answer.endswith(b"\n"):
                 self._idle.append(process)
             else:
-                await _end(process)
+                await _kill_worker(process)
         return answer.decode().removesuffix("\n") if answer.endswith(b"\n") else None
 
     async def close(self) -> None:
         """Kill the idle workers. Busy workers are left to the calls that are waiting for them."""
         idle, self._idle = self._idle, []
         for process in idle:
-            await _end(process)
+            await _kill_worker(process)
 
     async def _exchange(self, process: asyncio.subprocess.Process, line: bytes) -> bytes:
         assert process.stdin is not None
@@ -97,7 +97,7 @@ class LinePrograms:
                     first = await process.stdout.readline()
         finally:
             if first != READY:
-                await _end(process)
+                await _kill_worker(process)
         if first != READY:
             raise UserError(
                 f"{' '.join(self._argv)}: does not start (exit code {process.returncode}); try it by hand"
@@ -105,7 +105,7 @@ class LinePrograms:
         return process
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
+async def _kill_worker(process: asyncio.subprocess.Process) -> None:
     """Kill a worker's process group and release its pipes, even if nothing is reading them."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)

@@ -13,7 +13,7 @@ from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
 _CHUNK_BYTES = 65_536
-_KILLED_S = 10.0
+_KILL_TIMEOUT_S = 10.0
 _END_OF_OUTPUT_S = 2.0
 """How long to wait for EOF after the kill. Only a process that escaped can still hold the pipe open."""
 
@@ -50,7 +50,7 @@ async def run_program(
     begun_s = clock()
     output = CappedOutput(limits.shown_bytes)
     process = await _start(argv, cwd, env, with_stderr)
-    talk = asyncio.gather(_feed(process, stdin), _collect(process, output, limits.written_bytes))
+    io_tasks = asyncio.gather(_feed(process, stdin), _collect(process, output, limits.written_bytes))
     exit_code: int | None = None
     try:
         async with asyncio.timeout(limit_s):
@@ -58,7 +58,7 @@ async def run_program(
     except TimeoutError:
         pass
     finally:
-        await _end(process, talk)
+        await _end(process, io_tasks)
     remark = f"[timed out after {limit_s:g} s]" if exit_code is None else ""
     if output.num_bytes > limits.written_bytes:
         exit_code, remark = 128 + signal.SIGKILL, f"[killed: wrote more than {limits.written_bytes} bytes]"
@@ -102,7 +102,7 @@ async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]
 async def wait_killed(process: asyncio.subprocess.Process) -> None:
     """Wait briefly for a killed process, abandoning it if it is stuck in the kernel, as on a dead mount."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_KILLED_S):
+        async with asyncio.timeout(_KILL_TIMEOUT_S):
             await process.wait()
 
 

@@ -52,6 +52,6 @@ async def calculate(
     sandbox: Sandbox, expression: str, *, sleep_s: float = 0.0, time_limit_s: float | None = None
 ) -> ToolResult:
     """Evaluate an untrusted expression with the sandboxed calculator, after a delay of `sleep_s`."""
-    dawdle = ("--sleep", str(sleep_s)) if sleep_s > 0 else ()
-    argv = (sys.executable, *_BARE, _CALCULATOR, *dawdle)
+    sleep_args = ("--sleep", str(sleep_s)) if sleep_s > 0 else ()
+    argv = (sys.executable, *_BARE, _CALCULATOR, *sleep_args)
     return await sandbox.run(argv, stdin=expression.encode("utf-8", "replace"), time_limit_s=time_limit_s)

@@ -134,17 +134,17 @@ class Sandbox:
         limits = OutputLimits(output_limit_bytes or config.output_limit_bytes, config.flood_limit_bytes)
         isolation = await self._isolation.get()
         async with self._places, _folder(folder) as cwd:
-            apart = isolation.head(
+            isolation_prefix = isolation.head(
                 cwd if folder else None, [str(path.resolve()) for path in hidden], config.max_processes
             )
-            line = [*self._head(limit_s), *apart, *argv]
+            line = [*self._limits_prefix(limit_s), *isolation_prefix, *argv]
             home = {"HOME": cwd, "TMPDIR": cwd if folder else "/tmp"}
             env = {"PATH": os.defpath, "LANG": "C.UTF-8", **ONE_THREAD, **home, **(variables or {})}
             result = await run_program(line, stdin, cwd, limit_s, limits, env)
         latency_s = clock() - called_s
         return replace(result, latency_s=latency_s, waited_s=latency_s - result.latency_s)
 
-    def _head(self, limit_s: float) -> list[str]:
+    def _limits_prefix(self, limit_s: float) -> list[str]:
         """Return the command prefix that sets ulimits, and a backup timeout in case the driver dies."""
         config = self.config
         cpu_s = config.cpu_limit_s or int(limit_s) + 2

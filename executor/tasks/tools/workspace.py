@@ -21,7 +21,7 @@ from libra.system.locks import in_use, is_in_use
 _PREFIX: Final = "libra-episodes-"
 
 
-_SWEPT_AFTER_S: Final = 60.0
+_ABANDONED_AFTER_S: Final = 60.0
 """How long an unlocked folder must be unmodified to count as abandoned, because a new one is not yet locked."""
 
 
@@ -61,7 +61,7 @@ class Workspaces:
     def _make_root(self, parent: Path) -> Path:
         for left in parent.glob(f"{_PREFIX}*"):
             with contextlib.suppress(OSError):  # Another process is deleting it too, or another user owns it.
-                if left.stat().st_mtime < time.time() - _SWEPT_AFTER_S and not is_in_use(left):
+                if left.stat().st_mtime < time.time() - _ABANDONED_AFTER_S and not is_in_use(left):
                     remove_tree(left)
         root = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
         lock = contextlib.ExitStack()

@@ -19,7 +19,7 @@ SequenceMean = Callable[[Tensor], Tensor]
 """A function that replaces each token's value with its sequence's mean, even if the sequence spans ranks."""
 _MAX_LOG_RATIO: Final = 20.0
 """The clamp on log-ratios, so that one bad token cannot make the update infinite."""
-_OFFERED: Final[tuple[str, ...]] = (
+_LOSS_ARGUMENTS: Final[tuple[str, ...]] = (
     "logprobs",
     "old_logprobs",
     "advantages",
@@ -53,9 +53,9 @@ def policy_loss(
         log_ratio = sequence_mean(log_ratio.detach()) + (logprobs - logprobs.detach())
     elif config.loss != "clipped":
         given: dict[str, Any] = dict(
-            zip(_OFFERED, (logprobs, old, advantages, low, high, sequence_mean), strict=True)
+            zip(_LOSS_ARGUMENTS, (logprobs, old, advantages, low, high, sequence_mean), strict=True)
         )
-        return _users_loss(load_loss(config.loss), given), torch.zeros_like(old, dtype=torch.bool)
+        return _custom_loss(load_loss(config.loss), given), torch.zeros_like(old, dtype=torch.bool)
     ratio = bounded_exp(log_ratio)
     plain, clipped = ratio * advantages, ratio.clamp(1 - low, 1 + high) * advantages
     return -torch.minimum(plain, clipped), clipped < plain
@@ -64,10 +64,10 @@ def policy_loss(
 @functools.cache
 def load_loss(name: str) -> Plugin:
     """Load a user-defined loss function, raising UserError if it is invalid."""
-    return Plugin("loss", name, _OFFERED)
+    return Plugin("loss", name, _LOSS_ARGUMENTS)
 
 
-def _users_loss(plugin: Plugin, given: dict[str, Any]) -> Tensor:
+def _custom_loss(plugin: Plugin, given: dict[str, Any]) -> Tensor:
     logprobs: Tensor = given["logprobs"]
     try:
         # Pass copies, so that in-place edits cannot affect the metrics or the KL term.

@@ -57,7 +57,7 @@ def _try_loss(config: GrpoConfig) -> str:
     return f"ok: {config.loss} ran on {len(logprobs)} tokens"
 
 
-def _answer(config: GrpoConfig, size: int) -> dict[str, object]:
+def _run_trial(config: GrpoConfig, size: int) -> dict[str, object]:
     try:
         notes = [] if config.advantage in ESTIMATORS else [_try_estimator(config.advantage, size)]
         return {"notes": notes if config.loss in LOSSES else [*notes, _try_loss(config)]}
@@ -66,4 +66,4 @@ def _answer(config: GrpoConfig, size: int) -> dict[str, object]:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(f"\n{json.dumps(_answer(GrpoConfig(**json.loads(sys.argv[1])), int(sys.argv[2])))}\n")
+    sys.stdout.write(f"\n{json.dumps(_run_trial(GrpoConfig(**json.loads(sys.argv[1])), int(sys.argv[2])))}\n")

@@ -112,8 +112,8 @@ def on_rank_0(work: Callable[[], object], group: Any, what: str) -> None:
             work()
         except OSError as error:
             failure = str(error)
-    if told := broadcast_bytes(failure.encode(errors="replace"), group):
-        raise UserError(f"{what} cannot be written: {told.decode()}")
+    if message := broadcast_bytes(failure.encode(errors="replace"), group):
+        raise UserError(f"{what} cannot be written: {message.decode()}")
 
 
 class _Saver(DefaultSavePlanner):

@@ -11,9 +11,9 @@ import torch.nn.functional as functional
 from torch import Tensor
 
 _F = TypeVar("_F", bound=Callable[..., Any])
-_EAGER_PARTS: Final = 8
+_EAGER_CPU_CHUNKS: Final = 8
 """The number of chunks to split logits into in eager mode, where each operation makes a float32 copy."""
-_EAGER_GPU_PARTS: Final = 32
+_EAGER_GPU_CHUNKS: Final = 32
 
 
 def is_compiling() -> bool:
@@ -100,7 +100,7 @@ class VocabLogprobs(torch.autograd.Function):
         As in vLLM, `temperature` is applied in float32.
         """
         targets = targets - group.rank() * logits.shape[1]
-        ctx.temperature, parts = temperature, _in_parts(logits.detach(), targets)
+        ctx.temperature, parts = temperature, _eager_chunks(logits.detach(), targets)
         own = torch.cat([_softmax_sums(*part, temperature=temperature) for part in parts], dim=1)
         found = [own]
         if group.size() > 1:
@@ -121,15 +121,15 @@ class VocabLogprobs(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
         """Return the gradient of the logits, overwriting the saved logits."""
         logits, targets, normalizer = (tensor.detach() for tensor in ctx.saved_tensors)
-        for part in _in_parts(logits, targets, normalizer, gradients[0].contiguous()):
-            _to_gradient(*part, temperature=ctx.temperature)
+        for part in _eager_chunks(logits, targets, normalizer, gradients[0].contiguous()):
+            _overwrite_with_gradient(*part, temperature=ctx.temperature)
         return logits, None, None, None
 
 
-def _in_parts(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
+def _eager_chunks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
     if tensors[0].is_cuda and is_compiling():
         return [tensors]
-    count = _EAGER_GPU_PARTS if tensors[0].is_cuda else _EAGER_PARTS
+    count = _EAGER_GPU_CHUNKS if tensors[0].is_cuda else _EAGER_CPU_CHUNKS
     return list(zip(*(tensor.chunk(count) for tensor in tensors), strict=True))
 
 
@@ -140,7 +140,7 @@ def _softmax_sums(logits: Tensor, targets: Tensor, *, temperature: float = 1.0) 
     Here e = exp(logit - max), after temperature scaling.
     """
     highest = logits.amax(-1).float()
-    shifted = _divided(logits - highest.unsqueeze(-1), temperature)
+    shifted = _apply_temperature(logits - highest.unsqueeze(-1), temperature)
     powers = shifted.exp()
     inside = targets.clamp(0, logits.shape[1] - 1)
     picked = torch.where(inside == targets, logits.gather(1, inside.unsqueeze(-1)).squeeze(-1).float(), 0.0)
@@ -150,13 +150,15 @@ def _softmax_sums(logits: Tensor, targets: Tensor, *, temperature: float = 1.0) 
 
 
 @fused
-def _to_gradient(
+def _overwrite_with_gradient(
     logits: Tensor, targets: Tensor, normalizer: Tensor, upstream: Tensor, *, temperature: float = 1.0
 ) -> None:
     is_target = torch.arange(logits.shape[1], device=logits.device) == targets.unsqueeze(-1)
     normalizer, upstream = normalizer.unsqueeze(-1) * temperature, upstream.unsqueeze(-1) / temperature
-    logits.copy_(_divided(logits - normalizer, temperature).exp_().neg_().add_(is_target).mul_(upstream))
+    logits.copy_(
+        _apply_temperature(logits - normalizer, temperature).exp_().neg_().add_(is_target).mul_(upstream)
+    )
 
 
-def _divided(values: Tensor, temperature: float) -> Tensor:
+def _apply_temperature(values: Tensor, temperature: float) -> Tensor:
     return values if temperature == 1 else values.div_(temperature)

@@ -23,16 +23,16 @@ def from_pretrained(folder: str | Path, config: TrainerConfig, dtype: Any) -> tu
 
     transformers.logging.disable_progress_bar()
     options: dict[str, Any] = {"trust_remote_code": config.trust_remote_code, "local_files_only": True}
-    described: Any = transformers.AutoConfig.from_pretrained(folder, **options)
-    for rope in long_ropes(described, config.max_seq_length_tokens):
+    model_config: Any = transformers.AutoConfig.from_pretrained(folder, **options)
+    for rope in long_ropes(model_config, config.max_seq_length_tokens):
         rope |= {key.replace("long_", "short_"): rope[key] for key in rope if key.startswith("long_")}
-    is_remote = config.trust_remote_code and getattr(described, "auto_map", None)
-    is_wrapper = described.get_text_config() is not described
+    is_remote = config.trust_remote_code and getattr(model_config, "auto_map", None)
+    is_wrapper = model_config.get_text_config() is not model_config
     # The Auto class may drop a multimodal model's towers, and with them its weight names.
     kind: Any = (
-        getattr(transformers, described.architectures[0], None) if is_wrapper and not is_remote else None
+        getattr(transformers, model_config.architectures[0], None) if is_wrapper and not is_remote else None
     )
-    if getattr(kind, "config_class", None) is not type(described):
+    if getattr(kind, "config_class", None) is not type(model_config):
         kind = transformers.AutoModelForCausalLM
-    options |= {"config": described, "output_loading_info": True, "ignore_mismatched_sizes": True}
+    options |= {"config": model_config, "output_loading_info": True, "ignore_mismatched_sizes": True}
     return kind.from_pretrained(folder, dtype=dtype, **options)

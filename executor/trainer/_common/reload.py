@@ -109,7 +109,7 @@ def _logprobs(model: Any, samples: Sequence[Sample], device: torch.device) -> Te
     tokens, mask = (torch.from_numpy(each).to(device) for each in (rows, generated))
     head = model.get_output_embeddings()
     with (
-        _streaming(model, device),
+        _layerwise_on_device(model, device),
         head.register_forward_pre_hook(lambda _, given: given[0][:, :-1][mask[:, 1:]][None].float()),
     ):
         logits = model(input_ids=tokens, use_cache=False).logits[0]
@@ -117,7 +117,7 @@ def _logprobs(model: Any, samples: Sequence[Sample], device: torch.device) -> Te
 
 
 @contextmanager
-def _streaming(model: Any, device: torch.device) -> Iterator[None]:
+def _layerwise_on_device(model: Any, device: torch.device) -> Iterator[None]:
     """Keep each layer, embedding and output head on the device only while it runs.
 
     Smaller parameters stay on the device throughout.

@@ -162,7 +162,7 @@ class DirectTransfer:
             raise UserError(f"trainer: replica {replica_id} has no transfer group; call init_direct first")
         deadline_s, sent = time.monotonic() + link.timeout_s, 0
         with link.lock:
-            for packed in _on_the_wire(tensors, link.bucket_bytes, link.splits):
+            for packed in _broadcast_payloads(tensors, link.bucket_bytes, link.splits):
                 try:
                     if self._channels.get(replica_id) is not link:
                         raise RuntimeError("the transfer was aborted")
@@ -178,7 +178,7 @@ class DirectTransfer:
         return sent
 
 
-def _on_the_wire(tensors: Iterable[Tensor], bucket_bytes: int, splits: bool) -> Iterator[Tensor]:
+def _broadcast_payloads(tensors: Iterable[Tensor], bucket_bytes: int, splits: bool) -> Iterator[Tensor]:
     """Yield the payload of each broadcast: a single tensor or a packed bucket."""
     rest = iter(tensors)
     if not bucket_bytes:

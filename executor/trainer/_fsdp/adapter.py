@@ -47,7 +47,7 @@ class Adapter:
                 f"{', '.join(known)}"
             )
         paths = [name for name in linear if name.rpartition(".")[2] in wanted]
-        name, commit = _public_name(Path(base))
+        name, commit = _hub_id_and_commit(Path(base))
         self._settings = peft.LoraConfig(
             r=config.rank,
             lora_alpha=config.alpha,  # pyright: ignore[reportArgumentType]
@@ -85,7 +85,7 @@ class Adapter:
         """
         stored = load_file(Path(self._start_path, ADAPTER_WEIGHTS)) if self._start_path else {}
         names = {matrix_key(name): name for name in stored}
-        for name, new in self._new(seed):
+        for name, new in self._default_init(seed):
             key = names.get(matrix_key(self.stored_name(name)), "")
             if (values := stored.pop(key, new)).shape != new.shape:
                 raise UserError(
@@ -103,7 +103,7 @@ class Adapter:
                 f"name the model that it was trained on, or {MERGE}"
             )
 
-    def _new(self, seed: int) -> Iterator[tuple[str, Tensor]]:
+    def _default_init(self, seed: int) -> Iterator[tuple[str, Tensor]]:
         """Yield peft's default initialization (random A, zero B), independent of the number of ranks."""
         generator = torch.Generator().manual_seed(seed)
         for path, layer in self._layers.items():
@@ -121,7 +121,7 @@ class Adapter:
         Args:
             shards: This rank's adapter shards, which are temporarily overwritten.
         """
-        return _replaced(list(shards), self._start) if self._start_path else self.switched_off()
+        return _temporary_values(list(shards), self._start) if self._start_path else self.switched_off()
 
     @contextmanager
     def dropping_out(self, seed: int) -> Iterator[None]:
@@ -163,7 +163,7 @@ class Adapter:
 
 
 @contextmanager
-def _replaced(tensors: list[Tensor], values: list[Tensor]) -> Iterator[None]:
+def _temporary_values(tensors: list[Tensor], values: list[Tensor]) -> Iterator[None]:
     kept = [each.clone() for each in tensors]
     try:
         for each, value in zip(tensors, values, strict=True):
@@ -174,7 +174,7 @@ def _replaced(tensors: list[Tensor], values: list[Tensor]) -> Iterator[None]:
             each.copy_(value)
 
 
-def _public_name(folder: Path) -> tuple[str, str | None]:
+def _hub_id_and_commit(folder: Path) -> tuple[str, str | None]:
     """Return a model's Hub ID and commit, or else its directory and None, following symlinks."""
     config = folder / "config.json"
     if config.is_symlink() and (target := config.readlink()).is_absolute() and target.name == config.name:

@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 NAME: Final = "libra_packed"
 READING_WINDOWS: Final = "libra_windows"
 """The attention name used for one setup pass, in which each layer records its mask's sliding window."""
-_HARMLESS: Final = {"position_ids", "cache_position", "cu_seq_lens_q", "seq_idx"}
+_IGNORED_TENSOR_ARGS: Final = {"position_ids", "cache_position", "cu_seq_lens_q", "seq_idx"}
 """Tensor arguments that models pass to attention but that do not affect the result."""
 _MASK_TOKENS: Final = 2**20
 _BLOCK_QUERIES: Final = 512
@@ -51,7 +51,7 @@ def attend(
     if isinstance(attention_mask, int):
         module.libra_window, attention_mask = int(attention_mask), None
     given = others | {"a mask": attention_mask}
-    if unknown := {name for name, each in given.items() if isinstance(each, Tensor)} - _HARMLESS:
+    if unknown := {name for name, each in given.items() if isinstance(each, Tensor)} - _IGNORED_TENSOR_ARGS:
         raise NotImplementedError(f"its attention takes {min(unknown)}")
     sliding_window = getattr(module, "libra_window", sliding_window)
     rows, scale, longest = len(query), scaling or query.shape[-1] ** -0.5, max(libra_lengths)
@@ -73,7 +73,7 @@ def attend(
             [
                 _causal(q, k, v, scale)
                 if is_fused and not 0 < window < len(q)
-                else _in_blocks(q, k, v, s_aux, scale, window, softcap)
+                else _blockwise_attention(q, k, v, s_aux, scale, window, softcap)
                 for q, k, v in sequences
             ]
         )
@@ -109,7 +109,7 @@ def _causal(query: Tensor, key: Tensor, value: Tensor, scale: float) -> Tensor:
     return output[0].transpose(0, 1)
 
 
-def _in_blocks(
+def _blockwise_attention(
     query: Tensor,
     key: Tensor,
     value: Tensor,

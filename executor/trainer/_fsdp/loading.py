@@ -112,11 +112,13 @@ class ShardedModel:
         for module in self.scorer.modules():
             for name, buffer in module.named_buffers(recurse=False):
                 setattr(module, name, buffer.to(self.device))
-        draws = bool(config.lora and config.lora.dropout)
+        uses_dropout = bool(config.lora and config.lora.dropout)
         for layer in (
             self.scorer.layers[: config.recompute_layers or None] if config.recompute == "full" else ()
         ):
-            layer.forward = partial(checkpoint, layer.forward, use_reentrant=False, preserve_rng_state=draws)
+            layer.forward = partial(
+                checkpoint, layer.forward, use_reentrant=False, preserve_rng_state=uses_dropout
+            )
         policy = MixedPrecisionPolicy(self.dtype, torch.float32, cast_forward_inputs=False)
         mesh = _mesh(self.device.type)
         # On one rank, FSDP would needlessly copy the weights that need no cast, and their gradients, in every

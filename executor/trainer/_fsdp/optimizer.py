@@ -35,13 +35,15 @@ class ShardAdam:
         self._device = local(next(iter(parameters.values()))).device
         self._parameters = {name: each for name, each in parameters.items() if local(each).numel()}
         sizes = {name: local(each).numel() for name, each in self._parameters.items()}
-        room = sum(sizes.values()) * config.optimizer_offload_fraction * bool(config.optimizer_cpu_offload)
-        self.is_offloaded = room > 0
+        offload_budget = (
+            sum(sizes.values()) * config.optimizer_offload_fraction * bool(config.optimizer_cpu_offload)
+        )
+        self.is_offloaded = offload_budget > 0
         self.moments: dict[str, list[Tensor]] = {}
         for name, size in sizes.items():
             like = local(self._parameters[name])
-            both = host_tensor(2 * size, like.dtype) if room > 0 else like.new_zeros(2 * size)
-            self.moments[name], room = list(both.view(2, *like.shape)), room - size
+            both = host_tensor(2 * size, like.dtype) if offload_budget > 0 else like.new_zeros(2 * size)
+            self.moments[name], offload_budget = list(both.view(2, *like.shape)), offload_budget - size
 
     def dither_weights(self, skipped: set[str]) -> None:
         """Jitter the float32 weights within their bfloat16 rounding intervals, so rounding is unbiased.

@@ -20,7 +20,7 @@ from executor.trainer.spec import TrainerConfig
 from libra.cost.training.memory import FSDP_CHUNK_TOKENS
 
 _WHOLE_VOCABULARY: Final = SimpleNamespace(rank=lambda: 0, size=lambda: 1)
-_EXTREMES: Final = (2.0**-40, 2.0**40)
+_PROBE_LOGITS: Final = (2.0**-40, 2.0**40)
 """Two test logits: one too small for any soft cap to affect, and one that saturates every cap."""
 
 
@@ -43,7 +43,7 @@ class _Hidden(tuple[Tensor]):
 
 def _scale_and_cap(model: Any, decoder: nn.Module, head: nn.Module) -> tuple[float, float | None]:
     """Measure the scale and soft cap that the model applies to its logits, without needing weights."""
-    hidden = torch.tensor(_EXTREMES, dtype=torch.float64, device="cpu").view(1, 2, 1)
+    hidden = torch.tensor(_PROBE_LOGITS, dtype=torch.float64, device="cpu").view(1, 2, 1)
     vocab_size = model.config.get_text_config().vocab_size
     with ExitStack() as stack:
         stack.enter_context(computing(head, lambda rows: rows.repeat(1, 1, vocab_size)))
@@ -51,8 +51,8 @@ def _scale_and_cap(model: Any, decoder: nn.Module, head: nn.Module) -> tuple[flo
             if decoder in each.modules() and head not in each.modules():
                 stack.enter_context(computing(each, lambda *_, **__: _Hidden([hidden])))
         small, large = model(input_ids=hidden.new_zeros(1, 2, dtype=torch.long)).logits[0, :, 0].tolist()
-    scale = small / _EXTREMES[0]
-    return scale, large if large < scale * _EXTREMES[1] / 2 else None
+    scale = small / _PROBE_LOGITS[0]
+    return scale, large if large < scale * _PROBE_LOGITS[1] / 2 else None
 
 
 def _size(module: nn.Module) -> int:

@@ -68,22 +68,22 @@ class ShardStream:
         whole = self._adapter(None) if self._sharded.adapter else self._buffers(meta=False)
         yield from (tensor for _, tensor in whole)
         for _, names in groupby(() if self._sharded.adapter else self._all, key=_layer_of):
-            layer = {name: self._whole(name, None, meta=True) for name in names}
+            layer = {name: self._gather_full(name, None, meta=True) for name in names}
             stored = revert_weight_conversion(model, layer)
             unchanged = {name: own for name in stored for own in layer if stored[name] is layer[own]}
             others = (own for own in layer if own not in unchanged.values())
             converted = revert_weight_conversion(
-                model, {own: self._whole(own, None, False) for own in others}
+                model, {own: self._gather_full(own, None, False) for own in others}
             )
             for name, like in stored.items():
                 if name in unchanged:
-                    yield from self._in_pieces(unchanged[name], like, most_bytes)
+                    yield from self._gather_in_chunks(unchanged[name], like, most_bytes)
                 else:
                     yield converted.pop(name).contiguous()
 
-    def _in_pieces(self, name: str, like: Tensor, most_bytes: int) -> Iterator[Tensor]:
+    def _gather_in_chunks(self, name: str, like: Tensor, most_bytes: int) -> Iterator[Tensor]:
         if like.nbytes <= most_bytes or like[0].nbytes % ALIGNMENT:
-            yield self._whole(name, None, meta=False)
+            yield self._gather_full(name, None, meta=False)
             return
         own, ranks, device = (
             self._all[name].weight.detach().flatten(),
@@ -140,7 +140,7 @@ class ShardStream:
         """
         stored, trained, frozen = float32_weights(self._source), set[str](), set[str]()
         for names in self._layers() if stored else ():
-            layer = {name.replace(".base_layer.", "."): self._whole(name, None, True) for name in names}
+            layer = {name.replace(".base_layer.", "."): self._gather_full(name, None, True) for name in names}
             own = {id(tensor): name for name, tensor in zip(names, layer.values(), strict=True)}
             for name, tensor in revert_weight_conversion(self._sharded.model, layer).items():
                 if name in stored and (found := own.get(id(tensor))):
@@ -171,7 +171,7 @@ class ShardStream:
     ) -> Iterator[tuple[str, Tensor]]:
         assert self._sharded.adapter is not None
         for shard in self.shards:
-            yield self._sharded.adapter.stored_name(shard.name), self._whole(shard.name, copies, meta)
+            yield self._sharded.adapter.stored_name(shard.name), self._gather_full(shard.name, copies, meta)
 
     def _buffers(self, meta: bool) -> list[tuple[str, Tensor]]:
         """Return the model's buffers, widest dtype first.
@@ -197,17 +197,17 @@ class ShardStream:
         for names in self._layers():
             layer: dict[str, Tensor] = {}
             for name in names:
-                whole = self._whole(name, copies, meta, name in wide)
+                whole = self._gather_full(name, copies, meta, name in wide)
                 if adapter and name.endswith(".base_layer.weight") and not meta:
                     pair = adapter.matrices(name.removesuffix(".base_layer.weight"))
-                    a, b = (self._whole(each, copies, meta).float() for each in pair)
+                    a, b = (self._gather_full(each, copies, meta).float() for each in pair)
                     merged = torch.addmm(whole.float(), b, a, alpha=adapter.scale)
                     whole = merged if whole.dtype == torch.float32 else _rounded_stochastically(merged, name)
                 layer[name.replace(".base_layer.", ".")] = whole
             for name, tensor in revert_weight_conversion(model, layer).items():
                 yield name, tensor.contiguous()
 
-    def _whole(
+    def _gather_full(
         self, name: str, copies: Mapping[Any, Tensor] | None, meta: bool, wide: bool = False
     ) -> Tensor:
         shard, ranks = self._all[name], dist.get_world_size()

@@ -27,7 +27,7 @@ from executor.trainer.batch import TrainBatch, pack_arrays
 from executor.trainer.spec import TrainerSpec
 from libra.core.errors import UserError
 
-_IDLE_S = 60.0
+_KEEPALIVE_INTERVAL_S = 60.0
 """The interval between idle rank 0's keepalive messages, well below the other ranks' timeout."""
 
 
@@ -127,11 +127,11 @@ def _serve(spec: TrainerSpec) -> None:
         )
 
     def obey(command: Any) -> Any:
-        result = _obey(trainer, publisher, command)
+        result = _execute_command(trainer, publisher, command)
         trainer.vacate()
         return result
 
-    _take_commands(server, place.control, obey)
+    _command_loop(server, place.control, obey)
 
 
 def _serve_joiner(spec: TrainerSpec) -> None:
@@ -162,10 +162,10 @@ def _serve_joiner(spec: TrainerSpec) -> None:
             raise UserError(f"joiner: no command {command.name!r}")
         return {"resident_bytes": joiner.resident_bytes}
 
-    _take_commands(server, place.control, obey, lambda: joiner.follow() if joiner.link else None)
+    _command_loop(server, place.control, obey, lambda: joiner.follow() if joiner.link else None)
 
 
-def _take_commands(
+def _command_loop(
     server: Any, control: Any, obey: Callable[[Any], Any], afterwards: Callable[[], None] = lambda: None
 ) -> None:
     """Broadcast commands from rank 0 and execute them with `obey`, until `stop` arrives.
@@ -176,7 +176,7 @@ def _take_commands(
     from executor.trainer._loop.server import Command
 
     while True:
-        taken = server.next(_IDLE_S) if server else None
+        taken = server.next(_KEEPALIVE_INTERVAL_S) if server else None
         command, answer = taken or (Command("idle", {}, b""), Future())
         order = json.loads(broadcast_bytes(json.dumps(command[:2]).encode(), control))
         command = Command(order[0], order[1], broadcast_bytes(command.body, control))
@@ -194,7 +194,7 @@ def _take_commands(
         afterwards()
 
 
-def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
+def _execute_command(trainer: Any, publisher: Any, command: Any) -> Any:
     """Execute one command on this rank and return the result, which rank 0 sends as the response."""
     given = command.arguments
     if command.name in ("step", "accumulate"):

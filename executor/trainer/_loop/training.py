@@ -45,7 +45,7 @@ from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 
-_ENGINE_ROOM_GIB = 4.0
+_ENGINE_HEADROOM_GIB = 4.0
 """The free GPU memory to leave for a paused colocated engine's peaks. Below this, torch's cache is emptied."""
 _WARM_UP_PIECE_BYTES = 2**25
 
@@ -107,7 +107,7 @@ class Trainer:
             return
         if torch.cuda.is_available():
             torch.cuda.synchronize()
-            has_room = self.spec.keeps_memory and torch.cuda.mem_get_info()[0] >= _ENGINE_ROOM_GIB * GIB
+            has_room = self.spec.keeps_memory and torch.cuda.mem_get_info()[0] >= _ENGINE_HEADROOM_GIB * GIB
             if for_engine_start or not has_room:
                 torch.cuda.empty_cache()
         dist.barrier(group=self.place.control)
@@ -126,9 +126,9 @@ class Trainer:
         count = self.place.dp_size * self.place.pp_size * max(1, config.budget_tokens // length)
         with (
             torch.random.fork_rng([torch.cuda.current_device()] if on_gpu else []),
-            _leaving_room(self.spec.engine_gib if on_gpu else 0.0),
+            _reserve_engine_memory(self.spec.engine_gib if on_gpu else 0.0),
         ):
-            self._take_device()
+            self._prepare_device()
             self._backend.warm_up(Work.weightless(count, length, self._shape.vocab_size))
         # Warm up the all-reduce that the gradient norm uses.
         dist.all_reduce(torch.zeros(1, device=self._backend.weights[0].device))
@@ -141,7 +141,7 @@ class Trainer:
         free, total = min(all_gather_json(torch.cuda.mem_get_info(), self.place.control))
         return free / GIB, total / GIB
 
-    def _take_device(self) -> None:
+    def _prepare_device(self) -> None:
         """Restore offloaded state to the GPU and zero the gradients, at most once per step."""
         if not self._has_device:
             if self._offloader is not None:
@@ -183,10 +183,10 @@ class Trainer:
             work = Work(replace(plan, weights=plan.weights * divisor), piece.softmax)
             sums: dict[str, float] | None = {}
             if not dp_ranks:
-                self._take_device()
+                self._prepare_device()
                 sums = self.members.accumulate(work)
             elif place.dp_rank in dp_ranks:
-                self._take_device()
+                self._prepare_device()
                 first = list(dp_ranks).index(place.dp_rank) - place.dp_rank
                 sums = self._backend.accumulate(work, Split(len(dp_ranks), first, place.dp_size))
             if sums is None:  # A borrowed trainer replica was lost.
@@ -236,31 +236,31 @@ class Trainer:
         if not self._streamed.is_part_of(batch):
             self.discard()
         rates = [self._config.lr_at(version, part) for part in range(self._config.grpo.mini_batches)]
-        figures, grad_norm = dict.fromkeys(_FIGURES, 0.0), 0.0
+        metrics, grad_norm = dict.fromkeys(_METRIC_NAMES, 0.0), 0.0
         if plan.samples:
-            self._take_device()
-            figures, grad_norm = self._update(plan, batch.softmax, rates)
+            self._prepare_device()
+            metrics, grad_norm = self._update(plan, batch.softmax, rates)
         num_streamed = plan.num_trajectories - self._streamed.rest_of(plan).num_trajectories
         self.discard()
         offload_s = self._offloader.elapsed_s if self._offloader and plan.samples else 0.0
         self.version = version
-        num_tokens = figures["num_tokens"]
+        num_tokens = metrics["num_tokens"]
         per_token = 1.0 / max(1.0, num_tokens)
         num_inputs = sum(len(sample.tokens) - 1 for sample in plan.samples)
         return StepResult(
             version=version,
-            loss=figures["loss"],
+            loss=metrics["loss"],
             grad_norm=grad_norm,
-            kl=figures["kl"],
+            kl=metrics["kl"],
             mean_reward=plan.mean_reward,
             num_trajectories=plan.num_trajectories,
             num_tokens=int(num_tokens),
             num_zero_variance_groups=plan.num_zero_variance_groups,
             train_s=time.perf_counter() - start_s,
-            clip_fraction=figures["clipped"] * per_token,
-            logprob_diff_mean=figures["logprob_diff"] / max(1.0, num_tokens - figures["unusable"]),
-            logprob_diff_max=figures["logprob_diff_max"],
-            entropy=figures["entropy"] * per_token,
+            clip_fraction=metrics["clipped"] * per_token,
+            logprob_diff_mean=metrics["logprob_diff"] / max(1.0, num_tokens - metrics["unusable"]),
+            logprob_diff_max=metrics["logprob_diff_max"],
+            entropy=metrics["entropy"] * per_token,
             lr=rates[0],
             offload_s=offload_s,
             peak_memory_gib=torch.cuda.max_memory_allocated() / GIB if torch.cuda.is_available() else 0.0,
@@ -268,10 +268,10 @@ class Trainer:
             num_joiners=len(self.members),
             num_repeated_passes=self.members.num_repeated - repeated,
             num_streamed=num_streamed,
-            replayed_fraction=figures["replayed"] / max(1, num_inputs),
-            num_unusable_logprobs=int(figures["unusable"]),
-            effective_sample_size=figures["weight"] ** 2 * per_token / (figures["weight_squared"] or 1.0),
-            capped_fraction=figures["capped"] * per_token,
+            replayed_fraction=metrics["replayed"] / max(1, num_inputs),
+            num_unusable_logprobs=int(metrics["unusable"]),
+            effective_sample_size=metrics["weight"] ** 2 * per_token / (metrics["weight_squared"] or 1.0),
+            capped_fraction=metrics["capped"] * per_token,
         )
 
     def _update(
@@ -284,13 +284,13 @@ class Trainer:
         totals, norms = list[dict[str, float]](), list[float]()
         for part, lr in zip(parts, rates, strict=False):
             self.optimizer.config = replace(self._config.optimizer, lr=lr, min_lr=0.0)
-            totals.append(self._total(self._gradients(part)))
-            self._check_users_loss(totals[-1]["loss"])
+            totals.append(self._reduce_metrics(self._gradients(part)))
+            self._check_custom_loss(totals[-1]["loss"])
             norms.append(self._apply())
-        figures = {name: sum(total[name] for total in totals) for name in SUMS}
-        figures |= {name: figures[name] / len(parts) for name in ("loss", "kl")}
-        figures["logprob_diff_max"] = max(total["logprob_diff_max"] for total in totals)
-        return figures, sum(norms) / len(parts)
+        metrics = {name: sum(total[name] for total in totals) for name in SUMS}
+        metrics |= {name: metrics[name] / len(parts) for name in ("loss", "kl")}
+        metrics["logprob_diff_max"] = max(total["logprob_diff_max"] for total in totals)
+        return metrics, sum(norms) / len(parts)
 
     def _gradients(self, work: Work) -> dict[str, float]:
         """Compute this rank's gradients for `work`, reusing accumulated ones, and return its metric sums."""
@@ -313,25 +313,25 @@ class Trainer:
             wait([self._writing])  # The checkpoint writer reads the offloaded state in place.
         succeeded, norm, _ = self.optimizer.step()
         if not succeeded:
-            self._check_users_loss(math.nan)
+            self._check_custom_loss(math.nan)
             raise RuntimeError("a gradient is infinite or not a number; resume from the last checkpoint")
         self.members.updated()
         return norm
 
-    def _check_users_loss(self, total: float) -> None:
+    def _check_custom_loss(self, total: float) -> None:
         """Reject the step on all ranks if a custom loss failed on any, making the global `total` non-finite."""
         if (name := self._config.grpo.loss) in LOSSES or math.isfinite(total):
             return
-        said = [line for lines in all_gather_json(losses.failures, self.place.control) for line in lines]
+        messages = [line for lines in all_gather_json(losses.failures, self.place.control) for line in lines]
         losses.failures.clear()
         self.discard()
-        if said:
-            raise UserError(said[0])
+        if messages:
+            raise UserError(messages[0])
         raise losses.load_loss(name).error(
             "gave a loss or gradient that is not finite; fix it, and run again"
         )
 
-    def _total(self, sums: dict[str, float]) -> dict[str, float]:
+    def _reduce_metrics(self, sums: dict[str, float]) -> dict[str, float]:
         """Reduce the metrics over all DP and CP ranks, counting each TP group once."""
         counts = bool(sums) and self.place.tp_rank == 0
         added = [sums[name] if counts else 0.0 for name in SUMS]
@@ -430,7 +430,7 @@ def _load_plugins(config: GrpoConfig) -> None:
 
 
 @contextmanager
-def _leaving_room(engine_gib: float) -> Generator[None]:
+def _reserve_engine_memory(engine_gib: float) -> Generator[None]:
     """Temporarily cap torch's allocator to leave `engine_gib` for a colocated engine.
 
     The cap is needed because the engine may not have finished starting yet.
@@ -459,4 +459,4 @@ def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str 
     return MegatronBackend(spec, place, shape, folder, adam)
 
 
-_FIGURES = (*SUMS, "logprob_diff_max")
+_METRIC_NAMES = (*SUMS, "logprob_diff_max")

@@ -113,7 +113,7 @@ class FlashAttention(torch.nn.Module):
             return self._variable_length(query, key, value, sequences)
         sizes = [*long, rest] if (rest := len(query) - sum(long)) else long
         parts = list(zip(query.split(sizes), key.split(sizes), value.split(sizes), strict=True))
-        outputs = [self._by_cudnn(*part) for part in parts[: len(long)]]
+        outputs = [self._cudnn_attention(*part) for part in parts[: len(long)]]
         return _joined(outputs + [self._variable_length(*part, sequences) for part in parts[len(long) :]])
 
     def _attend(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
@@ -124,7 +124,7 @@ class FlashAttention(torch.nn.Module):
         )
         return context.permute(2, 0, 1, 3).flatten(2)
 
-    def _by_cudnn(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def _cudnn_attention(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         length = len(query)
         extra = cudnn_padding(length)
         padded = [functional.pad(x, (0, 0, 0, 0, 0, extra)) if extra else x for x in (query, key, value)]

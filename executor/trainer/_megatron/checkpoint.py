@@ -87,14 +87,14 @@ def load(model: Any, optimizer: ShardedAdam, config: OptimizerConfig, folder: st
                 reader.read([(piece, master, reader.master) for piece, master in masters.items()])
                 for piece, master in masters.items():
                     piece.set_master(master, piece.state)
-            optimizer.num_steps = facts["adam_steps"] if "adam_steps" in facts else _megatrons_steps(folder)
+            optimizer.num_steps = facts["adam_steps"] if "adam_steps" in facts else _legacy_adam_steps(folder)
     except DAMAGE as error:
         raise damaged(folder) from error
     set_rates(optimizer, config)
     return facts["version"]
 
 
-def _megatrons_steps(folder: Path) -> int:
+def _legacy_adam_steps(folder: Path) -> int:
     """Read Adam's step count from Megatron's common state, where checkpoint formats 1 and 2 store it."""
     stored: Any = dist_checkpointing.load_common_state_dict(str(folder))["optimizer"]
     # In bfloat16, the state is nested one level deeper.
@@ -150,13 +150,13 @@ class _Reader:
 
     def read(self, wanted: list[tuple[Piece, Tensor, str]]) -> None:
         blocks = [
-            self._found(each)
+            self._resolve_block(each)
             for piece, to, state in wanted
             for each in _blocks(piece, to, self._shape, state)
         ]
         read_blocks(self._folder, blocks)
 
-    def _found(self, block: Block) -> Block:
+    def _resolve_block(self, block: Block) -> Block:
         if block.key not in self._stored and "decoder.layers." in block.key:
             # Megatron stores some models with one key per layer.
             key = block.key.replace("decoder.layers.", f"decoder.layers.{block.offsets[0]}.")

@@ -61,7 +61,7 @@ class WeightStream:
         """
         for shard, own, source in self._in_order():
             weight = None if own is None else (copies or {}).get(own, own.weight.detach())
-            yield from self._whole(shard, weight, source)
+            yield from self._gather_full(shard, weight, source)
 
     def pieces(self, most_bytes: int) -> Iterator[Tensor]:
         """Yield the same data as `read`, gathering parameters larger than `most_bytes` in row chunks."""
@@ -69,9 +69,9 @@ class WeightStream:
             weight = None if own is None else own.weight.detach()
             like = self._gathered(shard, shard.weight)
             if like.nbytes > most_bytes and like.ndim > 2 and like.shape[-1] * like.itemsize % ALIGNMENT == 0:
-                yield from self._by_rows(shard, weight, source, most_bytes)
+                yield from self._gather_by_rows(shard, weight, source, most_bytes)
             else:
-                yield from map(itemgetter(1), self._whole(shard, weight, source))
+                yield from map(itemgetter(1), self._gather_full(shard, weight, source))
 
     def _in_order(self) -> Iterator[tuple[Shard, Shard | None, int]]:
         """Yield each pipeline stage's shards as (meta shard, local shard or None, source rank)."""
@@ -80,11 +80,13 @@ class WeightStream:
             for number, shard in enumerate(self._stages[stage]):
                 yield shard, self.shards[number] if stage == self._place.pp_rank else None, source
 
-    def _whole(self, shard: Shard, weight: Tensor | None, source: int) -> Iterator[tuple[str, Tensor]]:
+    def _gather_full(self, shard: Shard, weight: Tensor | None, source: int) -> Iterator[tuple[str, Tensor]]:
         parts = self._gathered(shard, shard.weight if weight is None else weight.to(self._device))
-        return self._converted(shard, self._from_stage(parts, source))
+        return self._converted(shard, self._broadcast_from_stage(parts, source))
 
-    def _by_rows(self, shard: Shard, weight: Tensor | None, source: int, most_bytes: int) -> Iterator[Tensor]:
+    def _gather_by_rows(
+        self, shard: Shard, weight: Tensor | None, source: int, most_bytes: int
+    ) -> Iterator[Tensor]:
         like = self._gathered(shard, shard.weight)
         held: Tensor = shard.weight if weight is None else weight
         rule = mapping.rule_of(shard.full_name(), self._shape)
@@ -93,16 +95,16 @@ class WeightStream:
         for expert, (rank, rows) in product(range(like.shape[1] if shard.is_experts else 1), runs):
             if shard.is_experts:
                 owner, local = divmod(expert, len(held))
-                piece = _from_one(held[local, rows], owner, parallel_state.get_expert_model_parallel_group())
+                piece = _broadcast(held[local, rows], owner, parallel_state.get_expert_model_parallel_group())
             else:
                 piece = held[rows]
             if rule.split == 0:
-                piece = _from_one(piece, rank, shard.tensor_group)
+                piece = _broadcast(piece, rank, shard.tensor_group)
             elif rule.split == 1:
-                piece = _from_all(piece, shard.tensor_group).transpose(0, 1).flatten(1)
-            yield self._from_stage(piece, source)
+                piece = _all_gather(piece, shard.tensor_group).transpose(0, 1).flatten(1)
+            yield self._broadcast_from_stage(piece, source)
 
-    def _from_stage(self, tensor: Tensor, source: int) -> Tensor:
+    def _broadcast_from_stage(self, tensor: Tensor, source: int) -> Tensor:
         """Broadcast a tensor from the pipeline stage that owns it. The other stages pass a meta tensor."""
         tensor = (
             tensor.new_empty(tensor.shape, device=self._device) if tensor.is_meta else tensor.contiguous()
@@ -119,9 +121,9 @@ class WeightStream:
     def _gathered(self, shard: Shard, weight: Tensor) -> Tensor:
         """All-gather a weight over the EP and TP groups, stacking the TP shards along dimension 0."""
         if shard.is_experts:
-            weight = _from_all(weight, parallel_state.get_expert_model_parallel_group()).flatten(0, 1)
+            weight = _all_gather(weight, parallel_state.get_expert_model_parallel_group()).flatten(0, 1)
         is_split = mapping.rule_of(shard.full_name(), self._shape).split is not None
-        return _from_all(weight, shard.tensor_group) if is_split else weight[None]
+        return _all_gather(weight, shard.tensor_group) if is_split else weight[None]
 
     def _converted(self, shard: Shard, parts: Tensor) -> Iterator[tuple[str, Tensor]]:
         for expert, matrix in enumerate(parts.unbind(1) if shard.is_experts else [parts]):
@@ -143,7 +145,7 @@ def _runs(
     return runs
 
 
-def _from_one(tensor: Tensor, rank: int, group: Any) -> Tensor:
+def _broadcast(tensor: Tensor, rank: int, group: Any) -> Tensor:
     if group.size() == 1 or tensor.is_meta:
         return tensor
     tensor = tensor.contiguous() if group.rank() == rank else tensor.new_empty(tensor.shape)
@@ -151,7 +153,7 @@ def _from_one(tensor: Tensor, rank: int, group: Any) -> Tensor:
     return tensor
 
 
-def _from_all(tensor: Tensor, group: Any) -> Tensor:
+def _all_gather(tensor: Tensor, group: Any) -> Tensor:
     if group.size() == 1:
         return tensor[None]
     stacked = tensor.new_empty(group.size(), *tensor.shape)

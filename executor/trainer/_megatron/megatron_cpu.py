@@ -33,7 +33,7 @@ def install() -> bool:
     cuda.Stream = cuda.current_stream = _NoStream
     cuda.nvtx.range_push = lambda *_: None
     cuda.nvtx.range_pop = lambda *_: None
-    _GpuNamesOnCpu().__enter__()
+    _CudaToCpuMode().__enter__()
     _import_uncompiled()
     _install_rng_tracker()
     _adapt_moe_dispatcher()
@@ -72,7 +72,7 @@ class _NoStream:
         return self
 
 
-class _GpuNamesOnCpu(TorchFunctionMode):
+class _CudaToCpuMode(TorchFunctionMode):
     """A torch function mode that maps `device="cuda"` to the CPU and makes `.cuda()` a no-op."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -175,4 +175,4 @@ def _install_rng_tracker() -> None:
     namespace._get_cuda_rng_state = lambda *_, **__: torch.empty(0)
     namespace._set_cuda_rng_state = lambda *_, **__: None
     # The second pass runs in this context within `backward`, where torch suspends the CPU redirection.
-    namespace._fork_rng = _GpuNamesOnCpu
+    namespace._fork_rng = _CudaToCpuMode

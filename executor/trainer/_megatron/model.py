@@ -178,13 +178,13 @@ def load_hf(model: Any, shape: ModelShape, place: Place, folder: str | Path) -> 
 
 def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> TransformerConfig:
     dtype = getattr(torch, config.dtype)
-    mixture: dict[str, Any] = {}
+    moe_options: dict[str, Any] = {}
     if shape.num_experts:
         # Megatron 0.16 checks this name to detect TransformerEngine, but leaves it undefined if that is
         # missing.
         namespace: Any = moe_utils
         namespace.te_general_gemm = getattr(moe_utils, "te_general_gemm", None)
-        mixture = {
+        moe_options = {
             "num_moe_experts": shape.num_experts,
             "moe_ffn_hidden_size": shape.ffn_size,
             "moe_router_topk": shape.experts_per_token,
@@ -234,7 +234,7 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
         batch_p2p_comm=True,
         batch_p2p_sync=not on_cpu,
         deallocate_pipeline_outputs=False,
-        **mixture,
+        **moe_options,
         **_recomputation(config, shape.num_layers // config.train_pp_size),
     )
 

@@ -34,7 +34,7 @@ attention all their scores.
 """
 _CPU_PARAM_TOKENS: Final = 4 * 10**9
 """The limit on tokens times parameters for a test sequence on CPU, which takes about half a second."""
-_LIMIT: Final = re.compile(r"window(_size)?$|chunk_size$|original_max_position|index_topk")
+_WINDOW_KEY_PATTERN: Final = re.compile(r"window(_size)?$|chunk_size$|original_max_position|index_topk")
 
 
 def read_any_model(config: ModelConfig) -> tuple[Model, int]:
@@ -89,7 +89,7 @@ def _limits(fields: Any) -> Iterator[int]:
     for key, value in fields.items():
         if isinstance(value, dict):
             yield from _limits(value)
-        elif type(value) is int and value > 0 and _LIMIT.search(key):
+        elif type(value) is int and value > 0 and _WINDOW_KEY_PATTERN.search(key):
             yield value
 
 

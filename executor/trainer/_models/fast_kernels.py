@@ -31,12 +31,12 @@ def missing_kernels(folder: str | Path) -> tuple[str, ...]:
         package for path in sources for package in _FALLBACK.findall(path.read_text(encoding="utf-8"))
     }
     missing = sorted(
-        _DISTRIBUTIONS.get(each, each.replace("_", "-")) for each in wanted if not _imports(each)
+        _DISTRIBUTIONS.get(each, each.replace("_", "-")) for each in wanted if not _is_importable(each)
     )
     return (f"{SLOW_PATH} for this model until you run pip install {' '.join(missing)}",) if missing else ()
 
 
-def _imports(package: str) -> bool:
+def _is_importable(package: str) -> bool:
     try:
         importlib.import_module(package)
     except (

@@ -17,7 +17,7 @@ from libra.config.job._adapter import ADAPTER_CONFIG
 from libra.system import atomic
 
 _FILE_BYTES = 3 * 10**9
-_EARLIER_TRAINING = ("trainer_state.json", "_results.json")
+_TRAINING_LOG_SUFFIXES = ("trainer_state.json", "_results.json")
 """Filename suffixes of training logs and scores that ship with some models and do not describe the new weights."""
 
 
@@ -78,7 +78,7 @@ def copy_small_files(source: Path, target: Path, prefixes: tuple[str, ...] = (""
     """Copy a model's config, tokenizer and chat template files, optionally filtered by path prefix."""
     for path in (*source.iterdir(), *source.glob("additional_chat_templates/*")):
         wanted = path.suffix in SMALL_FILE_SUFFIXES and not path.name.endswith(
-            (".index.json", ADAPTER_CONFIG, *_EARLIER_TRAINING)
+            (".index.json", ADAPTER_CONFIG, *_TRAINING_LOG_SUFFIXES)
         )
         if wanted and path.is_file() and str(path.relative_to(source)).startswith(prefixes):
             copy = target / path.relative_to(source)

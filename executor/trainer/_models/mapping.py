@@ -18,7 +18,7 @@ EMBEDDING = "embedding.word_embeddings.weight"
 OUTPUT = "output_layer.weight"
 _LAYER = re.compile(r"decoder\.layers\.(\d+)\.(.+)")
 _EXPERT = re.compile(r"mlp\.experts\.local_experts\.(\d+)\.(.+)")
-_ENDS = {
+_NON_LAYER_WEIGHTS = {
     EMBEDDING: ("model.embed_tokens.weight", 0),
     "decoder.final_layernorm.weight": ("model.norm.weight", None),
     OUTPUT: ("lm_head.weight", 0),
@@ -50,10 +50,13 @@ class Rule:
 
 def rule_of(name: str, shape: ModelShape) -> Rule:
     """Return the conversion rule for the Megatron weight `name`, or raise `KeyError` if it is unknown."""
-    if name in _ENDS:
-        hf_name, split = _ENDS[name]
+    if name in _NON_LAYER_WEIGHTS:
+        hf_name, split = _NON_LAYER_WEIGHTS[name]
         # With tied embeddings, the last pipeline stage uses a copy of the embedding as its output layer.
-        return Rule((_ENDS[EMBEDDING][0] if shape.tied_embeddings and name == OUTPUT else hf_name,), split)
+        return Rule(
+            (_NON_LAYER_WEIGHTS[EMBEDDING][0] if shape.tied_embeddings and name == OUTPUT else hf_name,),
+            split,
+        )
     match = _LAYER.fullmatch(name)
     if match is None:
         raise KeyError(name)

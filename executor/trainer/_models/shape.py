@@ -23,12 +23,12 @@ from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZED, ModelConfig
 
-_ORIGINAL: Final = "original_max_position_embeddings"
+_ORIGINAL_LENGTH_KEY: Final = "original_max_position_embeddings"
 _COMMON: Final = ("rope_type", "type", "rope_theta", "partial_rotary_factor")
 _KEYS: Final = {
     "default": (),
-    "llama3": ("factor", _ORIGINAL, "low_freq_factor", "high_freq_factor"),
-    "yarn": ("factor", _ORIGINAL, "beta_slow", "beta_fast"),
+    "llama3": ("factor", _ORIGINAL_LENGTH_KEY, "low_freq_factor", "high_freq_factor"),
+    "yarn": ("factor", _ORIGINAL_LENGTH_KEY, "beta_slow", "beta_fast"),
 }
 
 
@@ -90,7 +90,9 @@ def read_rope(config: ModelConfig) -> tuple[float, RopeScaling | None]:
     slow, fast = rope.number(slow_key, 1 if is_yarn else None), rope.number(fast_key, 32 if is_yarn else None)
     if fast <= slow:
         rope.refuse(fast_key, f"must be above {slow_key} {slow:g}, not {fast:g}")
-    return theta, RopeScaling("yarn" if is_yarn else "llama3", factor, rope.size(_ORIGINAL), slow, fast)
+    return theta, RopeScaling(
+        "yarn" if is_yarn else "llama3", factor, rope.size(_ORIGINAL_LENGTH_KEY), slow, fast
+    )
 
 
 SMALL_FILE_SUFFIXES: Final = (".json", ".jinja", ".txt", ".model")
@@ -261,8 +263,8 @@ def layered_shape(model: Model, max_length_tokens: int) -> ModelShape:
 
     Only the cost model's sizes matter, so the Megatron-specific fields get placeholders.
     """
-    void = {"normalize_expert_weights": False, "rope_theta": 0.0, "norm_epsilon": 0.0}
-    return shape_with(model, max_length_tokens=max_length_tokens, layered=model, **void)
+    placeholders = {"normalize_expert_weights": False, "rope_theta": 0.0, "norm_epsilon": 0.0}
+    return shape_with(model, max_length_tokens=max_length_tokens, layered=model, **placeholders)
 
 
 def shape_with(model: Model, **unpriced: Any) -> ModelShape:

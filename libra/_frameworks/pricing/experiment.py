@@ -39,7 +39,7 @@ from libra.planner.history import TrajectorySizes
 
 _LOGITS_CHUNK_TOKENS: Final = 1024
 _ENGINE: Final = "heterogeneous_rollout.engine."
-_SPREAD: Final = "cost.rollout.expert_parallel"
+_EXPERT_PARALLEL_KEY: Final = "cost.rollout.expert_parallel"
 _COMPUTE: Final = "cost.train.compute."
 _BALANCED_FLOPS_PER_BYTE: Final = 150.0
 """An A100's ratio of peak FLOPs to memory bandwidth. A GPU with a lower ratio, such as the H20, is less
@@ -56,7 +56,7 @@ _FUSED_TARGETS: Final = {
     "linear_fc2": ("down_proj",),
 }
 """The Hugging Face names for each of Megatron's LoRA target modules."""
-_SWITCHED: Final = (
+_SWITCHABLE_FIELDS: Final = (
     "deployment",
     "micro_batch_size",
     "logprob_batch",
@@ -144,7 +144,7 @@ class Pricing:
             ]
         facts = {
             "engines with data-parallel attention are priced with expert parallelism": not self.job.priced[
-                _SPREAD
+                _EXPERT_PARALLEL_KEY
             ],
             f"{redundant} redundant experts let an engine's GPUs divide them": redundant,
         }
@@ -158,7 +158,7 @@ class Pricing:
             "trainer.mini_batches": min(job.mini_batches, (job.generated or job.batch_size) // job.n_samples),
             "trainer.logits_chunk_tokens": _LOGITS_CHUNK_TOKENS,
         }
-        settings[_SPREAD] &= self.model.num_experts > 0
+        settings[_EXPERT_PARALLEL_KEY] &= self.model.num_experts > 0
         if settings.get(f"{_COMPUTE}scales_by_gpu") is False:
             settings |= _efficiencies(self.gpu, settings)
         if lora := settings.get("trainer.lora"):
@@ -176,7 +176,7 @@ class Pricing:
             read: The job as parsed from the config that enables them.
         """
         other = copy(self)
-        job = other.job = replace(self.job, **{name: getattr(read, name) for name in _SWITCHED})
+        job = other.job = replace(self.job, **{name: getattr(read, name) for name in _SWITCHABLE_FIELDS})
         buffers = buffers_of(self._profile, fsdp=job.fsdp, fused=fused or self._is_fused, bf16=job.bf16_state)
         other.stages = replace(self.stages, job=job, buffers=buffers)
         return other

@@ -13,9 +13,9 @@ from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import MOMENTS_BYTES, OPTIMIZER_BYTES, TrainMemory
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
 
-_FULLER: Final = 1.25
+_IMBALANCE_FACTOR: Final = 1.25
 """A safety factor for imbalance: the tokens in the largest part of a mini-batch, relative to the mean part."""
-_VALUE_HEAD: Final = 128
+_VALUE_HEAD_VOCAB_SIZE: Final = 128
 """A small vocabulary size used to model a scalar value head. It costs as little, and every TP size divides it."""
 
 
@@ -57,7 +57,7 @@ class Stages:
         samples = batch.tokens * cp / self.mean_tokens if batch.tokens else batch.samples
         if dp and batch.tokens:
             part = max(1.0, self.job.batch_size / self.job.mini_batches / dp)
-            samples = min(samples, part if padded else _FULLER * part)
+            samples = min(samples, part if padded else _IMBALANCE_FACTOR * part)
         return max(1, round(samples * self.sample_tokens(padded)))
 
     def plain_s(self, layout: TrainLayout, batch_size: int) -> float:
@@ -88,7 +88,10 @@ class Stages:
             ("reward model", job.reward_model, self.reward_model),
         ):
             if scorer is not None and shape is not None:
-                own, head = self._scorer_layout(scorer, shape, update), replace(shape, vocabulary=_VALUE_HEAD)
+                own, head = (
+                    self._scorer_layout(scorer, shape, update),
+                    replace(shape, vocabulary=_VALUE_HEAD_VOCAB_SIZE),
+                )
                 stages[name] = self._forward_s(
                     head, own, scorer.forward, scorer.padded, from_host=not scorer.update
                 )
@@ -178,7 +181,7 @@ class Stages:
         if (memory := self._memories.get((layout, cautious))) is None:
             job, buffers = self.job, self.buffers.cautious() if cautious else self.buffers
             update = MicroBatch(job.micro_batch_size, job.deployment.trainer.tokens_per_gpu)
-            fullest = self._fullest(layout, update, job.padded)
+            fullest = self._with_largest_micro_batch(layout, update, job.padded)
             memory = self._memories[layout, cautious] = model_memory(
                 self.model, fullest, job.max_model_len, buffers, self._logprob_gib(layout)
             )
@@ -189,13 +192,15 @@ class Stages:
         job, batch = self.job, self.job.logprob_batch
         if batch is None or batch.tokens < 0 or not self.config.recompute_logprobs:
             return 0.0
-        share = _FULLER * job.batch_size / layout.dp * self.sample_tokens(job.padded)
+        share = _IMBALANCE_FACTOR * job.batch_size / layout.dp * self.sample_tokens(job.padded)
         tokens = min(self.micro_batch_tokens(batch, layout.cp, job.padded), math.ceil(share))
-        fullest = self._fullest(replace(layout, micro_batch_tokens=tokens), batch, job.padded)
+        fullest = self._with_largest_micro_batch(
+            replace(layout, micro_batch_tokens=tokens), batch, job.padded
+        )
         tokens = fullest.micro_batch_tokens
         return self.buffers.logits_bytes * tokens / layout.cp * self.model.vocabulary / layout.tp / GIB
 
-    def _fullest(self, layout: TrainLayout, batch: MicroBatch, padded: bool) -> TrainLayout:
+    def _with_largest_micro_batch(self, layout: TrainLayout, batch: MicroBatch, padded: bool) -> TrainLayout:
         """Return the layout with `micro_batch_tokens` set to the largest micro-batch expected in a run.
 
         A micro-batch with a fixed sample count may contain the longest sample.
@@ -203,12 +208,12 @@ class Stages:
         if batch.tokens or padded:
             return layout
         longest = self.job.max_model_len
-        tokens = longest + (batch.samples - 1) * min(longest, _FULLER * self.mean_tokens)
+        tokens = longest + (batch.samples - 1) * min(longest, _IMBALANCE_FACTOR * self.mean_tokens)
         return replace(layout, micro_batch_tokens=round(tokens))
 
     def _scorer_memory(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainMemory:
         layout = self._scorer_layout(scorer, shape, replace(actor, reference_model=False))
-        layout = self._fullest(layout, scorer.update or scorer.forward, scorer.padded)
+        layout = self._with_largest_micro_batch(layout, scorer.update or scorer.forward, scorer.padded)
         headless = replace(shape, tied_embeddings=True)
         return replace(model_memory(headless, layout, self.job.max_model_len, Buffers()), logits_gib=0.0)
 

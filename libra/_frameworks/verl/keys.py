@@ -49,7 +49,7 @@ NOT_MODELLED: dict[str, str] = {
     "skipped rollouts": r"skip_rollout=|skip\.(\w+\.)?enable=",
     "deterministic kernels": r"full_determinism=",
 }
-_MINOR: Final = (
+_MINOR_OPTIONS_PATTERN: Final = (
     r"\.(use_torch_compile|forward_prefetch|reshard_after_forward|wrap_policy|use_orig_params|model_dtype|"
     r"mixed_precision|entropy_(checkpointing|from_logits)|tiled_mlp|fused_kernel_options|pad_|layered_summon|"
     r"enable_chunked_prefill|cudagraph_capture|multi_stage_wake|load_format|update_weights_bucket|scheduling_policy|"
@@ -57,7 +57,7 @@ _MINOR: Final = (
     r"use_megatron_fsdp|dynamic_context|max_seqlen_per|grad_offload|calculate_(entropy|log_probs|sum_pi)|sum_pi|"
     r"balance_batch|num_layers_per_virtual)"
 )
-NOT_MODELLED["kernel, sharding and loading options"] = _MINOR
+NOT_MODELLED["kernel, sharding and loading options"] = _MINOR_OPTIONS_PATTERN
 DIALECT: dialect.Dialect = dialect.Dialect(
     title="verl",
     profile="verl",

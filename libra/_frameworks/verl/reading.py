@@ -52,7 +52,7 @@ def read(settings: Settings) -> Job:
     program, strategy, minor, notes = program_of(settings), strategy_of(settings), minor_of(settings), []
     settings.asked.update(_CONDITIONAL)
     n, mini = settings.count(f"{ROLLOUT}n", 1), settings.count(f"{ACTOR}ppo_mini_batch_size", 256)
-    copies = _copies(settings)
+    copies = _prompt_repeats(settings)
     filters = settings.flag("algorithm.filter_groups.enable")
     if program == "fully_async":
         updates = settings.count("async_training.trigger_parameter_sync_step", 4)
@@ -84,14 +84,14 @@ def read(settings: Settings) -> Job:
         gpus_per_node=per_node,
         deployment=deployment,
         fsdp=strategy not in ("megatron", "mlite", "mindspeed"),
-        micro_batch_size=1 if is_dynamic else _samples(settings, f"{ACTOR}ppo_", ranks) or 1,
+        micro_batch_size=1 if is_dynamic else _micro_batch_size(settings, f"{ACTOR}ppo_", ranks) or 1,
         fixed=fixed_settings(settings, strategy),
         stays_on_gpu=len(swapped) < 2,
         max_in_flight=prompts_in_flight(settings, deployment, prompts) * n_samples
         if program == "fully_async"
         else 0,
         **read_drafts(settings, deployment.engines),
-        priced=_priced(settings, program),
+        priced=_cost_settings(settings, program),
         learning=read_learning(settings),
         objective=read_objective(settings),
         assumptions=(*notes, *_assumptions(settings, program, strategy, deployment)),
@@ -125,7 +125,7 @@ def _has_own_pool(settings: Settings, program: str) -> bool:
     return not any(is_true(settings, f"async_training.{name}") for name in names)
 
 
-def _copies(settings: Settings) -> int:
+def _prompt_repeats(settings: Settings) -> int:
     """Return how many times Search-R1 or verl-agent repeats each prompt before forming mini-batches."""
     copies = settings.count(f"{ROLLOUT}n_agent", 0) or 1
     if _has_environments(settings) and not settings.setting("env.rollout.n").startswith("-"):
@@ -206,7 +206,7 @@ def _offloaded(settings: Settings, section: str) -> frozenset[str]:
     return frozenset(part for name, part in jobs.OFFLOADING.items() if is_true(settings, section + name))
 
 
-def _samples(settings: Settings, prefix: str, ranks: int) -> int:
+def _micro_batch_size(settings: Settings, prefix: str, ranks: int) -> int:
     """Return the micro-batch size per GPU, or 0 if unset. The legacy key is a total over all ranks."""
     key, older = f"{prefix}micro_batch_size_per_gpu", f"{prefix}micro_batch_size"
     if (key in settings or older not in settings) and (own := settings.count(key, 0)):
@@ -214,7 +214,7 @@ def _samples(settings: Settings, prefix: str, ranks: int) -> int:
     return -(-settings.count(older, 0) // ranks)
 
 
-def _own_count(settings: Settings, key: str) -> int:
+def _explicit_count(settings: Settings, key: str) -> int:
     """Return an integer setting whose default follows another key, or 0 if it is not set explicitly."""
     return settings.count(key, 0, 10 * jobs.MAX_TOKENS) if settings.peek(key) else 0
 
@@ -223,8 +223,8 @@ def _logprob_batch(settings: Settings, section: str, trainer: Trainer, ranks: in
     """Read the micro-batch size of a log-prob pass. A token budget of -1 means the same as the update's."""
     key = f"{section}log_prob_use_dynamic_bsz"
     if settings.flag(key) if settings.peek(key) else trainer.tokens_per_gpu:
-        return MicroBatch(tokens=_own_count(settings, f"{section}log_prob_max_token_len_per_gpu") or -1)
-    return MicroBatch(_samples(settings, f"{section}log_prob_", ranks) or 1)
+        return MicroBatch(tokens=_explicit_count(settings, f"{section}log_prob_max_token_len_per_gpu") or -1)
+    return MicroBatch(_micro_batch_size(settings, f"{section}log_prob_", ranks) or 1)
 
 
 def _critic(settings: Settings, strategy: str, deployment: Deployment) -> Scorer | None:
@@ -235,11 +235,13 @@ def _critic(settings: Settings, strategy: str, deployment: Deployment) -> Scorer
     if settings.flag("critic.use_dynamic_bsz", deployment.trainer.tokens_per_gpu > 0):
         tokens = settings.count("critic.ppo_max_token_len_per_gpu", 32_768, 10 * jobs.MAX_TOKENS)
         update = MicroBatch(tokens=tokens)
-        forward = MicroBatch(tokens=_own_count(settings, "critic.forward_max_token_len_per_gpu") or tokens)
+        forward = MicroBatch(
+            tokens=_explicit_count(settings, "critic.forward_max_token_len_per_gpu") or tokens
+        )
     else:
         ranks = max(1, deployment.train_gpus // cp)
-        update = MicroBatch(_samples(settings, "critic.ppo_", ranks) or 1)
-        forward = MicroBatch(_samples(settings, "critic.forward_", ranks) or update.samples)
+        update = MicroBatch(_micro_batch_size(settings, "critic.ppo_", ranks) or 1)
+        forward = MicroBatch(_micro_batch_size(settings, "critic.forward_", ranks) or update.samples)
     sections = ("critic.model.fsdp_config.", "critic.fsdp.", "critic.megatron.")
     return Scorer(
         settings.peek("critic.model.path"),
@@ -264,9 +266,11 @@ def _reward_model(settings: Settings, deployment: Deployment) -> Scorer | None:
         return None
     settings.flag(f"{section}enable")
     is_served = minor_of(settings) >= 7
-    forward = MicroBatch(_samples(settings, section, deployment.train_gpus) or 1)
+    forward = MicroBatch(_micro_batch_size(settings, section, deployment.train_gpus) or 1)
     if is_served or settings.flag(f"{section}use_dynamic_bsz", deployment.trainer.tokens_per_gpu > 0):
-        forward = MicroBatch(tokens=_own_count(settings, f"{section}forward_max_token_len_per_gpu") or 32_768)
+        forward = MicroBatch(
+            tokens=_explicit_count(settings, f"{section}forward_max_token_len_per_gpu") or 32_768
+        )
     path = settings.peek(f"{section}model.path") or settings.peek(f"{section}model_path")
     padded = not is_served and is_padded(settings, f"{section}model.", since=7)
     return Scorer(path, forward, padded=padded, offloaded=True)
@@ -279,7 +283,7 @@ def _has_reference(settings: Settings) -> bool:
     )
 
 
-def _priced(settings: Settings, program: str) -> dict[str, Any]:
+def _cost_settings(settings: Settings, program: str) -> dict[str, Any]:
     engine = "heterogeneous_rollout.engine."
     is_sglang = settings.setting(f"{ROLLOUT}name") == "sglang"
     priced: dict[str, Any] = {

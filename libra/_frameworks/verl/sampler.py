@@ -11,7 +11,7 @@ from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
 
 THRESHOLD: Final = f"{V1}sampler.max_off_policy_threshold"
 STRATEGY: Final = f"{V1}sampler.max_off_policy_strategy"
-_USUAL_THRESHOLD: Final = 8
+_DEFAULT_THRESHOLD: Final = 8
 
 
 def batches_of(settings: Settings, key: str, default: float) -> float:
@@ -30,7 +30,7 @@ def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
         max_age, drops = NO_AGE_LIMIT, False
     else:
         # The threshold includes the current weight version.
-        max_age = settings.count(THRESHOLD, _USUAL_THRESHOLD, NO_AGE_LIMIT) - 1
+        max_age = settings.count(THRESHOLD, _DEFAULT_THRESHOLD, NO_AGE_LIMIT) - 1
     if not ahead:
         return Mode(colocate)
     if max_age == ahead and not drops:

@@ -22,7 +22,7 @@ from libra._frameworks.verl.keys import (
 from libra.core.errors import UserError
 
 NEWEST: Final = 9
-_LIFETIMES: Final = {
+_KEY_VERSION_RANGES: Final = {
     "trainer.use_v1": (9, 9),
     f"{V1}trainer_mode": (9, 9),
     f"{ROLLOUT}disaggregation.enabled": (8, 9),
@@ -51,7 +51,7 @@ _LIFETIMES: Final = {
     f"{ROLLOUT}n_agent": (2, 2),
 }
 """Keys that identify verl versions, with the first and last minor version that has each."""
-_ADDED: Final = ("trainer.val_before_train", "trainer.val_only", f"{RECOMPUTE}granularity")
+_BACKPORTED_KEYS: Final = ("trainer.val_before_train", "trainer.val_only", f"{RECOMPUTE}granularity")
 """Keys that scripts for older versions often add, so their presence in a log does not identify the version."""
 
 
@@ -66,20 +66,27 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
         name = f"verl {read_text(number).strip()[:20]}" if is_file(number) else ""
     if base:
         minor = max(
-            (first for key, (first, _) in _LIFETIMES.items() if key in base and key not in _ADDED), default=2
+            (
+                first
+                for key, (first, _) in _KEY_VERSION_RANGES.items()
+                if key in base and key not in _BACKPORTED_KEYS
+            ),
+            default=2,
         )
         if version is None or version == (0, minor):
-            said = f"the version and its defaults are those of {evidence}" * bool(folders)
-            return Release((0, minor), name or f"verl 0.{minor}", said, base)
+            message = f"the version and its defaults are those of {evidence}" * bool(folders)
+            return Release((0, minor), name or f"verl 0.{minor}", message, base)
     if version is not None:
         return Release(version, f"verl 0.{version[1]}")
     newest, why = min(_upper_bounds(settings), default=(NEWEST, ""))
-    oldest = max((first for key, (first, _) in _LIFETIMES.items() if _overrides(settings, key)), default=2)
+    oldest = max(
+        (first for key, (first, _) in _KEY_VERSION_RANGES.items() if _overrides(settings, key)), default=2
+    )
     if oldest > newest or not why:
-        said = f"the version is verl 0.{NEWEST} (--framework-version)" * (oldest < NEWEST)
-        return Release((0, NEWEST), f"verl 0.{NEWEST}.0", said)
-    said = f"the version is verl 0.{newest}, the last that runs {why} (--framework-version)"
-    return Release((0, newest), f"verl 0.{newest}", said)
+        message = f"the version is verl 0.{NEWEST} (--framework-version)" * (oldest < NEWEST)
+        return Release((0, NEWEST), f"verl 0.{NEWEST}.0", message)
+    message = f"the version is verl 0.{newest}, the last that runs {why} (--framework-version)"
+    return Release((0, newest), f"verl 0.{newest}", message)
 
 
 def _overrides(settings: Settings, key: str) -> bool:
@@ -90,7 +97,7 @@ def _overrides(settings: Settings, key: str) -> bool:
 def _upper_bounds(settings: Settings) -> list[tuple[int, str]]:
     """Return upper bounds on verl's minor version, each with the setting that implies it."""
     bounds: list[tuple[int, str]] = []
-    for key, (first, last) in _LIFETIMES.items():
+    for key, (first, last) in _KEY_VERSION_RANGES.items():
         if _overrides(settings, key) and last < NEWEST:
             bounds.append((last, key))
         elif first > 2 and any(re.match(r"\+\w", words[0].text) for words in settings.words(key)):
@@ -127,10 +134,10 @@ def _defaults_of(package: Path, settings: Settings, folders: Sequence[Path]) -> 
 
 
 def has_key(settings: Settings, key: str) -> bool:
-    """Return whether the job's verl version supports `key`, which must be in `_LIFETIMES`."""
+    """Return whether the job's verl version supports `key`, which must be in `_KEY_VERSION_RANGES`."""
     if _overrides(settings, key) or settings.release.base:
         return key in settings or key in settings.release.base
-    return _LIFETIMES[key][0] <= minor_of(settings)
+    return _KEY_VERSION_RANGES[key][0] <= minor_of(settings)
 
 
 def minor_of(settings: Settings) -> int:

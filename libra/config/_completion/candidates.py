@@ -45,7 +45,7 @@ def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int])
     """
     colocate = value_at(document, "colocate")
     if value_at(document, INSTANCES) is not None:
-        yield from _beside_given_replicas(document, cluster)
+        yield from _trainer_placements(document, cluster)
         return
     within = sorted(tp for tp in sizes if tp <= cluster.gpus_per_node)
     mixes = [mix for count in range(2, len(within) + 1) for mix in combinations(within, count)]
@@ -61,7 +61,7 @@ def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int])
                 yield {"colocate": True, "train_gpus": given or shared[-1], INSTANCES: replicas}
 
 
-def _beside_given_replicas(document: Document, cluster: ClusterConfig) -> Iterator[Settings]:
+def _trainer_placements(document: Document, cluster: ClusterConfig) -> Iterator[Settings]:
     """Yield trainer placements for user-specified replicas: first on free GPUs, then colocated."""
     try:
         used = sum(gpus_of(each) * int(each.get("count", 1)) for each in value_at(document, INSTANCES))

@@ -35,7 +35,7 @@ A test compares them with the environments.
 """
 _ONE_LINE_TOKENS: Final = 32
 
-_USUAL_MODEL_TOKENS: Final = 32_768
+_DEFAULT_MODEL_CONTEXT: Final = 32_768
 """The context length assumed if a model's `config.json` is unavailable, as for a catalogue name."""
 _SHORTER_MODELS: Final = {"SmolLM2": 8192, "Qwen2.5-Math": 4096, "Llama-3-": 8192, "Moonlight": 8192}
 """The `max_position_embeddings` of catalogue models with short contexts, by hub name substring."""
@@ -105,7 +105,7 @@ def longer_contexts(document: Document) -> list[int]:
     """
     if (sizes := turn_sizes(document)) is None:
         return []
-    bounds = [sizes.roomy_tokens, _model_tokens(document)]
+    bounds = [sizes.roomy_tokens, _model_context_limit(document)]
     if accepted := given_size(document, "executor.trainer.max_seq_length_tokens"):
         bounds.append(accepted)
     if prompt_tokens := real_limits(document).max_prompt_tokens:
@@ -137,13 +137,18 @@ def short_context_warnings(document: Document) -> list[str]:
     ]
 
 
-def _model_tokens(document: Document) -> int:
+def _model_context_limit(document: Document) -> int:
     """Return the maximum context length of the model being trained."""
-    name, priced = str(value_at(document, "executor.model_path")), value_at(document, "model_arch_config")
-    assumed = next((tokens for part, tokens in _SHORTER_MODELS.items() if part in name), _USUAL_MODEL_TOKENS)
+    name, arch_config = (
+        str(value_at(document, "executor.model_path")),
+        value_at(document, "model_arch_config"),
+    )
+    assumed = next(
+        (tokens for part, tokens in _SHORTER_MODELS.items() if part in name), _DEFAULT_MODEL_CONTEXT
+    )
     with suppress(UserError):
-        if isinstance(priced, dict):  # The config of a hub model that is not in the catalogue.
-            assumed = ModelConfig(cast(dict[str, Any], priced), Path()).longest_context() or assumed
+        if isinstance(arch_config, dict):  # The config of a hub model that is not in the catalogue.
+            assumed = ModelConfig(cast(dict[str, Any], arch_config), Path()).longest_context() or assumed
     with suppress(UserError):
         folder = document.folder_of(("executor", "model_path")) / name
         return ModelConfig.read(folder, quantized=True).longest_context() or assumed

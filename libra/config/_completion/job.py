@@ -30,7 +30,7 @@ from libra.config.resolve import Resolved, resolve
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 
-_SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
+_MODEL_SIZE_SECTIONS: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
 """The config sections whose validation errors can depend on the model's size."""
 
 
@@ -74,7 +74,7 @@ def job_of(
         return Job(resolve(document, blocks), document, tuple(notes))
     except UserError as error:
         if runs and error.key.startswith(
-            _SIZED
+            _MODEL_SIZE_SECTIONS
         ):  # If the trained model is unreadable, costs use the default model.
             require_trained_model(document)
         raise

@@ -16,9 +16,9 @@ from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.model_config import is_hub_id
 
-_PRICED: Final = "model_arch_config"
-_TRAINED: Final = "executor.model_path"
-_DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].default)
+_COST_MODEL_KEY: Final = "model_arch_config"
+_MODEL_PATH_KEY: Final = "executor.model_path"
+_DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_COST_MODEL_KEY].default)
 
 
 def name_of(document: Document) -> str:
@@ -47,24 +47,28 @@ def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, r
         UserError: If the model cannot be read.
     """
     default_to_hub_model(document)
-    if value_at(document, _PRICED) is None and stored and stored.get(_PRICED) == _DEFAULT_MODEL:
+    if (
+        value_at(document, _COST_MODEL_KEY) is None
+        and stored
+        and stored.get(_COST_MODEL_KEY) == _DEFAULT_MODEL
+    ):
         # Earlier versions used the default model for costs.
-        document.replace(_PRICED, _DEFAULT_MODEL, DEFAULT)
+        document.replace(_COST_MODEL_KEY, _DEFAULT_MODEL, DEFAULT)
     try:
         require_trained_model(document)
     except UserError:
-        if not (_price_approximately(document) or runs):
+        if not (_use_approximate_architecture(document) or runs):
             raise
     return [] if runs else price_warnings(document)
 
 
-def _price_approximately(document: Document) -> bool:
+def _use_approximate_architecture(document: Document) -> bool:
     """Try to approximate the architecture of a model from an unknown family, and return success."""
-    name, folder = value_at(document, _TRAINED), document.folder_of(("executor", "model_path"))
+    name, folder = value_at(document, _MODEL_PATH_KEY), document.folder_of(("executor", "model_path"))
     base = name if is_hub_id(name, folder) else str((folder / name).resolve())
     with suppress(UserError):
         located = locate_model({"base": base, "approximate": True}, folder)
         find_model(located)
-        document.replace(_PRICED, located, origin_at(document, _TRAINED))
+        document.replace(_COST_MODEL_KEY, located, origin_at(document, _MODEL_PATH_KEY))
         return True
     return False

@@ -50,11 +50,11 @@ def fill_placement(document: Document) -> None:
 def _plans(document: Document, first: Settings) -> Iterator[Settings]:
     """Yield the planner's placements, preferring those planned without memory-saving settings."""
     if (reference := without_savings(document, tried(document, first).experiment)) is not None:
-        yield from _planned(reference, first)
-    yield from _planned(document, first)
+        yield from _best_plans(reference, first)
+    yield from _best_plans(document, first)
 
 
-def _planned(document: Document, first: Settings) -> list[Settings]:
+def _best_plans(document: Document, first: Settings) -> list[Settings]:
     """Return the best disaggregated and best colocated plans that the job allows, fastest first.
 
     Planning ignores the seed and the router, except for the router's buckets, so that all simulations in a

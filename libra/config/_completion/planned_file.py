@@ -16,7 +16,7 @@ from libra.cost.model_config import is_hub_id
 from libra.planner.plan import Plan
 
 _PLANNER: Final = "global_resource_planner"
-_BELOW_THE_RUN: Final = "cmlfq_tree_path"
+_RUN_RELATIVE_KEY: Final = "cmlfq_tree_path"
 _HEADER: Final = "# Written by `python -m sim plan`"
 
 
@@ -104,7 +104,7 @@ def _with_absolute_paths(value: Any, place: KeyPath, document: Document) -> Any:
     if not (isinstance(value, str) and value):
         return value
     key, folder = str(place[-1]), document.folder_of(place)
-    if key == _BELOW_THE_RUN or (key == "model_path" and is_hub_id(value, folder)):
+    if key == _RUN_RELATIVE_KEY or (key == "model_path" and is_hub_id(value, folder)):
         return value
     is_function = ".py:" in value and (folder / value.rpartition(":")[0]).is_file()
     names_a_file = key in ("path", WARM_START) or key.endswith("_path")

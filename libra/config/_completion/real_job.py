@@ -26,7 +26,7 @@ CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 STALENESS: Final = "max_head_offpolicyness"
 IN_FLIGHT: Final = "max_concurrent_rollouts"
 QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
-_ON_CPU: Final = {"heterogeneous_rollout.engine.block_size": 32, "executor.engines.dtype": "float32"}
+_CPU_DEFAULTS: Final = {"heterogeneous_rollout.engine.block_size": 32, "executor.engines.dtype": "float32"}
 
 SIMULATED: Final = "workload.simulated"
 ONE_TURN_PRESET: Final = "dapo_math"
@@ -98,7 +98,7 @@ def fill_hardware(document: Document) -> None:
             {"hardware_config": hardware, "cluster": {"num_nodes": 1, "gpus_per_node": len(gpus) or 1}},
         )
     if value_at(document, "hardware_config") == "CPU":
-        fill(document, _ON_CPU)
+        fill(document, _CPU_DEFAULTS)
         if value_at(document, "executor.trainer.dtype") is None:
             fill(document, {"trainer.dtype": "float32"})
 

@@ -22,7 +22,7 @@ _PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate"
 _ADMISSION: Final = "policies.admission"
 _ON_STALE: Final = "policies.training.on_stale"
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
-_TAKEN: Final = (
+_ALLOWED_KEY_PREFIXES: Final = (
     *("name", "hardware_config", "model_arch_config", "cluster.", "trainer.", "cost.profile", "sim."),
     *("n_samples", "batch_size", "max_concurrent_rollouts", "max_head_offpolicyness", *_PLACEMENT),
     *(f"heterogeneous_rollout.{key}" for key in ("max_model_len", "gpu_memory_utilization", "engine.")),
@@ -31,7 +31,7 @@ _TAKEN: Final = (
 
 None of these keys refers to code, so opening a record never executes any.
 """
-_MOST_STEPS: Final = 6
+_MAX_STEPS: Final = 6
 
 
 def fill_from_record(document: Document) -> None:
@@ -76,11 +76,11 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
     if isinstance(stored, HostedJob):
         settings = _read_settings(document, stored, folder)
     else:
-        settings = {key: value for key, value in stored.items() if key.startswith(_TAKEN)}
+        settings = {key: value for key, value in stored.items() if key.startswith(_ALLOWED_KEY_PREFIXES)}
         settings["max_concurrent_rollouts"] = given_size(document, "batch_size") or settings.get("batch_size")
     try:
         batch_size = given_size(document, "batch_size") or settings["batch_size"]
-        settings["total_steps"] = max(1, min(_MOST_STEPS, num_finished(folder) // batch_size))
+        settings["total_steps"] = max(1, min(_MAX_STEPS, num_finished(folder) // batch_size))
     except (OSError, LookupError, TypeError, ArithmeticError) as error:
         raise unreadable(folder / HOST_JOB_FILE, error) from None
     settings[_ROUTER] = {"scheduler_type": "verl"}
@@ -94,7 +94,7 @@ def complete_from_record(document: Document, path: Path, *, fills: bool) -> None
 def sample_long_record(document: Document) -> None:
     """Sample trajectories from the whole record if only a few of its steps will be replayed."""
     is_cut = (
-        origin_at(document, "total_steps") == FROM_RECORD and value_at(document, "total_steps") == _MOST_STEPS
+        origin_at(document, "total_steps") == FROM_RECORD and value_at(document, "total_steps") == _MAX_STEPS
     )
     if is_cut and not _is_given(document, "workload.order"):
         document.replace("workload.order", "sample", FROM_RECORD)

@@ -34,9 +34,9 @@ from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
 
-_MORE_GPUS: Final = (2, 4, 8, 16, 32, 64)
+_SUGGESTED_GPU_COUNTS: Final = (2, 4, 8, 16, 32, 64)
 """The GPU counts that an error may suggest if the job does not fit, with up to 8 per node."""
-_PLACED: Final = re.compile(rf"train_gpus|trainer|cluster|{INSTANCES}|{SEQUENCES}|.*buckets")
+_PLACEMENT_ERROR_KEYS: Final = re.compile(rf"train_gpus|trainer|cluster|{INSTANCES}|{SEQUENCES}|.*buckets")
 """A pattern for the config keys whose errors are caused by the GPU placement itself."""
 
 REMEDIES: Final[Settings] = {
@@ -58,21 +58,25 @@ def first_fitting(document: Document, placements: Iterable[Settings]) -> Setting
             return settings
         except UserError as error:
             refused.append((settings, error))
-    raise _users_mistake(document, [error for _, error in refused]) or _nothing_fits(document, refused)
+    raise _user_config_error(document, [error for _, error in refused]) or _no_fit_error(document, refused)
 
 
-def _users_mistake(document: Document, errors: Sequence[UserError]) -> UserError | None:
+def _user_config_error(document: Document, errors: Sequence[UserError]) -> UserError | None:
     """Return the most common error caused by the user's config rather than a trial placement, if any."""
-    own = [error for error in errors if not _PLACED.fullmatch(error.key) or _is_about_given(document, error)]
+    own = [
+        error
+        for error in errors
+        if not _PLACEMENT_ERROR_KEYS.fullmatch(error.key) or _is_about_user_replicas(document, error)
+    ]
     counts = Counter(map(str, own))
     return max(own, key=lambda error: counts[str(error)], default=None)
 
 
-def _is_about_given(document: Document, error: UserError) -> bool:
+def _is_about_user_replicas(document: Document, error: UserError) -> bool:
     return error.key == INSTANCES and value_at(document, INSTANCES) is not None
 
 
-def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserError]]) -> UserError:
+def _no_fit_error(document: Document, refused: Sequence[tuple[Settings, UserError]]) -> UserError:
     """Return an error that explains why even the largest placement fails, and what would fix that."""
     cluster = cluster_of(document)
     if not refused and (given := value_at(document, "train_gpus")):
@@ -89,9 +93,9 @@ def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserErro
             key="cluster",
             fix="add GPUs, or set colocate: true",
         )
-    _, error = max(reversed(refused), key=lambda each: _room(each[0]))
+    _, error = max(reversed(refused), key=lambda each: _placement_size(each[0]))
     _require_trainable_precision(document)
-    ways = " or ".join(_what_would_fit(document, cluster))
+    ways = " or ".join(_fit_suggestions(document, cluster))
     if error.key == SEQUENCES:
         return UserError(error.statement, fix=f"the job would fit {ways}" if ways else error.fix)
     cause = "".join(str(part) for part in error.statement if not isinstance(part, Place | Subject))
@@ -105,7 +109,7 @@ def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserErro
     return UserError(problem, place=document.source, fix=advice)
 
 
-def _room(settings: Settings) -> tuple[int, int]:
+def _placement_size(settings: Settings) -> tuple[int, int]:
     """Return a placement's trainer GPU count and smallest replica TP size, as a sort key."""
     return given_size(Document(settings), "train_gpus"), min(
         (each["tp"] for each in settings.get(INSTANCES, ())), default=0
@@ -114,17 +118,17 @@ def _room(settings: Settings) -> tuple[int, int]:
 
 def _require_trainable_precision(document: Document) -> None:
     """Raise UserError if the model to train is quantized, since more GPUs would not help."""
-    priced = value_at(document, "model_arch_config")
-    if priced is not None and executor_settings(document).model_path:
-        model = find_model(locate_model(priced, document.folder_of(("model_arch_config",))))
+    arch_config = value_at(document, "model_arch_config")
+    if arch_config is not None and executor_settings(document).model_path:
+        model = find_model(locate_model(arch_config, document.folder_of(("model_arch_config",))))
         check_trainable(model, fsdp=True)
 
 
-def _what_would_fit(document: Document, cluster: ClusterConfig) -> Iterator[str]:
+def _fit_suggestions(document: Document, cluster: ClusterConfig) -> Iterator[str]:
     """Yield suggestions (more GPUs, or LoRA) that would each make the job fit with memory to spare."""
     if value_at(document, "hardware_config") == "CPU":
         return
-    for count in (each for each in _MORE_GPUS if each > cluster.num_gpus):
+    for count in (each for each in _SUGGESTED_GPU_COUNTS if each > cluster.num_gpus):
         larger = ClusterConfig(-(-count // 8), min(count, 8))
         if _fits_with(document, "cluster", asdict(larger)):
             yield f"on {count} such GPUs"
@@ -159,7 +163,7 @@ def with_remedies(document: Document, placements: Sequence[Settings]) -> Setting
     try:
         return first_fitting(document, placements)
     except UserError as error:
-        refusal = error
+        original_error = error
     leaner, tried = document.copy(), dict[str, Any]()
     for key, value in REMEDIES.items():
         if not fill(leaner, {key: value}, PLANNED):  # The user has set this key.
@@ -170,4 +174,4 @@ def with_remedies(document: Document, placements: Sequence[Settings]) -> Setting
                 fitting(leaner, settings)
                 fill(document, tried, PLANNED)
                 return settings
-    raise refusal
+    raise original_error

@@ -117,7 +117,7 @@ class Resume:
             self._values["out_of_memory"],
         )
         if changed := self._pool_change():
-            return _chosen_again(f"{changed} has changed") if leanest or not self._is_placed else []
+            return _replanning_note(f"{changed} has changed") if leanest or not self._is_placed else []
         for key, value in leanest.items():
             if is_left_to_plan(document, key):
                 document.replace(key, value, OUT_OF_MEMORY)
@@ -133,7 +133,7 @@ class Resume:
             reason = changed and f"{changed} has changed"
         if not reason:
             fill(document, placement, RESUMED_PLAN)
-        return _chosen_again(reason) if reason and not self._is_placed else []
+        return _replanning_note(reason) if reason and not self._is_placed else []
 
     def _pool_change(self) -> str:
         gpu = value_at(self._document, "hardware_config") or _DEFAULT_GPU
@@ -165,7 +165,7 @@ def _is_same_gpu(given: Any, stored: Any) -> bool:
         return False
 
 
-def _chosen_again(reason: str) -> list[str]:
+def _replanning_note(reason: str) -> list[str]:
     return [f"note: {reason}, so what the job leaves open of its placement and memory plan is chosen again"]
 
 

@@ -45,11 +45,11 @@ TABLE_KEYS: Final = ("n_samples", "batch_size", "total_steps", STALENESS, CONTEX
 _CONTEXT_UNIT: Final = 1024
 _TRIAL_TURNS: Final = 2_000
 """The turn budget of a short simulation, which keeps a search within about a minute."""
-_MOST_TRIAL_STEPS: Final = 6
+_MAX_TRIAL_STEPS: Final = 6
 
 _FILE: Final = "tokenizer.json"
 _MODEL_KEYS: Final = ("executor.model_path", "model_arch_config.base", "model_arch_config")
-_OF_THE_MODEL: Final = Origin("the model's files")
+_FROM_MODEL_FILES: Final = Origin("the model's files")
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,7 @@ def fewest_steps(staleness: int) -> int:
 def trial_steps(batch_size: int, staleness: int, mean_turns: float) -> int:
     """Return the number of train steps for a short search or benchmark simulation of a table."""
     affordable = int(_TRIAL_TURNS / mean_turns) // batch_size
-    return max(fewest_steps(staleness), min(_MOST_TRIAL_STEPS, affordable))
+    return max(fewest_steps(staleness), min(_MAX_TRIAL_STEPS, affordable))
 
 
 def chosen_note(chosen: dict[str, Any]) -> list[str]:
@@ -268,7 +268,7 @@ def fill_tokenizer(document: Document) -> list[str]:
     key = "workload.simulated" if value_at(document, "workload.simulated") is not None else "workload"
     if value_at(document, f"{key}.kind") != "turns" or value_at(document, f"{key}.tokenizer") is not None:
         return []
-    found = next(_at_hand(document), None) if find_spec("tokenizers") else None
+    found = next(_local_tokenizers(document), None) if find_spec("tokenizers") else None
     if found is None:
         return []
     place = tuple(key.split("."))
@@ -282,11 +282,11 @@ def fill_tokenizer(document: Document) -> list[str]:
         return []
     if not any(warning.startswith(ESTIMATED) for warning in trace.warnings):
         return []
-    document.replace(f"{key}.tokenizer", str(found), _OF_THE_MODEL)
+    document.replace(f"{key}.tokenizer", str(found), _FROM_MODEL_FILES)
     return [f"note: chose {key}.tokenizer={found}"]
 
 
-def _at_hand(document: Document) -> Iterator[Path]:
+def _local_tokenizers(document: Document) -> Iterator[Path]:
     """Yield the model's tokenizer files from its folder or the hub cache, without downloading."""
     for key in _MODEL_KEYS:
         name = value_at(document, key)
@@ -296,10 +296,10 @@ def _at_hand(document: Document) -> Iterator[Path]:
         beside = path.with_name(_FILE) if path.is_file() else path / _FILE
         if beside.is_file():
             yield beside
-        yield from _cached(name)
+        yield from _cached_tokenizers(name)
 
 
-def _cached(name: str) -> list[Path]:
+def _cached_tokenizers(name: str) -> list[Path]:
     """Return a model's tokenizer files from the Hugging Face cache.
 
     Args:

@@ -12,7 +12,7 @@ _QUERY: Final = (
     "--query-gpu=index,uuid,name,memory.total,memory.used",
     "--format=csv,noheader,nounits",
 )
-_SAME_MEMORY: Final = 0.05
+_MEMORY_TOLERANCE: Final = 0.05
 
 
 def find_gpus() -> list[dict[str, Any]] | None:
@@ -44,7 +44,7 @@ def hardware_of(name: str, total_gib: float) -> str | dict[str, Any]:
     memories = {each: find_gpu(each).memory_gib for each in gpu_names() if each != "CPU"}
     joined = re.sub(r"(?<=RTX) |(?<=PRO) ", "", name.upper())
     known = next((each for each in memories if each in re.split(r"\W+", joined)), None)
-    if known and abs(memories[known] / total_gib - 1) < _SAME_MEMORY:
+    if known and abs(memories[known] / total_gib - 1) < _MEMORY_TOLERANCE:
         return known
     base = known or min(memories, key=lambda each: abs(memories[each] - total_gib))
     return {

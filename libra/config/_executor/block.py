@@ -39,7 +39,7 @@ class EvaluationConfig:
     """Seed of every evaluation's tasks, problems and sampling."""
 
     def __post_init__(self) -> None:
-        _refuse_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
+        _require_non_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
         if self.n_samples < 1:
             raise ValueError(f"n_samples must be at least 1, got {self.n_samples}")
         if not 0 < self.top_p <= 1:
@@ -97,13 +97,13 @@ class LoggingConfig:
     wandb: WandbConfig = field(default_factory=WandbConfig)
 
     def __post_init__(self) -> None:
-        _refuse_negative(self, "samples")
+        _require_non_negative(self, "samples")
         for name in ("max_sample_characters", "keep_sample_files"):
             if (value := getattr(self, name)) < 1:
                 raise ValueError(f"{name} must be at least 1, got {value}")
 
 
-def _refuse_negative(config: object, *names: str) -> None:
+def _require_non_negative(config: object, *names: str) -> None:
     for name in names:
         if (value := getattr(config, name)) < 0:
             raise ValueError(f"{name} must not be negative, got {value}")

@@ -76,7 +76,9 @@ class OverlongConfig:
         """Return, for each token sequence of the episode, whether it is masked out of the loss."""
         if self.mask_endings and episode.ending in self.mask_endings:
             return [True] * len(episode.sequences)
-        last = {id(turn.sequence): turn.finish_reason for turn in _judged_turns(episode)} if self.mask else {}
+        last = (
+            {id(turn.sequence): turn.finish_reason for turn in _counted_turns(episode)} if self.mask else {}
+        )
         return [
             self.mask and (each.out_of_context or last.get(id(each)) == "length")
             for each in episode.sequences
@@ -91,7 +93,7 @@ class OverlongConfig:
             (
                 (turn.end - turn.start)
                 / max(1, min(max_new_tokens, turn.max_tokens or max_new_tokens, max_model_len - turn.start))
-                for turn in _judged_turns(episode)
+                for turn in _counted_turns(episode)
             ),
             default=0.0,
         )
@@ -117,7 +119,7 @@ class _Turn(NamedTuple):
     finish_reason: str
 
 
-def _judged_turns(episode: Episode) -> list[_Turn]:
+def _counted_turns(episode: Episode) -> list[_Turn]:
     """Return the turns that count for overlong masking and penalties.
 
     This excludes an agent's short auxiliary calls, and responses that the agent never received.

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final
 
-_WHOLE_VOCABULARY: Final = ("max_new_tokens", "temperature", "stop", "seeded")
+_NON_TRUNCATING_KEYS: Final = ("max_new_tokens", "temperature", "stop", "seeded")
 """The sampling keys that do not truncate the token distribution.
 
 Every other key, including any added later, is assumed to truncate it.
@@ -50,7 +50,7 @@ class SamplingConfig:
         return {
             each.name: each.default
             for each in fields(self)
-            if each.name not in _WHOLE_VOCABULARY and getattr(self, each.name) != each.default
+            if each.name not in _NON_TRUNCATING_KEYS and getattr(self, each.name) != each.default
         }
 
     @property

@@ -23,7 +23,7 @@ _TP_SHARE: Final = 0.5
 
 Between TP 2 and 8 on H100, the ratio's error was 7 % and the engines' was 13 %.
 """
-_MACHINES: Final = ("hardware_config", "model_arch_config", "cost.profile")
+_HARDWARE_AND_MODEL_KEYS: Final = ("hardware_config", "model_arch_config", "cost.profile")
 _LAYOUTS: Final = ("colocate", "train_gpus", "trainer")
 
 
@@ -62,7 +62,7 @@ def margin_percent(configs: tuple[dict[str, Any], dict[str, Any]], error: Mappin
     or number of replicas, since both then use the same cost estimates.
     """
     first, second = map(Document, configs)
-    if any(value_at(first, key) != value_at(second, key) for key in _MACHINES):
+    if any(value_at(first, key) != value_at(second, key) for key in _HARDWARE_AND_MODEL_KEYS):
         return error["percent"]
     if any(value_at(first, key) != value_at(second, key) for key in _LAYOUTS):
         return round(_PLACEMENT_SHARE * error["percent"])

@@ -23,7 +23,7 @@ _NOTABLE_GAIN: Final = 1.03
 
 def unmodelled_warnings(resolved: Resolved) -> list[str]:
     """Return a warning if the job uses features that the planner's step time model ignores."""
-    features = list(_features(resolved))
+    features = list(_unmodelled_features(resolved))
     if not features:
         return []
     return [
@@ -32,7 +32,7 @@ def unmodelled_warnings(resolved: Resolved) -> list[str]:
     ]
 
 
-def _features(resolved: Resolved) -> Iterator[str]:
+def _unmodelled_features(resolved: Resolved) -> Iterator[str]:
     experiment = resolved.experiment
     for role in ("admission", "training"):
         if (kind := resolved.policies[role].entry.kind) != DEFAULT_KINDS[role]:
@@ -88,10 +88,10 @@ def bucket_cost(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) ->
     mixes = planning_problem(resolved.experiment, None).constraints.mixes
     free = replace(problem, constraints=replace(problem.constraints, mixes=mixes))
     try:
-        held, best = solve(problem, sizes), solve(free, sizes)
+        constrained, best = solve(problem, sizes), solve(free, sizes)
     except UserError:  # No plan fits, which the planner itself reports.
         return []
-    ratio = held.prediction.step_s / best.prediction.step_s
+    ratio = constrained.prediction.step_s / best.prediction.step_s
     if ratio < _NOTABLE_GAIN:
         return []
     router = resolved.policies["routing"].config

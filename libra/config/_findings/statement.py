@@ -17,7 +17,7 @@ Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
 PLACEMENT: Final = "placement"
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 _SIZES: Final = ("batch_size", "n_samples", "max_head_offpolicyness", "max_concurrent_rollouts")
-_MOST_ALTERNATIVES: Final = 3
+_MAX_ALTERNATIVES: Final = 3
 
 
 def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
@@ -53,7 +53,7 @@ def job_lines(jobs: Sequence[Stated]) -> list[str]:
     if training:
         parts.append(_limits(training))
     parts.append(f"{_values(jobs, 'max_concurrent_rollouts')} in flight")
-    placements = _either(placement_of(config) + _star(marks, PLACEMENT) for config, marks in jobs)
+    placements = _join_alternatives(placement_of(config) + _star(marks, PLACEMENT) for config, marks in jobs)
     line = f"job: {', '.join(parts)}; {placements}"
     reasons = dict.fromkeys(reason for _, marks in jobs for reason in marks.get("simulated_only", ()))
     lines = [f"{line} (* chosen by Libra)" if "*" in line else line]
@@ -76,22 +76,22 @@ def placement_of(config: Mapping[str, Any]) -> str:
 def _limits(jobs: Sequence[Stated]) -> str:
     if all(config.get(AHEAD) is None for config, _ in jobs):
         return f"staleness bound {_values(jobs, AGE)}"
-    return _either(
+    return _join_alternatives(
         describe_limits(stored_batches_ahead(config), config[AGE]) + _star(marks, AGE)
         for config, marks in jobs
     )
 
 
 def _values(jobs: Sequence[Stated], key: str) -> str:
-    return _either(f"{config[key]:,}{_star(marks, key)}" for config, marks in jobs)
+    return _join_alternatives(f"{config[key]:,}{_star(marks, key)}" for config, marks in jobs)
 
 
 def _star(marks: Mapping[str, Any], key: str) -> str:
     return "*" if key in marks.get("chosen", ()) else ""
 
 
-def _either(values: Iterable[str]) -> str:
+def _join_alternatives(values: Iterable[str]) -> str:
     distinct = list(dict.fromkeys(values))
-    if len(distinct) > _MOST_ALTERNATIVES:
+    if len(distinct) > _MAX_ALTERNATIVES:
         return f"{distinct[0]} or {len(distinct) - 1} others"
     return " or ".join(distinct)

@@ -28,7 +28,7 @@ _PHASES: Final = {"decoding": (0, 1, 3), "prefill": (2,)}
 
 _NOTABLE_SHARE: Final = 0.01
 """The fraction of a step's time below which a cost is not perturbed."""
-_FITTED: Final = 1.10
+_FITTED_FACTOR: Final = 1.10
 """The uncertainty factor of a cost that was calibrated on a real run.
 
 Predictions from such calibrations had a median error of 7 %.
@@ -109,8 +109,8 @@ def notable_in_any(runs: Iterable[tuple[ExperimentConfig, Mapping[str, float]]])
 
 def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:
     """Return the cost perturbations for decoding and prefill at each TP size, and for `notable` costs."""
-    others = [each for each in _other_moves(experiment) if each[0].name in notable]
-    return [*_engine_moves(experiment), *others]
+    others = [each for each in _other_perturbations(experiment) if each[0].name in notable]
+    return [*_engine_perturbations(experiment), *others]
 
 
 def _identity(experiment: ExperimentConfig, *parts: object) -> str:
@@ -118,14 +118,14 @@ def _identity(experiment: ExperimentConfig, *parts: object) -> str:
     return hash_tree([repr(gpu), experiment.model.name, *map(str, parts)])[:12]
 
 
-def _engine_moves(experiment: ExperimentConfig) -> Iterator[Move]:
+def _engine_perturbations(experiment: ExperimentConfig) -> Iterator[Move]:
     rollout = experiment.cost.rollout
     for tp, replica in sorted(experiment.rollout_costs().items()):
         error = error_of(experiment, [replica])
         factor = 1 + error["engine_percent"] / 100
-        doubt = f"never checked for {error['unchecked']}" if error["unchecked"] else error["basis"]
+        basis = f"never checked for {error['unchecked']}" if error["unchecked"] else error["basis"]
         if experiment.cost.fitted_sizes and tp in rollout.step_time_factors:
-            factor, doubt = min(factor, _FITTED), "fitted to a run"
+            factor, basis = min(factor, _FITTED_FACTOR), "fitted to a run"
         model = experiment.model
         measure = _MEASURE.format(f"the job with replicas of TP {tp}")
         factors = {size: list(rollout.factors_at(size)) for size in rollout.step_time_factors}
@@ -136,14 +136,14 @@ def _engine_moves(experiment: ExperimentConfig) -> Iterator[Move]:
                 min(factor * each, 100.0) if entry in entries else each
                 for entry, each in enumerate(rollout.factors_at(tp))
             ]
-            cost = UncertainCost(f"{phase} at TP {tp}", identity, factor, doubt, measure, family=family)
+            cost = UncertainCost(f"{phase} at TP {tp}", identity, factor, basis, measure, family=family)
             yield cost, {"cost.rollout.step_time_factors": factors | {tp: raised}}
 
 
-def _other_moves(experiment: ExperimentConfig) -> Iterator[Move]:
+def _other_perturbations(experiment: ExperimentConfig) -> Iterator[Move]:
     def cost(name: str, factor: float, doubt: str, *parts: object, layout: str = "") -> UncertainCost:
         if experiment.cost.fitted_sizes and name in (TRAINING, _OVERHEAD, _SYNC):
-            factor, doubt = _FITTED, "fitted to a run"
+            factor, doubt = _FITTED_FACTOR, "fitted to a run"
         identity = _identity(experiment, name, factor, *parts)
         return UncertainCost(name, identity, factor, doubt, _MEASURE.format("the job"), layout)
 

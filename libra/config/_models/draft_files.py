@@ -11,12 +11,12 @@ from libra.cost.hardware import Model
 from libra.cost.model_config import ModelConfig
 from libra.system.tables.names import items_of
 
-_PARTS: Final = ("self_attn.", "mlp.")
+_REQUIRED_WEIGHTS: Final = ("self_attn.", "mlp.")
 """The weight name fragments that every draft model must have.
 
 vLLM leaves missing weights uninitialized.
 """
-_AGAIN: Final = "copy or download the draft again"
+_REDOWNLOAD_HINT: Final = "copy or download the draft again"
 
 
 def draft_problem(draft: Path, model: Model, max_model_len: int) -> str:
@@ -26,13 +26,13 @@ def draft_problem(draft: Path, model: Model, max_model_len: int) -> str:
         return f"{draft} has no config.json; {fix}"
     try:
         config = ModelConfig.read(draft, quantized=True)
-        problem = _misfit(config, model, max_model_len) or _incomplete(draft, config)
+        problem = _mismatch(config, model, max_model_len) or _incomplete(draft, config)
     except UserError as error:
         return str(error)
     return f"{draft} {problem}" if problem else ""
 
 
-def _misfit(config: ModelConfig, model: Model, max_model_len: int) -> str:
+def _mismatch(config: ModelConfig, model: Model, max_model_len: int) -> str:
     given = config.fields
     # The speculators and SpecForge formats each nest some of the keys.
     fields: dict[str, Any] = (
@@ -51,9 +51,13 @@ def _misfit(config: ModelConfig, model: Model, max_model_len: int) -> str:
     for layer in items_of(fields.get("eagle_aux_hidden_state_layer_ids")):
         if isinstance(layer, int) and layer > model.num_layers:
             return f"reads layer {layer}, but the model has {model.num_layers}; name a draft of this model"
-    if isinstance(reach := fields.get("max_position_embeddings"), int) and reach < max_model_len:
+    if (
+        isinstance(max_positions := fields.get("max_position_embeddings"), int)
+        and max_positions < max_model_len
+    ):
         return (
-            f"drafts only up to {reach:,} tokens, but max_model_len is {max_model_len:,}; lower that, or raise "
+            f"drafts only up to {max_positions:,} tokens, but max_model_len is {max_model_len:,}; lower that, "
+            "or raise "
             "max_position_embeddings in the draft's config.json"
         )
     return ""
@@ -62,14 +66,14 @@ def _misfit(config: ModelConfig, model: Model, max_model_len: int) -> str:
 def _incomplete(draft: Path, config: ModelConfig) -> str:
     files = _weights(draft, "safetensors") or _weights(draft, "bin")
     if not files:
-        return f"has no weights; {_AGAIN}"
+        return f"has no weights; {_REDOWNLOAD_HINT}"
     if (shard := re.search(r"-of-(\d+)\.", files[0].name)) and len(files) < int(shard[1]):
-        return f"has only {len(files)} of its {int(shard[1])} weight files; {_AGAIN}"
+        return f"has only {len(files)} of its {int(shard[1])} weight files; {_REDOWNLOAD_HINT}"
     names = "".join(map(_tensor_names, files))
     options = config.section("eagle_config").fields
-    parts = (*_PARTS, "fc.") if options.get("use_aux_hidden_state", True) else _PARTS
+    parts = (*_REQUIRED_WEIGHTS, "fc.") if options.get("use_aux_hidden_state", True) else _REQUIRED_WEIGHTS
     missing = next((part for part in parts if part not in names), "")
-    return f"lacks the weights of {missing[:-1]}; {_AGAIN}" if missing else ""
+    return f"lacks the weights of {missing[:-1]}; {_REDOWNLOAD_HINT}" if missing else ""
 
 
 def _weights(draft: Path, suffix: str) -> list[Path]:
@@ -90,4 +94,6 @@ def _tensor_names(file: Path) -> str:
             pickles = [name for name in archive.namelist() if name.endswith("data.pkl")]
             return "".join(archive.read(name).decode("latin-1") for name in pickles)
     except (OSError, zipfile.BadZipFile):
-        raise UserError(f"{file}: is truncated, or was not written by torch.save; {_AGAIN}") from None
+        raise UserError(
+            f"{file}: is truncated, or was not written by torch.save; {_REDOWNLOAD_HINT}"
+        ) from None

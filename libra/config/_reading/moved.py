@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from libra.config._key_tree import leaves
 
-_MARK: Final = "# If this file is moved: "
+_COMMENT_PREFIX: Final = "# If this file is moved: "
 _CODE: Final = (".py", ".pickle")
 
 
@@ -31,7 +31,7 @@ def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None
         return text
     first, _, rest = text.partition("\n")
     origin = {"written_in": str(folder.resolve())} | ({"copies": dict(copies)} if copies else {})
-    return f"{first}\n{_MARK}{json.dumps(origin)}\n{rest}"
+    return f"{first}\n{_COMMENT_PREFIX}{json.dumps(origin)}\n{rest}"
 
 
 def relocate(tree: dict[str, Any], text: str, file: Path) -> None:
@@ -63,7 +63,7 @@ def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
     """
     second = text.partition("\n")[2].partition("\n")[0]
     with suppress(ValueError, KeyError, TypeError):
-        origin = cast(dict[str, Any], json.loads(second.removeprefix(_MARK)))
+        origin = cast(dict[str, Any], json.loads(second.removeprefix(_COMMENT_PREFIX)))
         return Path(origin["written_in"]), dict(origin.get("copies", {}))
     return None, {}
 

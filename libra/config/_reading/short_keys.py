@@ -21,7 +21,7 @@ _KEYS: Final = {
 """The full key path and an example value for each shorthand key."""
 A_TABLE: Final = Origin("what workload.path holds")
 """The origin that marks a workload's `kind` as inferred from its path."""
-_SEVERAL: Final = f"{_TASKS}.rewards"
+_REWARDS_KEY: Final = f"{_TASKS}.rewards"
 
 
 def is_record(path: Path) -> bool:
@@ -76,20 +76,20 @@ def expand_short_keys(document: Document) -> None:
         if short not in tree:
             continue
         origin, value = document.origin((short,)), tree.pop(short)
-        rivals = (key, _SEVERAL) if short == "reward" else (key,)
-        for rival in rivals:
-            section, _, name = rival.rpartition(".")
-            other = document.origin(tuple(rival.split(".")))
+        full_keys = (key, _REWARDS_KEY) if short == "reward" else (key,)
+        for full_key in full_keys:
+            section, _, name = full_key.rpartition(".")
+            other = document.origin(tuple(full_key.split(".")))
             is_same_file = origin.file is not None and other.file == origin.file
             if name in _section(document, section) and is_same_file:
                 raise UserError(
-                    f"stands for {rival}, which {other} gives too; give it once", place=origin, key=short
+                    f"stands for {full_key}, which {other} gives too; give it once", place=origin, key=short
                 )
             _section(document, section).pop(name, None)
         if short == "reward" and value and isinstance(value, list | dict):
             listed = cast(Any, value)
             weights: Any = listed.items() if isinstance(value, dict) else [(each, 1.0) for each in listed]
-            key, value = _SEVERAL, [{"function": each, "weight": weight} for each, weight in weights]
+            key, value = _REWARDS_KEY, [{"function": each, "weight": weight} for each, weight in weights]
         elif not (value and isinstance(value, str)):
             raise UserError(
                 f"must be text, not {value!r:.40}; for example {short}: {example}", place=origin, key=short

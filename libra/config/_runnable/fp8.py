@@ -18,10 +18,12 @@ MAX_FP8_PROBE_ERROR: Final = 1.0
 
 It applies to the probe after a weight sync. docs/reference/engines.md has the measurements.
 """
-_ROUNDING_FLAG: Final = re.compile(r"(?:^| )(-q|--quantization|--kv.cache.dtype)[ =](?!auto|bfloat16|None)")
+_QUANTIZATION_FLAG: Final = re.compile(
+    r"(?:^| )(-q|--quantization|--kv.cache.dtype)[ =](?!auto|bfloat16|None)"
+)
 _MOE_FLAG: Final = re.compile("--moe.backend|--kernel.config")
 _ALIGNMENT: Final = 16
-_WHOLE_OUTPUTS: Final = ("o_proj", "out_proj", "down_proj", "q_a_proj", "kv_a_proj_with_mqa")
+_UNSHARDED_OUTPUTS: Final = ("o_proj", "out_proj", "down_proj", "q_a_proj", "kv_a_proj_with_mqa")
 """The weight matrices whose output dimension is not sharded by tensor parallelism."""
 
 
@@ -57,10 +59,10 @@ def why_no_fp8(
     experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, key: str
 ) -> str:
     """Return why the engine setting `key` cannot be `fp8` and how to fix it, or "" if it can."""
-    return _uncorrected(config) or _lacking(experiment, config, installed, key)
+    return _importance_weight_problem(config) or _support_problem(experiment, config, installed, key)
 
 
-def _rounds_on_gpu(experiment: ExperimentConfig, installed: Installed) -> bool:
+def _quantizes_on_gpu(experiment: ExperimentConfig, installed: Installed) -> bool:
     return experiment.heterogeneous_rollout.engine.quantization == "fp8" and installed.device is Device.CUDA
 
 
@@ -72,7 +74,7 @@ def expert_flags(
     Before vLLM 0.34, each reload reallocates tensors of the CUTLASS experts, whose addresses the graphs have
     captured. No flags are returned if the user has chosen a MoE backend.
     """
-    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 34)):
+    if installed is None or not (_quantizes_on_gpu(experiment, installed) and installed.is_before(0, 34)):
         return ()
     has_experts = any(layer.ffn.num_experts for layer, _ in model.kinds)
     is_chosen = any(map(_MOE_FLAG.match, config.engines.extra_args))
@@ -81,7 +83,7 @@ def expert_flags(
 
 def check_widths(experiment: ExperimentConfig, installed: Installed | None, model: Model) -> None:
     """Raise UserError if an FP8 weight matrix needs padding, which fails to load before vLLM 0.33."""
-    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 33)):
+    if installed is None or not (_quantizes_on_gpu(experiment, installed) and installed.is_before(0, 33)):
         return
     sizes = {
         *experiment.heterogeneous_rollout.tp_list(),
@@ -105,23 +107,23 @@ def _outputs_of_rank(layer: Layer, tp: int) -> Counter[str]:
     for each in (*layer.mixer.projections, *layer.ffn.projections):
         parts = min(tp, layer.mixer.kv_heads) if each.name in ("k_proj", "v_proj") else tp
         outputs[FUSED_WITH.get(each.name, each.name)] += each.outputs // (
-            1 if each.name in _WHOLE_OUTPUTS else parts
+            1 if each.name in _UNSHARDED_OUTPUTS else parts
         )
     return outputs
 
 
 def rounding_warnings(config: ExecutorConfig) -> list[str]:
     """Warn if `extra_args` enables quantization, bypassing Libra's FP8 checks and cost model."""
-    if not (flag := _ROUNDING_FLAG.search(" ".join(config.engines.extra_args))):
+    if not (flag := _QUANTIZATION_FLAG.search(" ".join(config.engines.extra_args))):
         return []
-    problem = _uncorrected(config) or "Libra neither prices it nor allows for its rounding"
+    problem = _importance_weight_problem(config) or "Libra neither prices it nor allows for its rounding"
     return [
         f"executor.engines.extra_args has {flag[1]}, but {problem}. For FP8, use quantization and kv_cache_dtype "
         "under heterogeneous_rollout.engine"
     ]
 
 
-def _uncorrected(config: ExecutorConfig) -> str:
+def _importance_weight_problem(config: ExecutorConfig) -> str:
     grpo = config.trainer.grpo
     if grpo.recompute_logprobs and grpo.importance_cap is not None:
         return ""
@@ -137,7 +139,7 @@ def _uncorrected(config: ExecutorConfig) -> str:
     return f"no importance weights correct for the engines' rounding; {fix}"
 
 
-def _lacking(
+def _support_problem(
     experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, key: str
 ) -> str:
     if installed is None:

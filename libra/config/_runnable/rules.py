@@ -40,7 +40,7 @@ from libra.system._usercode.loading import located
 Rule: TypeAlias = Callable[[], object]
 """A check that raises UserError if the job is invalid."""
 
-_REFUSES: Final = "the executor would refuse this"
+_REJECTION_PREFIX: Final = "the executor would refuse this"
 _NO_MODEL: Final = "no model to train"
 _FORESIGHT: Final = "foresight"
 """The capability to see the future. Policies that need it are oracle baselines, so it is not a config error."""
@@ -48,7 +48,7 @@ _FORESIGHT: Final = "foresight"
 
 def require_settings(resolved: Resolved) -> None:
     """Run the config checks that need neither the model nor vLLM, raising UserError at the first failure."""
-    for rule in (*_of_inputs(resolved), *_of_settings(resolved)):
+    for rule in (*_input_rules(resolved), *_settings_rules(resolved)):
         rule()
 
 
@@ -58,7 +58,7 @@ def require_model_and_engines(resolved: Resolved, model: Model, installed: Insta
     Args:
         installed: None for externally started engines.
     """
-    for rule in _of_model_and_engines(resolved, model, installed):
+    for rule in _model_and_engine_rules(resolved, model, installed):
         rule()
 
 
@@ -70,12 +70,12 @@ def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError
     Args:
         given: Capabilities that policies may request even though a real run lacks them.
     """
-    return _broken([*_of_inputs(resolved), *_on_paper(resolved, given)])
+    return _collect_errors([*_input_rules(resolved), *_offline_rules(resolved, given)])
 
 
 def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
     """Return the errors that would stop a real run even if the job specified a model and tasks."""
-    return _broken(_on_paper(resolved, given))
+    return _collect_errors(_offline_rules(resolved, given))
 
 
 def engine_obstacles(resolved: Resolved) -> list[UserError]:
@@ -92,10 +92,10 @@ def engine_obstacles(resolved: Resolved) -> list[UserError]:
         )
     if vllm_on_paper(resolved).device is Device.CUDA:
         rules.append(partial(engines.check_cache_room, resolved, model))
-    return _broken(rules)
+    return _collect_errors(rules)
 
 
-def _broken(rules: Iterable[Rule]) -> list[UserError]:
+def _collect_errors(rules: Iterable[Rule]) -> list[UserError]:
     errors: list[UserError] = []
     for rule in rules:
         try:
@@ -105,16 +105,16 @@ def _broken(rules: Iterable[Rule]) -> list[UserError]:
     return errors
 
 
-def _on_paper(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
+def _offline_rules(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
     """Yield the setup checks, using the same placeholder model and vLLM as `executor check --plan-only`."""
     experiment = resolved.experiment
     model = find_model(experiment.model_arch_config)
     installed = vllm_on_paper(resolved) if abilities_of(resolved.executor.launcher).starts_engines else None
     yield partial(check_real_profile, resolved.document)
     yield partial(_check_sync_and_trainer, resolved)
-    yield from _of_settings(resolved, given)
+    yield from _settings_rules(resolved, given)
     yield partial(trainer.check_trainable, model, fsdp=experiment.trainer.fsdp)
-    yield from _of_model_and_engines(resolved, model, installed)
+    yield from _model_and_engine_rules(resolved, model, installed)
     # The executor runs these checks later, once it has the actual trainer, files and tasks.
     rollout = experiment.heterogeneous_rollout
     yield partial(
@@ -130,12 +130,12 @@ def _on_paper(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
         yield partial(engines.check_cache_room, resolved, model)
 
 
-def _of_inputs(resolved: Resolved) -> Iterator[Rule]:
+def _input_rules(resolved: Resolved) -> Iterator[Rule]:
     yield partial(tasks.check_tasks, resolved)
     yield partial(tasks.check_has_trainer, resolved)
 
 
-def _of_settings(resolved: Resolved, given: Collection[str] = ()) -> Iterator[Rule]:
+def _settings_rules(resolved: Resolved, given: Collection[str] = ()) -> Iterator[Rule]:
     executor = resolved.executor
     advantage = located(
         executor.trainer.grpo.advantage, resolved.document.folder_of((*SECTION.split("."), "advantage"))
@@ -158,7 +158,7 @@ def _of_settings(resolved: Resolved, given: Collection[str] = ()) -> Iterator[Ru
     )
 
 
-def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed | None) -> Iterator[Rule]:
+def _model_and_engine_rules(resolved: Resolved, model: Model, installed: Installed | None) -> Iterator[Rule]:
     experiment, executor = resolved.experiment, resolved.executor
     rollout = experiment.heterogeneous_rollout
     yield partial(engines.check_engine_tp, rollout.tp_list(), fp8.as_served(model, experiment))
@@ -213,7 +213,7 @@ def refusal_warnings(errors: list[UserError]) -> list[str]:
     File locations are omitted, so that identical jobs have identical records.
     """
     return [
-        f"{_REFUSES}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
+        f"{_REJECTION_PREFIX}: {changed(each, lambda part: '' if isinstance(part, Place) else part)}"
         for each in errors
     ]
 

@@ -20,7 +20,7 @@ from libra.cost.hardware import Model
 from libra.cost.serving._speculation import KEY, SpeculationConfig
 
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
-_COMPLETE_FROM: Final = (0, 32)
+_FULL_SUPPORT_VERSION: Final = (0, 32)
 """The first vLLM release with full speculative decoding support: every method can vary its drafts by batch
 size on a GPU, and a step is truncated at a stop string.
 """
@@ -36,7 +36,7 @@ def proposer_of(installed: Installed) -> Literal["ngram", "ngram_gpu"]:
 
 def drafts_fully(installed: Installed) -> bool:
     """Return whether this vLLM is recent enough for full speculative decoding support, or of unknown version."""
-    return (installed.release or _COMPLETE_FROM) >= _COMPLETE_FROM
+    return (installed.release or _FULL_SUPPORT_VERSION) >= _FULL_SUPPORT_VERSION
 
 
 def check_speculation(
@@ -99,7 +99,7 @@ def check_speculation(
 def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
     # Simulations and `check --plan-only` do not know the vLLM version, so only a real launch can reject it.
     if installed.version and not (installed.is_tested and drafts_fully(installed)):
-        versions = " to ".join(f"{major}.{minor}" for major, minor in (_COMPLETE_FROM, VLLM_RANGE[1]))
+        versions = " to ".join(f"{major}.{minor}" for major, minor in (_FULL_SUPPORT_VERSION, VLLM_RANGE[1]))
         raise UserError(
             f"extends the proposers of vLLM {versions}, but this is {installed.package} {installed.version}; "
             "use one of those, or set it to false",

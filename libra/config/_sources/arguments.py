@@ -47,7 +47,7 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
 }
 """The sweep axis name and the `sweep` argument for each policy role."""
 _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
-_FURTHER_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
+_EXTRA_TOP_LEVEL_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
 _STRATEGY: Final = "heterogeneous_rollout.scheduling.load_balance_strategy"
 _ENABLED: Final = "global_resource_planner.enabled"
 
@@ -146,7 +146,7 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
     if not is_empty and "routing" not in given and len(given) != 1:
         raise UserError("config= needs policy=: it holds the fields of that policy")
     for role, policy in given.items():
-        _check_own_settings(document, policy)
+        _check_misplaced_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
         assigned, before = _assigned_settings(document, role), document.copy()
         apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
@@ -170,18 +170,18 @@ def _assigned_settings(document: Document, role: Role) -> dict[str, Any]:
     }
 
 
-def _check_own_settings(document: Document, policy: Policy) -> None:
+def _check_misplaced_settings(document: Document, policy: Policy) -> None:
     """Raise UserError if a policy's setting was mistakenly given as a top-level experiment key."""
     if not isinstance(policy, type):
         return
-    for name in sorted(_own_settings(policy) & _unknown(document.tree)):
+    for name in sorted(_policy_field_names(policy) & _unknown_keys(document.tree)):
         fix = f"give it as ({policy.__name__}, {{{name!r}: {document.tree[name]!r}}})"
         raise UserError("is a setting of the policy, and not of the experiment", key=name, fix=fix)
 
 
 def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]], keys: Iterable[str]) -> None:
     """Raise UserError if a top-level key in `keys` is really a setting of a custom policy in the sweep."""
-    unknown = _unknown(keys)
+    unknown = _unknown_keys(keys)
     if not unknown:
         return
     for overrides in points.values():
@@ -190,7 +190,7 @@ def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]],
             entry = find_policy(role, kind)
         except UserError:  # Validation reports a missing policy.
             continue
-        misplaced = _own_settings(entry.policy) & unknown
+        misplaced = _policy_field_names(entry.policy) & unknown
         if entry.is_own and misplaced:
             policy, name = entry.policy.__name__, min(misplaced)
             in_a_file = f"a point of sweep.axes that sets {section_key(role)}.{name} and names the policy"
@@ -202,12 +202,16 @@ def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]],
             )
 
 
-def _unknown(keys: Iterable[str]) -> set[str]:
-    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS | _FURTHER_KEYS
+def _unknown_keys(keys: Iterable[str]) -> set[str]:
+    known = (
+        {field.name for field in dataclasses.fields(ExperimentConfig)}
+        | SHARED_SETTINGS
+        | _EXTRA_TOP_LEVEL_KEYS
+    )
     return set(keys) - known
 
 
-def _own_settings(policy: type) -> set[str]:
+def _policy_field_names(policy: type) -> set[str]:
     with suppress(Exception):  # Validation reports a class without a config.
         if config := config_class(policy):
             return {field.name for field in dataclasses.fields(config)}
@@ -280,7 +284,7 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
         raise UserError(f"{argument}: give a list, or a mapping of names to policies, not {arms!r:.80}")
     points: dict[str, dict[str, Any]] = {}
     for before, policy in pairwise([None, *arms]):
-        _check_not_settings_of(before, policy, role, argument)
+        _check_unpaired_settings(before, policy, role, argument)
         overrides = _overrides(role, policy, None, argument)
         name = _arm_name(role, policy, overrides)
         if name in points:
@@ -289,14 +293,14 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
     return points
 
 
-def _check_not_settings_of(before: object, policy: object, role: Role, argument: str) -> None:
+def _check_unpaired_settings(before: object, policy: object, role: Role, argument: str) -> None:
     """Raise UserError if a policy list has a class and its settings as two entries instead of one pair."""
     if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind_key(role) in policy:
         return
     # The settings of a built-in policy are a valid sweep variant on their own.
     configs = [entry.config for (its_role, _), entry in BUILT_IN.items() if its_role == role]
     built_in = {field.name for config in configs for field in dataclasses.fields(config)}
-    if policy.keys() <= _own_settings(before) and not policy.keys() <= built_in:
+    if policy.keys() <= _policy_field_names(before) and not policy.keys() <= built_in:
         raise UserError(
             f"{argument}: a class and its settings are one arm; write ({before.__name__}, {policy!r})"
         )

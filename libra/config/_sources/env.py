@@ -120,7 +120,11 @@ def apply_settings(
     ambient = os.environ if variables is None else variables  # noqa: TID251 - this is the place that reads it
     texts = {name: text.strip() for name, text in ambient.items() if text.strip() and is_looked_at(name)}
     readers = _readers(document, sets, program, texts, priced_only)
-    warnings = [line for name in sorted(texts.keys() - VARIABLES) for line in _judge(name, readers)]
+    warnings = [
+        line
+        for name in sorted(texts.keys() - VARIABLES)
+        for line in _check_unsupported_variable(name, readers)
+    ]
     given = [row for row in VARIABLES.values() if row.name in texts]
     values = {row.name: _value(row, texts[row.name]) for row in given if readers.read(row)}
     _drop_other_routers_settings(document, readers)
@@ -129,25 +133,29 @@ def apply_settings(
         apply_overrides(document, ON_CPU, CPU_SCALE.origin)
     apply_sets(document, sets)
     expand_short_keys(document)
-    _keep_together(document, given)
+    _sync_linked_keys(document, given)
     if MODEL_PATH.name in values:
-        _follow_model(document, base_model(values[MODEL_PATH.name], Path()), readers)
+        _set_arch_from_model_path(document, base_model(values[MODEL_PATH.name], Path()), readers)
     _check_tp_lists(document)
     origins = set(document.origins.values())
     used = [row.name for row in given if row.origin in origins or (not row.keys and row.name in values)]
     if scale:
         shrink(document, scale)
     unused = [row.name for row in given if row.name not in used]
-    told = (("set by the environment", used), ("exported, but overridden or not read here", unused))
-    return [*(f"note: {what}: {', '.join(names)}" for what, names in told if names), *warnings]
+    summaries = (("set by the environment", used), ("exported, but overridden or not read here", unused))
+    return [*(f"note: {what}: {', '.join(names)}" for what, names in summaries if names), *warnings]
 
 
 def is_looked_at(name: str) -> bool:
     """Return whether this environment variable may change the config or trigger a warning or error."""
-    return name in VARIABLES or name.startswith(OUR_PREFIXES + SHARED_PREFIXES) or _refusal(name) is not None
+    return (
+        name in VARIABLES
+        or name.startswith(OUR_PREFIXES + SHARED_PREFIXES)
+        or _find_unsupported(name) is not None
+    )
 
 
-def _refusal(name: str) -> Refusal | None:
+def _find_unsupported(name: str) -> Refusal | None:
     return next((row for row in REFUSALS if any(_matches(name, each) for each in row.names.split())), None)
 
 
@@ -168,9 +176,9 @@ def _readers(
     return _Readers(program, workload, frozenset(router_defaults(final)), is_real_job(final), priced_only)
 
 
-def _judge(name: str, readers: _Readers) -> Iterator[str]:
+def _check_unsupported_variable(name: str, readers: _Readers) -> Iterator[str]:
     """Yield a warning or raise UserError for an unsupported variable, unless it belongs to another workload."""
-    refusal = _refusal(name)
+    refusal = _find_unsupported(name)
     if refusal is None:
         nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
         line = f"${name}: no such variable; the nearest is {nearest} ({manual_page('reference/environment')} has all)"
@@ -209,7 +217,7 @@ def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> 
                 document.replace(key, row.implies[key], row.origin)
 
 
-def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
+def _sync_linked_keys(document: Document, rows: Sequence[Variable]) -> None:
     """For a variable that sets several keys, copy a `--set` of its first key to the others to avoid conflicts."""
     for row in rows:
         first, _, others = row.keys.partition(" ")
@@ -218,7 +226,7 @@ def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
                 document.replace(key, value, origin_at(document, first))
 
 
-def _follow_model(document: Document, path: str, readers: _Readers) -> None:
+def _set_arch_from_model_path(document: Document, path: str, readers: _Readers) -> None:
     """Point `model_arch_config` at the model in `MODEL_PATH`, so that the cost model matches what runs.
 
     The model's catalogue name is preferred, because measurements are looked up by name.
@@ -234,16 +242,16 @@ def _follow_model(document: Document, path: str, readers: _Readers) -> None:
     # The CPU calibration is for a dense model, which has no expert parallelism.
     if on_cpu and not _has_experts(path):
         return
-    whole = str(Path(path).resolve())
+    model_ref = str(Path(path).resolve())
     if is_hub_id(path, Path()):
-        whole = catalogue_name_of_hub_id(path)
-        if whole is None:
+        model_ref = catalogue_name_of_hub_id(path)
+        if model_ref is None:
             raise UserError(
                 f"{MODEL_PATH.origin}: {path} is neither a folder nor a hub model of the cost catalogue; correct it, "
                 "or also set MODEL_ARCH_CONFIG to its config.json or to a catalogue model of its shape"
             )
     try:
-        document.replace(key, catalogue_name(find_model(whole)) or whole, MODEL_PATH.origin)
+        document.replace(key, catalogue_name(find_model(model_ref)) or model_ref, MODEL_PATH.origin)
     except UserError as error:
         raise UserError(f"{MODEL_PATH.origin}: {error}") from None
 
@@ -263,22 +271,22 @@ def _check_tp_lists(document: Document) -> None:
     for row, trainer in ((INITIAL_TP_LIST, "train_gpus"), (FORCED_TP_LIST, f"{PLANNER}.force_train_gpus")):
         if origin_at(document, row.keys) != row.origin:
             continue
-        degrees = value_at(document, row.keys)
+        tp_sizes = value_at(document, row.keys)
         if row is INITIAL_TP_LIST:
-            degrees = [each["tp"] for each in degrees for _ in range(each["count"])]
+            tp_sizes = [each["tp"] for each in tp_sizes for _ in range(each["count"])]
         cluster = validate(ClusterConfig, value_at(document, "cluster") or {}, document, ("cluster",))
         per_node = cluster.gpus_per_node
         train_gpus = (
             least_train_gpus(document) if row is INITIAL_TP_LIST else value_at(document, trainer) or 0
         )
-        for tp in degrees:
+        for tp in tp_sizes:
             if per_node % tp:
                 raise UserError(
                     f"{row.origin}: TP {tp} does not divide a node of {per_node} GPUs; use a divisor"
                 )
-        if isinstance(train_gpus, int) and sum(degrees) + train_gpus > cluster.num_gpus:
+        if isinstance(train_gpus, int) and sum(tp_sizes) + train_gpus > cluster.num_gpus:
             beside = f" beside {train_gpus} that train ({origin_at(document, trainer)})" if train_gpus else ""
             raise UserError(
-                f"{row.origin}: {sum(degrees)} GPUs do not fit on {cluster.num_nodes} nodes of "
+                f"{row.origin}: {sum(tp_sizes)} GPUs do not fit on {cluster.num_nodes} nodes of "
                 f"{per_node}{beside}; use fewer, or raise cluster.num_nodes"
             )

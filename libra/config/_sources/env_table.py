@@ -75,7 +75,7 @@ def one_of(*names: str, **others: str) -> Kind:
     return Kind(" or ".join(known), known.__getitem__)
 
 
-def _whole(text: str, least: int) -> int:
+def _parse_int(text: str, least: int) -> int:
     if not re.fullmatch(r"[0-9]{1,15}", text) or int(text) < least:
         raise ValueError(text)
     return int(text)
@@ -89,7 +89,7 @@ def _number(text: str, most: float = math.inf) -> float:
 
 
 def _tp_list(text: str) -> list[int]:
-    return [_whole(part.strip(), 1) for part in re.split(r"[:,;]", text)]
+    return [_parse_int(part.strip(), 1) for part in re.split(r"[:,;]", text)]
 
 
 def _instances(text: str) -> list[dict[str, int]]:
@@ -103,7 +103,7 @@ def _url(text: str) -> str:
 
 
 def _ports(text: str) -> str:
-    first = _whole(text, 1024)
+    first = _parse_int(text, 1024)
     if first > 65_436:
         raise ValueError(text)
     return f"{first}-{first + 99}"
@@ -113,8 +113,8 @@ _ON: Final = ("1", "true", "yes", "on")
 _SWITCH: Final[dict[str, bool]] = {word: word in _ON for word in (*_ON, "0", "false", "no", "off")}
 
 SWITCH: Final = Kind("0 or 1", lambda text: _SWITCH[text.lower()])
-WHOLE: Final = Kind("a whole number", lambda text: _whole(text, 0))
-POSITIVE: Final = Kind("a whole number from 1", lambda text: _whole(text, 1))
+WHOLE: Final = Kind("a whole number", lambda text: _parse_int(text, 0))
+POSITIVE: Final = Kind("a whole number from 1", lambda text: _parse_int(text, 1))
 NUMBER: Final = Kind("a number from 0", _number)
 FRACTION: Final = Kind("a number from 0 to 1", lambda text: _number(text, 1.0))
 TEXT: Final = Kind("text", str)
@@ -132,9 +132,9 @@ ROUTER: Final = f"{ROLLOUT}.scheduling"
 TASKS: Final = "workload.environment"
 
 
-_PLANS: Final[dict[str, Any]] = {f"{PLANNER}.enabled": True}
+_ENABLE_PLANNER: Final[dict[str, Any]] = {f"{PLANNER}.enabled": True}
 _AS_CONFIGURED: Final[dict[str, Any]] = {f"{PLANNER}.initial_allocation_strategy": "configured"}
-_AT_ONCE: Final[dict[str, Any]] = {
+_PLAN_IMMEDIATELY: Final[dict[str, Any]] = {
     f"{PLANNER}.warmup_steps": 0,
     f"{PLANNER}.plan_interval": 1,
     f"{PLANNER}.min_history_size": 1,
@@ -146,7 +146,7 @@ MODEL_PATH: Final = Variable("MODEL_PATH", "executor.model_path", PATH,
 INITIAL_TP_LIST: Final = Variable("GRP_INITIAL_ROLLOUT_TP_LIST", f"{ROLLOUT}.instances", INSTANCES,
     "The engines that a run starts with.", _AS_CONFIGURED)
 FORCED_TP_LIST: Final = Variable("GRP_FORCE_ROLLOUT_TP_LIST", f"{PLANNER}.force_rollout_tp_list", TP_LIST,
-    "The engines of every plan.", _PLANS)
+    "The engines of every plan.", _ENABLE_PLANNER)
 SCHEDULER_TYPE: Final = Variable("SCHEDULER_TYPE", f"{ROUTER}.scheduler_type", TEXT,
     "The router. Settings of the file's router that this one lacks are dropped.")
 CPU_SCALE: Final = Variable("LIBRA_CPU_SCALE", "", POSITIVE,
@@ -230,10 +230,10 @@ _ROUTING: Final = (
 _PLANNING: Final = (
     Variable("GRP_ENABLED", f"{PLANNER}.enabled", SWITCH, "Whether a run plans."),
     Variable("GRP_DYNAMIC_RECONFIG_ENABLED", f"{PLANNER}.runtime_dynamic_reconfiguration_enabled", SWITCH,
-        "1 applies plans; 0 only records them.", _PLANS),
+        "1 applies plans; 0 only records them.", _ENABLE_PLANNER),
     Variable("GRP_FORCE_RUNTIME_RECONFIGURE", f"{PLANNER}.force_runtime_reconfigure", SWITCH,
-        "Take a plan whatever it gains or costs.", _PLANS | _AS_CONFIGURED | _AT_ONCE),
-    Variable("GRP_FORCE_TRAIN_GPUS", f"{PLANNER}.force_train_gpus", WHOLE, "Train GPUs of every plan.", _PLANS),
+        "Take a plan whatever it gains or costs.", _ENABLE_PLANNER | _AS_CONFIGURED | _PLAN_IMMEDIATELY),
+    Variable("GRP_FORCE_TRAIN_GPUS", f"{PLANNER}.force_train_gpus", WHOLE, "Train GPUs of every plan.", _ENABLE_PLANNER),
     FORCED_TP_LIST,
     Variable("GRP_REQUIRE_HETEROGENEOUS_ROLLOUT_TP", f"{PLANNER}.require_heterogeneous_rollout_tp", SWITCH,
         "Refuse pools whose engines all have one TP size."),

@@ -28,7 +28,7 @@ ON_CPU: Final[dict[str, Any]] = {
 """The overrides for a CPU smoke test, applied after other environment variables and before `--set`."""
 
 _NODE: Final = "cluster.gpus_per_node"
-_OF_PLANS: Final = (
+_PLANNER_SIZE_KEYS: Final = (
     "force_train_gpus",
     "fixed_train_gpus",
     "runtime_training_pool_target_gpus",
@@ -48,7 +48,7 @@ _SIZES: Final = (
     "trainer.train_ep_size",
     "executor.trainer.train_ep_size",
     f"{ROLLOUT}.instances",
-    *(f"{PLANNER}.{name}" for name in _OF_PLANS),
+    *(f"{PLANNER}.{name}" for name in _PLANNER_SIZE_KEYS),
 )
 _CHOICES: Final = (f"{PLANNER}.allowed_rollout_tp", f"{PLANNER}.allowed_train_tp")
 """The keys that list allowed TP sizes, which must stay free of duplicates."""

@@ -64,7 +64,8 @@ _MAPPINGS: Final = ("chat_template_kwargs", "model_init_kwargs", "lr_scheduler_k
 def chooses_algorithm(given: Mapping[str, Any]) -> bool:
     """Return whether any given setting configures TRL's algorithm, in which case TRL's defaults apply."""
     return any(
-        value is not None and name not in NEUTRAL and not _own_way(name) for name, value in given.items()
+        value is not None and name not in NEUTRAL and not _ignored_reason(name)
+        for name, value in given.items()
     )
 
 
@@ -92,21 +93,21 @@ class Translation:
         self._values = DEFAULTS | {name: each for name, each in given.items() if each is not None}
         for name, value in given.items():
             if name in ONLY and value not in ONLY[name]:
-                self._refuse(name, "is not supported; leave it out")
-            elif value is not None and (wanted := _wanted_type(name, value)):
-                self._refuse(name, f"must be {wanted}")
+                self._reject(name, "is not supported; leave it out")
+            elif value is not None and (wanted := _expected_type(name, value)):
+                self._reject(name, f"must be {wanted}")
                 self._values[name] = DEFAULTS[name]
         if given.get("max_completion_length", 1) is None:
-            self._refuse("max_completion_length", "sets no limit; give one")
+            self._reject("max_completion_length", "sets no limit; give one")
         if given.get("max_grad_norm", 1) is None:
             self._values["max_grad_norm"] = 0
         for name, each in SETTINGS.items():
             value = self._own.get(each.key)
             is_same = each.is_copied or name in ("top_p", "top_k")
-            if is_same and value is not None and not _wanted_type(name, value):
+            if is_same and value is not None and not _expected_type(name, value):
                 self._values[name] = value
 
-    def _own_count(self, key: str) -> int:
+    def _override_count(self, key: str) -> int:
         """Return the caller's override for a key if it is a positive integer, else 0.
 
         Validation reports bad values.
@@ -118,7 +119,7 @@ class Translation:
         if key not in self._own:
             self.notes.append(text)
 
-    def _refuse(self, name: str, why: str) -> None:
+    def _reject(self, name: str, why: str) -> None:
         shown = f"={self._given.get(name, DEFAULTS.get(name))!r}"
         self.refused.setdefault(name, f"{name}{shown if len(shown) < 60 else ''} {why}")
 
@@ -137,18 +138,18 @@ class Translation:
         )
         self._copy(GRPO, "executor.overlong")
         if kind not in ("grpo", "dr_grpo", *_AGGREGATIONS):
-            self._refuse(
+            self._reject(
                 "loss_type",
                 "is not supported; use dapo, grpo, dr_grpo or cispo, or a function as loss= in its place",
             )
         if kind == "bnpo" and values["gradient_accumulation_steps"] > 1:
-            self._refuse(
+            self._reject(
                 "loss_type", "averages each micro-batch by itself; use dapo, which averages the batch"
             )
         if level not in ("token", "sequence") or (level, kind) == ("sequence", "cispo"):
-            self._refuse("importance_sampling_level", f"is not supported with {kind}; use token")
+            self._reject("importance_sampling_level", f"is not supported with {kind}; use token")
         if scaling not in ("group", "none", True, False):
-            self._refuse(
+            self._reject(
                 "scale_rewards",
                 "is not supported; use group or none, or a function as advantage= in its place",
             )
@@ -181,10 +182,10 @@ class Translation:
                 values["vllm_importance_sampling_cap"] or values["vllm_importance_sampling_clip_max"]
             )
         elif mode != "sequence_mask":
-            self._refuse("vllm_importance_sampling_mode", "is not supported; use token_truncate")
+            self._reject("vllm_importance_sampling_mode", "is not supported; use token_truncate")
         else:
             if values["vllm_importance_sampling_cap"] or values["vllm_importance_sampling_clip_max"] != 3:
-                self._refuse(
+                self._reject(
                     "vllm_importance_sampling_mode", "takes no other bound in Libra; use token_truncate"
                 )
             self._note(key, "importance weights against the engine are per token, and at most 2")
@@ -194,11 +195,11 @@ class Translation:
         values = self._values
         self._copy(ADAM)
         if not _ADAMS.fullmatch(optimizer := str(values["optim"])):
-            self._refuse("optim", "is not supported; use adamw_torch")
+            self._reject("optim", "is not supported; use adamw_torch")
         elif "8bit" in optimizer:
             self.notes.append(f"AdamW keeps its state in float32, where {optimizer} has 8 bits")
         if (kind := values["lr_scheduler_type"]) not in _SCHEDULES:
-            self._refuse("lr_scheduler_type", f"is not supported; use {', '.join(_SCHEDULES)}")
+            self._reject("lr_scheduler_type", f"is not supported; use {', '.join(_SCHEDULES)}")
         warmup = 0 if kind == "constant" else values["warmup_steps"] or values["warmup_ratio"] or 0
         self.keys[f"{ADAM}lr_warmup_steps"] = _steps(warmup, num_updates)
         self.keys[f"{ADAM}lr_schedule"] = str(kind).partition("_")[0]
@@ -206,9 +207,9 @@ class Translation:
         floors = [{"min_lr"}, {"min_lr_rate"}] if kind == "cosine_with_min_lr" else [set[str]()]
         if not isinstance(options, dict) or set(cast(Any, options)) not in floors:
             wanted = "give min_lr or min_lr_rate alone" if kind == "cosine_with_min_lr" else "leave it out"
-            self._refuse("lr_scheduler_kwargs", f"is not supported with {kind}; {wanted}")
-        elif any(_wanted_type("learning_rate", each) for each in cast(Any, options).values()):
-            self._refuse("lr_scheduler_kwargs", "must have a number from 0 on")
+            self._reject("lr_scheduler_kwargs", f"is not supported with {kind}; {wanted}")
+        elif any(_expected_type("learning_rate", each) for each in cast(Any, options).values()):
+            self._reject("lr_scheduler_kwargs", "must have a number from 0 on")
         elif options:
             floor = cast(dict[str, float], options)
             self.keys[f"{ADAM}min_lr"] = (
@@ -224,7 +225,7 @@ class Translation:
             self.keys[SETTINGS["top_k"].key] = 0
         self._add_loading()
         self._add_dashboards()
-        self._account_for_the_rest()
+        self._check_remaining_settings()
 
     def add_run(self, num_rows: int, evaluates: bool, total_steps: int = 0) -> None:
         """Translate all TRL settings for a dataset of `num_rows` prompts, and reject unknown names.
@@ -241,7 +242,7 @@ class Translation:
             else math.ceil(values["num_train_epochs"] * per_epoch)
         )
         if not (num_updates := total_steps * updates or num_updates):
-            self._refuse(
+            self._reject(
                 "num_train_epochs", f"makes no step of {prompts} prompts from {num_rows} rows; give max_steps"
             )
         steps = self.keys["total_steps"] = math.ceil(num_updates / updates)
@@ -259,7 +260,7 @@ class Translation:
 
         def interval(strategy: str, count: float) -> int:
             if values[strategy] not in ("no", "steps", "epoch"):
-                self._refuse(strategy, "is not supported; use no, steps or epoch")
+                self._reject(strategy, "is not supported; use no, steps or epoch")
             every = {"steps": _steps(count, num_updates), "epoch": per_epoch}.get(str(values[strategy]), 0)
             return math.ceil(every / updates)
 
@@ -279,10 +280,10 @@ class Translation:
             self.keys["executor.evaluation.temperature"] = values["temperature"]
             self.keys["executor.evaluation.top_p"] = values["top_p"]
         elif values["eval_strategy"] != "no":
-            self._refuse("eval_strategy", "has nothing to evaluate; pass eval_dataset")
+            self._reject("eval_strategy", "has nothing to evaluate; pass eval_dataset")
         self._add_model()
         self._add_dashboards()
-        self._account_for_the_rest()
+        self._check_remaining_settings()
 
     def _add_batch(self) -> tuple[int, int]:
         """Translate the batch settings, and return the numbers of optimizer steps and prompts per train step."""
@@ -294,18 +295,18 @@ class Translation:
         name = "steps_per_generation" if values["steps_per_generation"] else "generation_batch_size"
         group = values["num_generations"]
         if size % update or size % generated:
-            self._refuse(
+            self._reject(
                 name,
                 f"makes batches of {generated}, which do not divide into updates of {update}; leave it out",
             )
-        elif update % group and not self._own_count("batch_size"):
+        elif update % group and not self._override_count("batch_size"):
             factor = group // math.gcd(group, update)
             fix = f"give per_device_train_batch_size={values['per_device_train_batch_size'] * factor}"
             if size != update:
                 fix += f", and leave out {name}"
-            self._refuse("num_generations", f"does not divide an update's {update} completions; {fix}")
-        updates = self._own_count("trainer.mini_batches") or size // update
-        size = self._own_count("batch_size") or size
+            self._reject("num_generations", f"does not divide an update's {update} completions; {fix}")
+        updates = self._override_count("trainer.mini_batches") or size // update
+        size = self._override_count("batch_size") or size
         self.keys |= {"batch_size": size, "trainer.mini_batches": updates, "max_head_offpolicyness": 0}
         return updates, max(1, size // group)
 
@@ -335,7 +336,7 @@ class Translation:
         if loading.pop("trust_remote_code", False):
             self.keys["executor.trainer.trust_remote_code"] = True
         if other := [str(name) for name in loading if name not in _LOADING]:
-            self._refuse("model_init_kwargs", f"has {', '.join(other)}, which is not supported; leave it out")
+            self._reject("model_init_kwargs", f"has {', '.join(other)}, which is not supported; leave it out")
         return str(dtypes[0]).removeprefix("torch.") if dtypes else "float32"
 
     def _add_dashboards(self) -> None:
@@ -349,17 +350,17 @@ class Translation:
             elif name in _OTHER_TRACKERS:
                 self.unused.append(f"report_to={name!r} (Libra logs to steps.jsonl, wandb and tensorboard)")
             elif name != "none":
-                self._refuse("report_to", "is not supported; use wandb, tensorboard or none")
+                self._reject("report_to", "is not supported; use wandb, tensorboard or none")
 
-    def _account_for_the_rest(self) -> None:
+    def _check_remaining_settings(self) -> None:
         replaced: dict[str, list[str]] = {}
         for name in self._given:
-            if way := _own_way(name):
+            if way := _ignored_reason(name):
                 if self._given[name] is not None:
                     replaced.setdefault(way, []).append(name)
             elif name not in DEFAULTS and name not in ONLY:
                 self.refused[name] = (
-                    f"{name} is no setting of GRPOConfig that Libra knows; {_instead_of(name)}"
+                    f"{name} is no setting of GRPOConfig that Libra knows; {_suggest_fix(name)}"
                 )
         self.unused += [f"{', '.join(names)} ({way})" for way, names in replaced.items()]
 
@@ -379,11 +380,11 @@ class Translation:
         self.keys["trainer.lora.target_modules"] = [] if targets == "all-linear" else sorted(targets)
 
 
-def _own_way(name: str) -> str:
+def _ignored_reason(name: str) -> str:
     return next((way for way, names in OWN_WAY.items() if re.fullmatch(names, name)), "")
 
 
-def _instead_of(name: str) -> str:
+def _suggest_fix(name: str) -> str:
     """Return the suggested fix for an unknown keyword argument."""
     keys = (each.key for each in SETTINGS.values() if name in (each.key, each.key.rpartition(".")[2]))
     if key := next(keys, ""):
@@ -399,7 +400,7 @@ def _lora_problem(name: str, value: Any) -> str:
             return "" if value == "all-linear" else "is a pattern; list the layers"
         return "" if value is None or _are_names(value) else "must be a list of names"
     if name in LORA:
-        wanted = _wanted_type("num_generations" if name == "r" else "learning_rate", value)
+        wanted = _expected_type("num_generations" if name == "r" else "learning_rate", value)
         return wanted and f"must be {wanted}"
     if name in LORA_DESCRIBES or name == "use_rslora":
         return ""
@@ -419,7 +420,7 @@ def _steps(count: float, total: int) -> int:
     return int(count) if count >= 1 else math.ceil(count * total)
 
 
-def _wanted_type(name: str, value: Any) -> str:
+def _expected_type(name: str, value: Any) -> str:
     """Return a description of the setting's expected type if `value` does not match it, or else ""."""
     if name == "report_to":
         return (

@@ -21,7 +21,7 @@ MERGE: Final = "merge it with peft's merge_and_unload(), and name the merged mod
 _MODEL: Final = "executor.model_path"
 _MATRIX: Final = re.compile(r".*\.\d+\.(?:.*\.)?(\w+)\.lora_([AB])\.weight")
 _PLAIN: Final = {"peft_type": "LORA", "bias": "none"}
-_HARMLESS: Final = (
+_PLAIN_LORA_COMPATIBLE: Final = (
     *("auto_mapping", "ensure_weight_tying", "eva_config", "exclude_modules", "fan_in_fan_out", "inference_mode"),
     *("init_lora_weights", "layers_pattern", "layers_to_transform", "runtime_config", "target_modules", "use_rslora"),
 )  # fmt: skip
@@ -87,7 +87,11 @@ def _check_method(settings: dict[str, Any], path: Path) -> None:
                 f"{path}: {key} is {value!r:.40}, so the adapter needs a changed base model; {MERGE}"
             )
         is_changed = key in _PLAIN and value != _PLAIN[key]
-        is_variant = key not in _HARMLESS and isinstance(value, bool | list | dict) and bool(cast(Any, value))
+        is_variant = (
+            key not in _PLAIN_LORA_COMPATIBLE
+            and isinstance(value, bool | list | dict)
+            and bool(cast(Any, value))
+        )
         if is_changed or is_variant:
             raise UserError(
                 f"{path}: {key} is {json.dumps(value)[:60]}, and vLLM serves only plain LoRA adapters; {MERGE}"

@@ -10,8 +10,8 @@ from libra.cost.training._keys import TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 
 SYNC_MODE: Final = "cost.sync.mode"
-_OWN: Final = "executor.trainer"
-_OPEN_AT_ZERO: Final = (
+_EXECUTOR_TRAINER: Final = "executor.trainer"
+_ZERO_MEANS_UNSET: Final = (
     "train_tp_size",
     "train_pp_size",
     "train_dp_size",
@@ -29,14 +29,14 @@ FIRST_DEFAULTS: Final[dict[str, Any]] = {
 """The alias keys under `executor.trainer`, with the defaults that early releases stored for them."""
 
 ALIASES: Final = {
-    f"{_OWN}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
+    f"{_EXECUTOR_TRAINER}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
     for name in FIRST_DEFAULTS
 }
 """The canonical key that replaces each alias. Stored configs contain only the canonical key."""
 
 MIRRORED: Final = {
-    f"{_OWN}.dtype": "trainer.dtype",
-    f"{_OWN}.grpo.mini_batches": "trainer.mini_batches",
+    f"{_EXECUTOR_TRAINER}.dtype": "trainer.dtype",
+    f"{_EXECUTOR_TRAINER}.grpo.mini_batches": "trainer.mini_batches",
     "executor.weight_sync.mode": SYNC_MODE,
 }
 """The `executor` keys that are kept equal to a canonical key, mapped to that key."""
@@ -57,7 +57,7 @@ def merge_alias(document: Document, alias: str, key: str) -> None:
     """
     value, origin = value_at(document, alias), origin_at(document, alias)
     shared = value_at(document, key)
-    if key.removeprefix("trainer.") in _OPEN_AT_ZERO:
+    if key.removeprefix("trainer.") in _ZERO_MEANS_UNSET:
         value, shared = (None if each == 0 else each for each in (value, shared))
     remove(document, alias)
     if value is None:

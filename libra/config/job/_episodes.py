@@ -21,7 +21,9 @@ from libra.workloads._shaping.episodes import EpisodeLimits
 
 _LIMITS: Final = "workload.limits"
 _ORIGIN: Final = Origin("the real job's limits", Rank.DEFAULT)
-_USUAL_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
+_DEFAULT_MAX_MODEL_LEN: Final = cast(
+    int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
+)
 
 SLOTS: Final = "workload.slots"
 _TASK: Final = "workload.environment"
@@ -60,20 +62,20 @@ class _Environment(NamedTuple):
 
 
 _ONE_TURN: Final = _Setting(1)
-_OF_TURN: Final = _Setting(0, "max_turn_tokens")
-_OF_DIALOGUE: Final = _Setting(0, "dialogue.max_turn_tokens")
+_TURN_TOKEN_LIMIT: Final = _Setting(0, "max_turn_tokens")
+_DIALOGUE_TOKEN_LIMIT: Final = _Setting(0, "dialogue.max_turn_tokens")
 BUILT_IN: Final = {
     "agent": _Environment(_Setting(256, "max_calls")),
-    "arithmetic": _Environment(_Setting(3, "max_turns"), _OF_TURN),
+    "arithmetic": _Environment(_Setting(3, "max_turns"), _TURN_TOKEN_LIMIT),
     "cipher": _Environment(_ONE_TURN, _Setting(4, "answer_length")),
-    "code_agent": _Environment(_Setting(5, "max_turns"), _OF_TURN),
+    "code_agent": _Environment(_Setting(5, "max_turns"), _TURN_TOKEN_LIMIT),
     "compare": _Environment(_ONE_TURN, _Setting(8, "max_turn_tokens")),
-    "dapo_math": _Environment(_Setting(1, "dialogue.max_turns"), _OF_DIALOGUE),
+    "dapo_math": _Environment(_Setting(1, "dialogue.max_turns"), _DIALOGUE_TOKEN_LIMIT),
     "dataset": _Environment(_ONE_TURN),
-    "gsm8k": _Environment(_ONE_TURN, _OF_DIALOGUE),
+    "gsm8k": _Environment(_ONE_TURN, _DIALOGUE_TOKEN_LIMIT),
     "lookup": _Environment(_ONE_TURN, _Setting(8, "max_turn_tokens")),
-    "r2e_gym": _Environment(_Setting(4, "max_turns"), _OF_TURN, _Setting(0, "max_prompt_tokens")),
-    "search_r1": _Environment(_Setting(5, "dialogue.max_turns"), _OF_DIALOGUE),
+    "r2e_gym": _Environment(_Setting(4, "max_turns"), _TURN_TOKEN_LIMIT, _Setting(0, "max_prompt_tokens")),
+    "search_r1": _Environment(_Setting(5, "dialogue.max_turns"), _DIALOGUE_TOKEN_LIMIT),
 }
 """The turn and token limits of each built-in environment. The simulator cannot import the environments, so a
 test checks this table against them.
@@ -153,7 +155,7 @@ def real_limits(document: Document, max_new_tokens: int = 0) -> EpisodeLimits:
     Args:
         max_new_tokens: If nonzero, overrides the training value.
     """
-    kind = "cipher" if value_at(document, "workload.environment") is None else _own(document, "kind")
+    kind = "cipher" if value_at(document, "workload.environment") is None else _task_setting(document, "kind")
     environment = BUILT_IN.get(str(kind), _Environment())
     turns, turn_tokens, prompt_tokens = (_value(document, each) for each in environment)
     sampled_tokens = max_new_tokens or executor_settings(document).sampling.max_new_tokens
@@ -161,7 +163,8 @@ def real_limits(document: Document, max_new_tokens: int = 0) -> EpisodeLimits:
         max_turn_tokens=min(sampled_tokens, turn_tokens or sampled_tokens),
         max_turns=turns or None,
         max_prompt_tokens=prompt_tokens or None,
-        max_context_tokens=given_size(document, "heterogeneous_rollout.max_model_len") or _USUAL_CONTEXT,
+        max_context_tokens=given_size(document, "heterogeneous_rollout.max_model_len")
+        or _DEFAULT_MAX_MODEL_LEN,
     )
 
 
@@ -193,44 +196,46 @@ def slot_keys(document: Document) -> dict[str, str]:
 def assumes_cores(document: Document) -> bool:
     """Return whether the per-node tool concurrency is based on an assumed CPU core count."""
     follows_cores = value_at(document, f"{SLOTS}.calls_per_node") and not given_size(document, PER_NODE)
-    return bool(follows_cores) and _is_built_in(document) and not _stated_cores(document)
+    return bool(follows_cores) and _is_built_in(document) and not _requested_cores(document)
 
 
 def _is_built_in(document: Document) -> bool:
     if value_at(document, "workload.kind") != "environment":
         return False
-    kind = str(_own(document, "kind") or "cipher")
+    kind = str(_task_setting(document, "kind") or "cipher")
     return kind in BUILT_IN and kind != "agent"  # An external agent runs its own tools.
 
 
-def _own(document: Document, key: str) -> Any:
+def _task_setting(document: Document, key: str) -> Any:
     return value_at(document, f"{_TASK}.{key}")
 
 
 def _task(document: Document) -> _Task:
-    match _own(document, "kind"):
+    match _task_setting(document, "kind"):
         case "arithmetic":
             return _Task({"calls": _SANDBOX}, {})
         case "code_agent":
             return _Task({"calls": _SANDBOX}, {"rewards_are_calls": True})
-        case "r2e_gym" if _own(document, "all_nodes") is True:
+        case "r2e_gym" if _task_setting(document, "all_nodes") is True:
             keys = {"calls": _SANDBOX, "calls_per_node": PER_NODE}
             return _Task(keys, {"rewards_are_calls": True, "limits_starts": True})
         case "r2e_gym":
-            has_containers = _own(document, "backend") not in (None, "local")
+            has_containers = _task_setting(document, "backend") not in (None, "local")
             return _Task({"calls": _SANDBOX}, {"rewards_are_calls": True, "limits_starts": has_containers})
-        case "dapo_math" if _own(document, "tool") == "checker":
+        case "dapo_math" if _task_setting(document, "tool") == "checker":
             return _Task({"calls": _GRADER}, {"rewards_are_calls": True})
-        case "dapo_math" if _own(document, "tool") == "python":
+        case "dapo_math" if _task_setting(document, "tool") == "python":
             return _Task({"calls": _SANDBOX, "rewards": _GRADER}, {})
         case "dapo_math" | "gsm8k":
             return _Task({"rewards": _GRADER}, {})
         case "dataset":
             return _Task({"rewards": _JUDGE}, {})
-        case "search_r1" if _own(document, "backend") == "searxng":
+        case "search_r1" if _task_setting(document, "backend") == "searxng":
             return _Task({"calls_per_s": _RATE}, {})
-        case "search_r1" if _own(document, "corpus_path"):  # The synthetic corpus responds instantly.
-            has_index = str(_own(document, "corpus_path")).endswith(INDEX_SUFFIX)
+        case "search_r1" if _task_setting(
+            document, "corpus_path"
+        ):  # The synthetic corpus responds instantly.
+            has_index = str(_task_setting(document, "corpus_path")).endswith(INDEX_SUFFIX)
             return _Task({}, {"calls": INDEX_CONNECTIONS if has_index else 1})
         case _:
             return _Task({}, {})
@@ -248,7 +253,7 @@ def _real_slots(document: Document) -> EpisodeSlots | None:
 def _number(document: Document, key: str) -> float | None:
     """Return the concurrency or rate limit that a key sets, or its default. The executor reports bad values."""
     if key == PER_NODE:
-        cores = _stated_cores(document) or ASSUMED_CORES_PER_GPU * _gpus_per_node(document)
+        cores = _requested_cores(document) or ASSUMED_CORES_PER_GPU * _gpus_per_node(document)
         return given_size(document, key) or max(1, int(SHARE_OF_CORES * cores))
     if key == _RATE:
         rate = value_at(document, key)
@@ -261,7 +266,7 @@ def _gpus_per_node(document: Document) -> int:
     return given_size(document, "cluster.gpus_per_node") or ClusterConfig().gpus_per_node
 
 
-def _stated_cores(document: Document) -> int:
+def _requested_cores(document: Document) -> int:
     """Return the CPU cores per node requested in `slurm.options`, or 0."""
     given: Any = value_at(document, "slurm.options")
     try:

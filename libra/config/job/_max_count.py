@@ -14,7 +14,7 @@ from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 
 _INSTANCES: Final = "heterogeneous_rollout.instances"
-_LEAST: Final = "train_gpus.at_least"
+_AT_LEAST_KEY: Final = "train_gpus.at_least"
 _PINS: Final = ("force_train_gpus", "fixed_train_gpus", "runtime_training_pool_target_gpus")
 """The planner keys that fix the trainer's size, which stops it from growing into free GPUs."""
 _KEY: Final = "max_count"
@@ -22,7 +22,7 @@ _KEY: Final = "max_count"
 
 def has_max_count(document: Document) -> bool:
     """Return whether a replica count (`max_count`) or the trainer size (`at_least`) depends on the free GPUs."""
-    return _is_trainer_open(document) or any(_KEY in entry for entry in _entries(document))
+    return _is_trainer_size_flexible(document) or any(_KEY in entry for entry in _entries(document))
 
 
 def expand_max_counts(document: Document) -> None:
@@ -40,28 +40,28 @@ def expand_max_counts(document: Document) -> None:
     for entry in entries:
         if _KEY not in entry:
             continue
-        most = _checked(entry, document)
+        most = _validated_max_count(entry, document)
         count = max(1, min(most, free_gpus // _gpus(entry)))
         free_gpus -= count * _gpus(entry)
         del entry[_KEY]
         entry["count"] = count
-    if _is_trainer_open(document):
+    if _is_trainer_size_flexible(document):
         _grow_trainer(document, free_gpus)
 
 
 def least_train_gpus(document: Document) -> int:
     """Return the configured `train_gpus`, or its `at_least` minimum. Validation reports malformed values."""
-    return given_size(document, _LEAST) or given_size(document, "train_gpus")
+    return given_size(document, _AT_LEAST_KEY) or given_size(document, "train_gpus")
 
 
-def _is_trainer_open(document: Document) -> bool:
+def _is_trainer_size_flexible(document: Document) -> bool:
     return isinstance(value_at(document, "train_gpus"), dict)
 
 
 def _grow_trainer(document: Document, free_gpus: int) -> None:
     """Give the trainer as many free GPUs as its layout allows, raising UserError if `at_least` is invalid."""
     given, origin = value_at(document, "train_gpus"), origin_at(document, "train_gpus")
-    least = given_size(document, _LEAST)
+    least = given_size(document, _AT_LEAST_KEY)
     if not least or len(given) > 1:
         raise UserError(
             f"must be a whole number, or {{at_least: N}} with N of 1 or more, not {given}",
@@ -91,7 +91,7 @@ def _rollout_gpus(document: Document) -> int:
     return num_nodes * gpus_per_node - (0 if is_shared else least_train_gpus(document))
 
 
-def _checked(entry: Tree, document: Document) -> int:
+def _validated_max_count(entry: Tree, document: Document) -> int:
     most, place = entry[_KEY], origin_at(document, _INSTANCES)
     if type(most) is not int or most < 1:
         raise UserError(

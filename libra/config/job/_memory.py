@@ -57,7 +57,7 @@ def with_memory_defaults(document: Document) -> Document:
         UserError: If the executor settings are invalid or conflict with the cost model's.
     """
     if document.stored:
-        return _as_it_ran(document)
+        return _with_legacy_offload(document)
     document = document.copy()
     # Clear earlier defaults, because a config is resolved again after a change that may affect them.
     for key in _DEFAULTED:
@@ -70,7 +70,7 @@ def with_memory_defaults(document: Document) -> Document:
     set_default(document, PLANS_MEMORY, value_at(document, "hardware_config") != "CPU", DEFAULT)
     set_default(document, _VERSION, 1 if value_at(document, "hardware_config") == "CPU" else 2, DEFAULT)
     if value_at(document, _VERSION) == 2:
-        _follow_sleeping_engines(document, executor)
+        _copy_sleeping_engine_memory(document, executor)
     if value_at(document, PLANS_MEMORY) is True and not value_at(document, _LAYERS):
         set_default(document, _RECOMPUTE, "auto", DEFAULT)
     set_default(document, _OFFLOAD, None, DEFAULT)
@@ -83,7 +83,7 @@ def with_memory_defaults(document: Document) -> Document:
     return document
 
 
-def _follow_sleeping_engines(document: Document, executor: ExecutorConfig) -> None:
+def _copy_sleeping_engine_memory(document: Document, executor: ExecutorConfig) -> None:
     """Copy the executor's memory reserve for a sleeping engine to the cost model's settings.
 
     Raises:
@@ -104,10 +104,10 @@ def _knows_engine_memory(document: Document, executor: ExecutorConfig) -> bool:
     engines = executor.engines
     drafts = value_at(document, "heterogeneous_rollout.engine.speculation.enabled")
     is_plain = not (engines.extra_args or engines.dtype == "float32" or drafts)
-    is_priced = (
+    is_cache_modeled = (
         not engines.kv_cache_memory_bytes or value_at(document, "cost.rollout.kv_cache_bytes") is not None
     )
-    return is_plain and is_priced and abilities_of(executor.launcher).starts_engines
+    return is_plain and is_cache_modeled and abilities_of(executor.launcher).starts_engines
 
 
 def _may_share_prompts(document: Document, executor: ExecutorConfig) -> bool:
@@ -118,7 +118,7 @@ def _may_share_prompts(document: Document, executor: ExecutorConfig) -> bool:
     return not (value_at(document, "trainer.fsdp") or executor.trainer.routing_replay)
 
 
-def _as_it_ran(document: Document) -> Document:
+def _with_legacy_offload(document: Document) -> Document:
     """Force optimizer offload in a stored colocated config that predates memory planning.
 
     Those releases always offloaded the optimizer and put the engines to sleep.

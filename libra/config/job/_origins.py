@@ -20,7 +20,7 @@ RESUMED: Final = Origin("the resumed run", Rank.CHOSEN)
 RESUMED_PLAN: Final = Origin("the plan of the resumed run", Rank.CHOSEN)
 OUT_OF_MEMORY: Final = Origin("chosen after running out of memory", Rank.CHOSEN)
 _UNSET: Final = "if an earlier job exported it, unset"
-_HOW: Final = {
+_ORIGIN_PHRASES: Final = {
     CHOSEN: "for the job",
     PLANNED: "with the planner",
     FROM_TABLE: "for the table",
@@ -52,7 +52,7 @@ def is_chosen(document: Document, key: str) -> bool:
 
 def choices_of(document: Document) -> dict[str, tuple[Any, Origin]]:
     """Return each automatically chosen config value and its origin, by key."""
-    keys = (dotted(path) for path, origin in document.origins.items() if origin in _HOW)
+    keys = (dotted(path) for path, origin in document.origins.items() if origin in _ORIGIN_PHRASES)
     return {key: (value_at(document, key), origin_at(document, key)) for key in keys}
 
 
@@ -72,13 +72,13 @@ def with_choices_named(error: UserError, document: Document) -> UserError:
     text = "".join(map(str, error.statement)).replace("colocated", "colocate")
     words = set(re.findall(r"[\w.]+", text))
     remarks = [
-        f"{key}={value} {_HOW[origin]}"
+        f"{key}={value} {_ORIGIN_PHRASES[origin]}"
         for key, (value, origin) in choices_of(document).items()
         if isinstance(value, int) and not words.isdisjoint((key, key.rpartition(".")[2]))
     ]
     if not remarks:
         return error
-    ours = [Place(origin) for origin in _HOW]
+    ours = [Place(origin) for origin in _ORIGIN_PHRASES]
     placed = changed(error, lambda part: Place(document.source) if part in ours else part)
     return _with_remark(placed, f" (Libra chose {' and '.join(remarks)}; set what differs in your job)")
 

@@ -47,7 +47,7 @@ def with_profile(document: Document, *, runs: bool) -> Document:
         check_real_profile(document)
     document = document.copy()
     for key, value in catalogue("profiles")[name].items():
-        if _is_open(document.tree, key):
+        if _is_unset(document.tree, key):
             document.replace(key, value, f"profile {name}")
     return document
 
@@ -64,21 +64,21 @@ def check_real_profile(document: Document) -> None:
 def with_recorded_costs(config: Tree) -> Tree:
     """Return an earlier release's stored config with the cost model settings that its run used."""
     document = Document(config).copy()
-    if value_at(document, "cost.rollout") is not None and _is_open(config, "cost.rollout.estimates"):
+    if value_at(document, "cost.rollout") is not None and _is_unset(config, "cost.rollout.estimates"):
         for key, value in _UNFITTED.items():
             document.replace(key, value, DEFAULT)
     for section, name in _ADDED:
-        if value_at(document, section) is not None and _is_open(config, f"{section}.{name}"):
+        if value_at(document, section) is not None and _is_unset(config, f"{section}.{name}"):
             document.replace(f"{section}.{name}", False, DEFAULT)
-    if value_at(document, "cost.rollout") is not None and _is_open(config, _RESUBMISSION_WAIT):
+    if value_at(document, "cost.rollout") is not None and _is_unset(config, _RESUBMISSION_WAIT):
         document.replace(_RESUBMISSION_WAIT, 0.0, DEFAULT)
     hardware = value_at(document, "hardware_config")
     has_own_factor = isinstance(hardware, dict) and "engine_bandwidth_factor" in hardware
-    if has_own_factor and value_at(document, "cost.rollout") is not None and _is_open(config, _B200):
+    if has_own_factor and value_at(document, "cost.rollout") is not None and _is_unset(config, _B200):
         # Earlier releases also applied the stored `engine_bandwidth_factor`.
         document.replace(_B200, True, DEFAULT)
-    if isinstance(hardware, dict) and _is_open(config, "cost.rollout.bounded"):
-        document.tree["hardware_config"] = _matched_exactly(cast(Tree, hardware))
+    if isinstance(hardware, dict) and _is_unset(config, "cost.rollout.bounded"):
+        document.tree["hardware_config"] = _exact_match_gpu_spec(cast(Tree, hardware))
     for key in ("workload", "workload.simulated"):
         _keep_recorded_workload(document, key)
     return document.tree
@@ -99,7 +99,7 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
         document.replace(f"{key}.drift.over_groups", stored["num_prompts"] * stored["num_epochs"], DEFAULT)
 
 
-def _matched_exactly(hardware: Tree) -> Tree:
+def _exact_match_gpu_spec(hardware: Tree) -> Tree:
     """Return a GPU spec that inherits measurements and constants only from a catalogue GPU of identical speed."""
     gpu = find_gpu(hardware)
     twin = catalogue_twin(gpu)
@@ -107,7 +107,7 @@ def _matched_exactly(hardware: Tree) -> Tree:
     return figures | ({"base": twin.name} if twin else {"architecture": "other"})
 
 
-def _is_open(tree: Tree, key: str) -> bool:
+def _is_unset(tree: Tree, key: str) -> bool:
     """Return whether a dotted key is absent and no parent section is malformed."""
     node: Any = tree
     for name in key.split("."):

@@ -18,7 +18,7 @@ from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id, is_model_path
 
-_PRICED: Final = "model_arch_config"
+_SIMULATED_MODEL_KEY: Final = "model_arch_config"
 _TRAINED: Final = "executor.model_path"
 
 
@@ -32,12 +32,12 @@ def default_to_hub_model(document: Document) -> None:
     """
     follow_adapter(document)
     name = value_at(document, _TRAINED)
-    if value_at(document, _PRICED) is not None or not isinstance(name, str):
+    if value_at(document, _SIMULATED_MODEL_KEY) is not None or not isinstance(name, str):
         return
     if is_hub_id(name, document.folder_of(("executor", "model_path"))) and (
         known := catalogue_name_of_hub_id(name)
     ):
-        document.replace(_PRICED, known, origin_at(document, _TRAINED))
+        document.replace(_SIMULATED_MODEL_KEY, known, origin_at(document, _TRAINED))
 
 
 def _closest_hub_id(name: str) -> str | None:
@@ -59,7 +59,7 @@ def require_trained_model(document: Document) -> None:
         UserError: If the model in `executor.model_path` cannot be found or read.
     """
     name, origin = value_at(document, _TRAINED), origin_at(document, _TRAINED)
-    if value_at(document, _PRICED) is not None or not name or not isinstance(name, str):
+    if value_at(document, _SIMULATED_MODEL_KEY) is not None or not name or not isinstance(name, str):
         return
     folder = document.folder_of(("executor", "model_path"))
     try:
@@ -70,10 +70,12 @@ def require_trained_model(document: Document) -> None:
             problem = f"{name!r} is neither a folder nor a hub id. Did you mean {hub_id!r}?"
             raise UserError(problem, place=origin, key=_TRAINED) from None
         raise UserError(
-            (error, f" (as {_PRICED}, which names the model to simulate)"), place=origin, key=_TRAINED
+            (error, f" (as {_SIMULATED_MODEL_KEY}, which names the model to simulate)"),
+            place=origin,
+            key=_TRAINED,
         ) from None
     document.replace(
-        _PRICED, catalogue_name(model) or (located if isinstance(located, str) else name), origin
+        _SIMULATED_MODEL_KEY, catalogue_name(model) or (located if isinstance(located, str) else name), origin
     )
 
 
@@ -84,7 +86,7 @@ def price_mismatch(priced: str | Mapping[str, Any], trained: Model, path: str) -
         return ""
     return (
         f"costs are those of {priced if isinstance(priced, str) else model.name}, but {_TRAINED} is another model; "
-        f"set {_PRICED}: {catalogue_name(trained) or path}"
+        f"set {_SIMULATED_MODEL_KEY}: {catalogue_name(trained) or path}"
     )
 
 
@@ -92,12 +94,12 @@ def price_warnings(document: Document) -> list[str]:
     """Return a warning if the simulated model may differ from the one that the executor would train."""
     name, tree = (
         value_at(document, _TRAINED),
-        {_PRICED: ExperimentConfig.__dataclass_fields__[_PRICED].default},
+        {_SIMULATED_MODEL_KEY: ExperimentConfig.__dataclass_fields__[_SIMULATED_MODEL_KEY].default},
     )
     tree |= document.tree
     locate_files(tree, document)
-    priced, base = tree[_PRICED], document.folder_of(("executor", "model_path"))
-    if not name or not isinstance(name, str) or not isinstance(tree[_PRICED], str | dict):
+    priced, base = tree[_SIMULATED_MODEL_KEY], document.folder_of(("executor", "model_path"))
+    if not name or not isinstance(name, str) or not isinstance(tree[_SIMULATED_MODEL_KEY], str | dict):
         return []
     on_hub = is_hub_id(name, base)
     path = (catalogue_name_of_hub_id(name) if on_hub else None) or str((base / name).resolve())
@@ -105,11 +107,15 @@ def price_warnings(document: Document) -> list[str]:
         found = price_mismatch(priced, find_model(path), path)
     except UserError:
         # A model folder often exists only on the cluster, so an explicit `model_arch_config` is trusted.
-        if not isinstance(priced, str) or is_model_path(priced) or (_PRICED in document.tree and not on_hub):
+        if (
+            not isinstance(priced, str)
+            or is_model_path(priced)
+            or (_SIMULATED_MODEL_KEY in document.tree and not on_hub)
+        ):
             return []
         found = (
             f"costs are those of {priced}, and the shape of {_TRAINED} {name} is unknown here; "
-            f"if they differ, set {_PRICED} to its config.json"
+            f"if they differ, set {_SIMULATED_MODEL_KEY} to its config.json"
         )
     return [f"warning: {found}"] if found else []
 

@@ -23,7 +23,7 @@ from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 
 IMPLEMENTATION: Final = "trainer.implementation"
-_OWN: Final = "executor.trainer"
+_EXECUTOR_TRAINER: Final = "executor.trainer"
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _FRACTION: Final = "trainer.optimizer.optimizer_offload_fraction"
 _TOKENS: Final = "trainer.micro_batch_tokens"
@@ -31,7 +31,12 @@ _REFERENCE: Final = "trainer.reference_model"
 _EXTRA_PASS: Final = "cost.train.recompute_logprobs"
 _SKIPS: Final = "cost.train.skip_equal_rewards"
 
-PRICED: Final = (*ALIASES, *MIRRORED, f"{_OWN}.micro_batch_size", "executor.weight_sync.required")
+PRICED: Final = (
+    *ALIASES,
+    *MIRRORED,
+    f"{_EXECUTOR_TRAINER}.micro_batch_size",
+    "executor.weight_sync.required",
+)
 """The `executor` keys that the simulator models. It always reads their environment variables for a training job."""
 
 
@@ -41,7 +46,7 @@ def is_real_job(document: Document) -> bool:
     Such a job has a task environment, the `libra` cost profile, or executor model, trainer or weight sync
     settings.
     """
-    keys = ("executor.model_path", _OWN, "executor.weight_sync")
+    keys = ("executor.model_path", _EXECUTOR_TRAINER, "executor.weight_sync")
     has_keys = any(value_at(document, key) is not None for key in keys)
     if value_at(document, "cost.profile") == "libra":
         return True
@@ -62,7 +67,7 @@ def unified(document: Document, *, runs: bool) -> Document:
         return document
     document = document.copy()
     if _predates_merging(document):
-        _keep_what_ran(document)
+        _drop_unused_legacy_values(document)
     is_real = runs or is_real_job(document)
     for alias, key in (ALIASES | MIRRORED).items():
         merge_alias(document, alias, key)
@@ -74,8 +79,8 @@ def unified(document: Document, *, runs: bool) -> Document:
     if is_real:
         _apply_real_defaults(document, executor, runs)
     if runs or (is_real and "executor" in document.tree):
-        _follow_loss(document, executor)
-        _follow_micro_batch_size(document, executor.trainer.micro_batch_size)
+        _derive_from_loss(document, executor)
+        _derive_micro_batch_tokens(document, executor.trainer.micro_batch_size)
         for alias, key in MIRRORED.items():
             if value_at(document, key) not in (None, "host"):
                 set_default(document, alias, value_at(document, key), origin_at(document, key))
@@ -89,7 +94,7 @@ def ready_for_plan(document: Document) -> Document:
     """
     document = document.copy()
     rename_aliases(document)
-    remove(document, f"{_OWN}.micro_batch_size")
+    remove(document, f"{_EXECUTOR_TRAINER}.micro_batch_size")
     return document
 
 
@@ -117,28 +122,28 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
     if runs:
         check_real_values(document)
     # Playback and length penalties make rewards differ even in groups that the workload marks as equal.
-    is_apart = executor.playback or executor.overlong.penalty > 0
+    trains_equal_groups = executor.playback or executor.overlong.penalty > 0
     # Under TRL's convention, the KL term also applies to groups with equal rewards.
-    is_apart |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
+    trains_equal_groups |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
     # Skip the estimator if the key is already set, as in a resolved config, because the user's file may be
     # gone.
     if value_at(document, _SKIPS) is None:
         skips = document.stored or checked_estimator(document).skips_equal_rewards
-        set_default(document, _SKIPS, skips and not is_apart, DEFAULT)
+        set_default(document, _SKIPS, skips and not trains_equal_groups, DEFAULT)
     for key, value in implied_defaults(document).items():
         set_default(document, key, value, DEFAULT)
     if "executor" not in document.tree and not runs:
         set_default(document, _EXTRA_PASS, _has_mini_batches(document), DEFAULT)
 
 
-def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
+def _derive_from_loss(document: Document, executor: ExecutorConfig) -> None:
     """Derive from the loss whether training needs a reference model and an extra log-prob pass.
 
     A KL term needs the reference model. Old log-probs need their own pass from the second mini-batch on.
     """
     grpo = executor.trainer.grpo
     for key, value, cause in (
-        (_REFERENCE, grpo.kl_coef > 0, f"{_OWN}.grpo.kl_coef"),
+        (_REFERENCE, grpo.kl_coef > 0, f"{_EXECUTOR_TRAINER}.grpo.kl_coef"),
         (_EXTRA_PASS, grpo.recompute_logprobs and _has_mini_batches(document), "trainer.mini_batches"),
     ):
         is_given = value_at(document, cause) is not None
@@ -152,9 +157,9 @@ def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
             )
 
 
-def _follow_micro_batch_size(document: Document, size: int) -> None:
+def _derive_micro_batch_tokens(document: Document, size: int) -> None:
     """Convert a micro-batch size in trajectories to a token budget of `size * max_model_len`."""
-    key = f"{_OWN}.micro_batch_size"
+    key = f"{_EXECUTOR_TRAINER}.micro_batch_size"
     longest = value_at(document, "heterogeneous_rollout.max_model_len")
     longest = longest or HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
     tokens, origin = value_at(document, _TOKENS), origin_at(document, key)
@@ -196,7 +201,7 @@ def _predates_merging(document: Document) -> bool:
     return document.stored and value_at(document, IMPLEMENTATION) is None
 
 
-def _keep_what_ran(document: Document) -> None:
+def _drop_unused_legacy_values(document: Document) -> None:
     """Remove the defaults and simulator-only values from a config stored by an early release."""
     for (alias, key), default in zip(ALIASES.items(), FIRST_DEFAULTS.values(), strict=True):
         remove(document, alias if value_at(document, alias) in (None, default) else key)

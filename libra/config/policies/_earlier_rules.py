@@ -8,10 +8,10 @@ from libra.config.document import Document
 from libra.config.unchecked import value_at
 
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
-_MARK: Final = "cmlfq_count_tool_tokens"
+_VERSION_MARKER_KEY: Final = "cmlfq_count_tool_tokens"
 """The key that identifies an old config. Releases up to 0.4 did not store it and behaved as if it were false."""
 _EARLIER: Final[dict[str, Any]] = {
-    _MARK: False,
+    _VERSION_MARKER_KEY: False,
     "cmlfq_predict_start": True,
     "cmlfq_min_support": 3,
     "cmlfq_rebuild_interval": 50,
@@ -31,7 +31,9 @@ def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
 
     The first release spilled only from a full bucket, and had no key for that.
     """
-    return _with_defaults(stored, {_MARK: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None})
+    return _with_defaults(
+        stored, {_VERSION_MARKER_KEY: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None}
+    )
 
 
 def with_fixed_buckets(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -57,7 +59,7 @@ def keep_earlier_rules(document: Document, stored: Mapping[str, Any] | None = No
     """
     router = _cmlfq_of(document)
     began = _EARLIER if stored is None else _cmlfq_of(Document(with_stored_rules(stored)))
-    if router is None or began is None or began[_MARK] or _MARK in router:
+    if router is None or began is None or began[_VERSION_MARKER_KEY] or _VERSION_MARKER_KEY in router:
         return False
     for key in _EARLIER:
         if key not in router:

@@ -46,17 +46,17 @@ def check_role(entry: PolicyEntry) -> None:
     if not entry.is_own or entry.role not in ARGUMENTS:
         return
     names = code_of(entry.policy).names - {entry.policy.__name__}
-    if names & _parts_of(entry.role, with_action=True):
+    if names & _role_class_names(entry.role, with_action=True):
         return
     for role in ARGUMENTS:
-        if found := sorted(names & _parts_of(role, with_action=entry.role in _ESSENTIAL)):
+        if found := sorted(names & _role_class_names(role, with_action=entry.role in _ESSENTIAL)):
             raise UserError(
                 f"{entry.policy.__name__} uses {found[0]} like {_NOUNS[role]}, and nothing that "
                 f"{_NOUNS[entry.role]} needs; {_fix(role)}"
             )
 
 
-def _parts_of(role: Role, *, with_action: bool) -> set[str]:
+def _role_class_names(role: Role, *, with_action: bool) -> set[str]:
     """Return the class names typical of a policy role: its built-in policies, helpers and required action."""
     parts = {entry.policy.__name__ for entry in BUILT_IN.values() if entry.role == role}
     parts |= {"routing": {"Placement"}, "planning": {"Splitter", "Split", "splitter"}}.get(role, set[str]())

@@ -9,13 +9,15 @@ from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
 from libra.system._usercode.digest import code_of, nested_code
 
-_SERVED: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
+_SUPPORTED_ACTIONS: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
 _OPTIONAL: Final = {
     "AbortTurn": "its aborts have no effect, and a running turn moves only at the end of a chunk",
     "MigrateTrajectory": "its kv_transfer is false, and a trajectory that moves is prefilled again",
 }
 """The actions that verl does not support but any router must tolerate losing, each with the consequence."""
-_REFUSED: Final = frozenset(each.__name__ for each in get_args(Action)) - _SERVED - _OPTIONAL.keys()
+_UNSUPPORTED_ACTIONS: Final = (
+    frozenset(each.__name__ for each in get_args(Action)) - _SUPPORTED_ACTIONS - _OPTIONAL.keys()
+)
 _LIBRAS_POLICIES: Final = ("libra.policies.", "libra.methods.")
 _SHARED_LOOP: Final = "libra.policies.routing.placement"
 """A module excluded from the scan, because it references `MigrateTrajectory` only to forward a router's action."""
@@ -28,11 +30,11 @@ def check_router(entry: PolicyEntry) -> list[str]:
         UserError: If the router uses any other unsupported action.
     """
     names = set(_names_in_libra(entry.policy)) | (code_of(entry.policy).names if entry.is_own else set[str]())
-    if needed := sorted(names & _REFUSED):
+    if needed := sorted(names & _UNSUPPORTED_ACTIONS):
         raise UserError(
             f"uses {', '.join(needed)}, which a verl job cannot serve",
             place=entry.kind,
-            fix=f"choose a router that needs only {', '.join(sorted(_SERVED))}",
+            fix=f"choose a router that needs only {', '.join(sorted(_SUPPORTED_ACTIONS))}",
         )
     return [
         f"verl cannot serve {name} of {entry.kind}: {why}" for name, why in _OPTIONAL.items() if name in names

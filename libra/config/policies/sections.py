@@ -46,7 +46,11 @@ def with_implied_settings(document: Document) -> Document:
 
     The input is not modified.
     """
-    implied = _of_router_alias(document) | _of_own_planner(document) | _of_files(document)
+    implied = (
+        _router_alias_overrides(document)
+        | _custom_planner_defaults(document)
+        | _absolute_path_overrides(document)
+    )
     if implied:
         document = document.copy()
     for key, (value, origin) in implied.items():
@@ -54,7 +58,7 @@ def with_implied_settings(document: Document) -> Document:
     return document
 
 
-def _of_files(document: Document) -> dict[str, tuple[Any, str]]:
+def _absolute_path_overrides(document: Document) -> dict[str, tuple[Any, str]]:
     """Return overrides that make policy file paths absolute, so that a stored run replays from any folder."""
     kinds = {f"{section_key(role)}.{kind_key(role)}": kind for role, kind in own_kinds(document)}
     return {
@@ -64,7 +68,7 @@ def _of_files(document: Document) -> dict[str, tuple[Any, str]]:
     }
 
 
-def _of_router_alias(document: Document) -> dict[str, tuple[Any, str]]:
+def _router_alias_overrides(document: Document) -> dict[str, tuple[Any, str]]:
     section = section_key("routing")
     name, origin = (look(document, f"{section}.scheduler_type") for look in (value_at, origin_at))
     if not isinstance(name, str) or name not in ROUTER_ALIASES:
@@ -80,7 +84,7 @@ def _of_router_alias(document: Document) -> dict[str, tuple[Any, str]]:
     return {f"{section}.scheduler_type": ("load_balance", origin), key: (strategy, origin)}
 
 
-def _of_own_planner(document: Document) -> dict[str, tuple[Any, str]]:
+def _custom_planner_defaults(document: Document) -> dict[str, tuple[Any, str]]:
     """Return the defaults for a custom planner: enable planning, and start from the configured GPU allocation."""
     if "planning" not in dict(own_kinds(document)):
         return {}

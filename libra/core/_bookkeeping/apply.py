@@ -22,7 +22,7 @@ from libra.core.ids import ActionId, DropReason, GroupId, Place, ReplicaStatus, 
 from libra.core.invariants import InvariantViolation, require
 from libra.core.state import ClusterState
 
-_HOLDING: Final = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
+_CACHE_AVAILABLE: Final = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
 """The replica statuses in which the prefix cache is still available."""
 _SERVING: Final = ReplicaStatus.READY
 _GENERATING: Final = Place.GENERATING
@@ -42,7 +42,7 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
             require(not state.is_fetch_pending and action.num_trajectories > 0, action)
             state.fetching = state.is_fetch_pending = True
         case act.AbortTurn():
-            trajectory = _live(state, action.trajectory_id, action)
+            trajectory = _live_trajectory(state, action.trajectory_id, action)
             require(trajectory.submit_id == action.submit_id and trajectory.place is Place.GENERATING, action)
             return
         case act.MigrateTrajectory():
@@ -74,7 +74,7 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
         case act.ResizeTrainer():
             resize_trainer(state, action)
         case act.SolvePlan():
-            require(_is_table(action), action)
+            require(_has_equal_length_columns(action), action)
         case act.DeclinePlan():
             require(isinstance(state.closed, act.SolvePlan), action)
             return
@@ -109,7 +109,7 @@ def implied_by(state: ClusterState, action: act.Action) -> list[act.Action]:
     if isinstance(action, act.DropTrajectory):
         if action.drop_reason in (DropReason.REQUEUED, DropReason.SKIPPED):
             raise InvariantViolation(6, f"{action} has a reason that only RequeueGroup and SkipGroup give")
-        return _abort_of(_live(state, action.trajectory_id, action), action.reason)
+        return _abort_if_generating(_live_trajectory(state, action.trajectory_id, action), action.reason)
     assert isinstance(action, (act.SkipGroup, act.RequeueGroup))
     group = state.groups.get(action.group_id)
     if group is None:
@@ -122,18 +122,18 @@ def implied_by(state: ClusterState, action: act.Action) -> list[act.Action]:
     reason = DropReason.SKIPPED if is_skip else DropReason.REQUEUED
     implied: list[act.Action] = []
     for member in group.live.values():
-        implied += _abort_of(member, action.reason)
+        implied += _abort_if_generating(member, action.reason)
         implied.append(act.DropTrajectory(member.trajectory_id, reason, action.reason))
     return implied
 
 
-def _abort_of(trajectory: Trajectory, reason: str) -> list[act.Action]:
+def _abort_if_generating(trajectory: Trajectory, reason: str) -> list[act.Action]:
     if trajectory.place is not _GENERATING:
         return []
     return [act.AbortTurn(trajectory.trajectory_id, trajectory.submit_id, reason)]
 
 
-def _is_table(action: act.SolvePlan) -> bool:
+def _has_equal_length_columns(action: act.SolvePlan) -> bool:
     """Return whether all of the action's `recent_*` tuples have the same length."""
     columns = (
         action.recent_prompt_tokens,
@@ -145,7 +145,7 @@ def _is_table(action: act.SolvePlan) -> bool:
     return len({len(column) for column in columns}) == 1
 
 
-def _live(state: ClusterState, trajectory_id: TrajectoryId, action: act.Action) -> Trajectory:
+def _live_trajectory(state: ClusterState, trajectory_id: TrajectoryId, action: act.Action) -> Trajectory:
     trajectory = state.trajectories.get(trajectory_id)
     if trajectory is None:
         raise InvariantViolation(6, f"{action} names a trajectory that is not live")
@@ -153,7 +153,7 @@ def _live(state: ClusterState, trajectory_id: TrajectoryId, action: act.Action) 
 
 
 def _submit_turn(state: ClusterState, action_id: ActionId, action: act.SubmitTurn) -> None:
-    trajectory = _live(state, action.trajectory_id, action)
+    trajectory = _live_trajectory(state, action.trajectory_id, action)
     replica = known_replica(state, action.replica_id, action)
     if replica.status is not _SERVING:
         raise InvariantViolation(7, f"{action} goes to a replica that is {replica.status}")
@@ -177,19 +177,19 @@ def _submit_turn(state: ClusterState, action_id: ActionId, action: act.SubmitTur
 
 
 def _migrate_trajectory(state: ClusterState, action: act.MigrateTrajectory) -> None:
-    trajectory = _live(state, action.trajectory_id, action)
+    trajectory = _live_trajectory(state, action.trajectory_id, action)
     source = known_replica(state, action.source, action)
     target = known_replica(state, action.target, action)
     if trajectory.place not in (Place.READY, Place.IN_TOOL) or trajectory.migrating:
         raise InvariantViolation(7, f"{action} comes while the trajectory is {trajectory.place} or migrating")
-    if target.status is not ReplicaStatus.READY or source.status not in _HOLDING or source is target:
+    if target.status is not ReplicaStatus.READY or source.status not in _CACHE_AVAILABLE or source is target:
         raise InvariantViolation(7, f"{action} goes from a replica {source.status} to one {target.status}")
     trajectory.migrating = True
     target.num_incoming += 1
 
 
 def _start_trajectory(state: ClusterState, action: act.StartTrajectory) -> None:
-    trajectory = _live(state, action.trajectory_id, action)
+    trajectory = _live_trajectory(state, action.trajectory_id, action)
     state.move(trajectory, Place.STARTING)
     trajectory.start_asked_s = state.now
     del state.backlog[trajectory.trajectory_id]
@@ -216,7 +216,7 @@ def _require_environment_limit(state: ClusterState, action: act.Action) -> None:
 
 
 def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
-    trajectory = _live(state, action.trajectory_id, action)
+    trajectory = _live_trajectory(state, action.trajectory_id, action)
     group = trajectory.group
     place = trajectory.place
     if place is Place.IN_TOOL:
@@ -244,7 +244,7 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
 
 
 def _evict_trajectory(state: ClusterState, action: act.EvictTrajectory) -> None:
-    trajectory = _live(state, action.trajectory_id, action)
+    trajectory = _live_trajectory(state, action.trajectory_id, action)
     require(trajectory.place in (Place.READY, Place.IN_TOOL) and not trajectory.migrating, action)
     state.change_residence(trajectory, None)
 
@@ -268,21 +268,21 @@ def _load_weights(state: ClusterState, action: act.LoadWeights) -> None:
 def _start_train_step(state: ClusterState, action: act.StartTrainStep) -> None:
     trainer = state.trainer
     require(state.training and not trainer.stepping and len(action.group_ids) > 0, action)
-    held = trainer.accumulated
-    require(not trainer.accumulating and set(held) <= set(action.group_ids), action)
+    accumulated_ids = trainer.accumulated
+    require(not trainer.accumulating and set(accumulated_ids) <= set(action.group_ids), action)
     if trainer.colocated:
         require_vacant_gpus(state)
     num_trajectories = num_tokens = 0
     rest: list[int] = []
     for group_id in action.group_ids:
-        group = _trainable(state, group_id, action)
+        group = _trainable_group(state, group_id, action)
         del state.complete_groups[group_id]
-        if group_id not in held:
+        if group_id not in accumulated_ids:
             rest += _begin_training(state, group)
         num_trajectories += group.num_finished
         num_tokens += group.num_tokens
     require((num_trajectories, num_tokens) == (action.num_trajectories, action.num_tokens), action)
-    require(not held or sorted(rest) == sorted(action.trajectory_tokens), action)
+    require(not accumulated_ids or sorted(rest) == sorted(action.trajectory_tokens), action)
     trainer.stepping, trainer.accumulated = True, ()
 
 
@@ -297,13 +297,13 @@ def _accumulate_gradients(state: ClusterState, action: act.AccumulateGradients) 
         require_vacant_gpus(state, action.dp_ranks)
     lengths: list[int] = []
     for group_id in action.group_ids:
-        lengths += _begin_training(state, _trainable(state, group_id, action))
+        lengths += _begin_training(state, _trainable_group(state, group_id, action))
     require(sorted(lengths) == sorted(action.trajectory_tokens), action)
     trainer.accumulating = True
     trainer.accumulated += action.group_ids
 
 
-def _trainable(state: ClusterState, group_id: GroupId, action: act.Action) -> Group:
+def _trainable_group(state: ClusterState, group_id: GroupId, action: act.Action) -> Group:
     group, version = state.complete_groups.get(group_id), state.trainer.version
     if group is None:
         raise InvariantViolation(6, f"{action}: group {group_id} is not complete")

@@ -160,7 +160,7 @@ def weights_published(state: ClusterState, event: WeightsPublished) -> None:
         close(state, event.closes, WeightsPublished)
         trainer.publishing = False
     else:
-        _without_trainer(state, event)
+        _require_no_trainer(state, event)
         if event.version <= trainer.version:
             raise InvariantViolation(4, f"{event} comes after version {trainer.version}")
         trainer.version = event.version
@@ -174,7 +174,7 @@ def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
         close(state, event.closes, WeightsLoaded)
         replica.loading = False
     else:
-        _without_trainer(state, event)
+        _require_no_trainer(state, event)
         if event.version > state.trainer.published_version:
             raise InvariantViolation(4, f"{event}: published up to {state.trainer.published_version}")
     if event.version < replica.weight_version:
@@ -184,7 +184,7 @@ def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
     state.set_version(replica, event.version)
 
 
-def _without_trainer(state: ClusterState, event: WeightsPublished | WeightsLoaded) -> None:
+def _require_no_trainer(state: ClusterState, event: WeightsPublished | WeightsLoaded) -> None:
     if state.training:
         raise InvariantViolation(6, f"{event}: no action requested it, and the trainer is this controller's")
 
@@ -266,7 +266,7 @@ def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C
             assert_never(event)
 
 
-def _live(state: ClusterState, trajectory_id: TrajectoryId) -> Trajectory:
+def _live_trajectory(state: ClusterState, trajectory_id: TrajectoryId) -> Trajectory:
     trajectory = state.trajectories.get(trajectory_id)
     if trajectory is None:
         raise InvariantViolation(6, f"event about trajectory {trajectory_id}, which is not live")
@@ -312,7 +312,7 @@ def _turn_finished(state: ClusterState, now: float, event: ev.TurnFinished) -> N
         raise InvariantViolation(4, f"weight versions of {event} fall")
     if state.abandoned and _end_abandoned(state, event.closes):
         return
-    trajectory = _live(state, event.trajectory_id)
+    trajectory = _live_trajectory(state, event.trajectory_id)
     trajectory.submit_id = NO_ACTION
     trajectory.num_failures = 0
     trajectory.output_tokens += event.output_tokens
@@ -333,7 +333,7 @@ def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
         raise InvariantViolation(4, f"weight versions of {event} fall")
     if _end_abandoned(state, event.closes):
         return
-    trajectory = _live(state, event.trajectory_id)
+    trajectory = _live_trajectory(state, event.trajectory_id)
     trajectory.submit_id = NO_ACTION
     if event.kind is not FailureKind.ABORTED:
         trajectory.num_failures += 1
@@ -354,7 +354,7 @@ def _end_abandoned(state: ClusterState, submit_id: ActionId) -> bool:
 
 
 def _tool_returned(state: ClusterState, event: ev.ToolReturned) -> None:
-    trajectory = _live(state, event.trajectory_id)
+    trajectory = _live_trajectory(state, event.trajectory_id)
     trajectory.prompt_tokens = event.prompt_tokens
     state.num_started_work -= 1
     leave_if_gone(state, trajectory)
@@ -362,7 +362,7 @@ def _tool_returned(state: ClusterState, event: ev.ToolReturned) -> None:
 
 
 def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> None:
-    trajectory = _live(state, event.trajectory_id)
+    trajectory = _live_trajectory(state, event.trajectory_id)
     state.num_started_work -= 1
     state.slots.scoring.discard(event.trajectory_id)
     state.move(trajectory, Place.FINISHED)
@@ -378,11 +378,11 @@ def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> N
     elif state.training:
         state.settle_group(group)
     else:
-        _leave_untrained(state, trajectory)
+        _retire_without_trainer(state, trajectory)
 
 
 def _trajectory_scored(state: ClusterState, event: ev.TrajectoryScored) -> None:
-    trajectory = _live(state, event.trajectory_id)
+    trajectory = _live_trajectory(state, event.trajectory_id)
     if not trajectory.awaits_reward:
         raise InvariantViolation(6, f"trajectory {event.trajectory_id} is scored, but awaits no reward")
     trajectory.awaits_reward = False
@@ -391,10 +391,10 @@ def _trajectory_scored(state: ClusterState, event: ev.TrajectoryScored) -> None:
     if state.training:
         state.settle_group(trajectory.group)
     else:
-        _leave_untrained(state, trajectory)
+        _retire_without_trainer(state, trajectory)
 
 
-def _leave_untrained(state: ClusterState, trajectory: Trajectory) -> None:
+def _retire_without_trainer(state: ClusterState, trajectory: Trajectory) -> None:
     group = trajectory.group
     state.leave(trajectory, Place.TRAINED)
     group.update_version()

@@ -65,8 +65,8 @@ def stop_replica(state: ClusterState, action: StopReplica) -> None:
     if replica.status in GONE:
         require(replica.wanted, action)
     else:
-        able = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
-        require(replica.status in able, action)
+        stoppable = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
+        require(replica.status in stoppable, action)
         state.set_status(replica, ReplicaStatus.STOPPING)
     replica.wanted = False
 
@@ -175,7 +175,7 @@ def resize_trainer(state: ClusterState, action: ResizeTrainer) -> None:
     require(state.training and not trainer.resizing and not trainer.colocated, action)
     require(len(layout) == len(LAYOUT) and min(layout) > 0 and len(node_gpus) == len(ledger.free) > 0, action)
     require(min(node_gpus) >= 0 and sum(node_gpus) == prod(layout[:4]), action)  # TP x PP x CP x DP
-    _take(state, action, grows=1, shrinks=0)
+    _adjust_trainer_gpus(state, action, grows=1, shrinks=0)
     trainer.resizing = True
 
 
@@ -186,18 +186,18 @@ def trainer_resized(state: ClusterState, action: ResizeTrainer, event: TrainerRe
     if not event.started_s <= event.finished_s <= state.now:
         raise InvariantViolation(8, f"times of {event} are out of order")
     trainer = state.trainer
-    _take(state, action, grows=0, shrinks=-1)
+    _adjust_trainer_gpus(state, action, grows=0, shrinks=-1)
     trainer.layout, trainer.node_gpus = action.train_layout, action.node_gpus
     trainer.resizing = False
 
 
 def resize_failed(state: ClusterState, action: ResizeTrainer) -> None:
     """Release the GPUs reserved for a failed trainer resize, keeping the old layout."""
-    _take(state, action, grows=-1, shrinks=0)
+    _adjust_trainer_gpus(state, action, grows=-1, shrinks=0)
     state.trainer.resizing = False
 
 
-def _take(state: ClusterState, action: ResizeTrainer, *, grows: int, shrinks: int) -> None:
+def _adjust_trainer_gpus(state: ClusterState, action: ResizeTrainer, *, grows: int, shrinks: int) -> None:
     """Reserve or release the per-node difference between the trainer's old and new GPU counts.
 
     `grows` applies to nodes on which the trainer gains GPUs, and `shrinks` to nodes on which it loses some. 1

@@ -96,20 +96,20 @@ def _model_type(config: ModelConfig) -> str:
         if model_type is None:
             config.refuse("architectures", "is missing, and so is model_type; use a complete config.json")
         if model_type not in _BY_CLASS.values():
-            _refuse_unknown(config, "model_type", str(given))
+            _reject_unknown(config, "model_type", str(given))
         return model_type
     name = str(cast(list[Any], named)[0])
     match = re.fullmatch(r"(\w+)For(CausalLM|ConditionalGeneration)", name)
     found = _BY_CLASS.get(match[1].replace("_", "").lower()) if match else None
     if found is None:
-        _refuse_unknown(config, "architectures", name)
+        _reject_unknown(config, "architectures", name)
     same_family = found in _LAYERS and _LAYERS.get(model_type or "") is _LAYERS[found]
     if model_type not in (None, found) and not same_family:
         config.refuse("model_type", f"{given} does not match architectures {name}; correct one of them")
     return model_type or found
 
 
-def _refuse_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
+def _reject_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
     ignored = approximate.ignored_keys(config)
     shown = ", ".join(each[:40] for each in ignored[:12]) + (
         f" and {len(ignored) - 12} more" * (len(ignored) > 12)

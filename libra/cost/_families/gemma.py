@@ -38,10 +38,14 @@ def layers(config: ModelConfig, model_type: str) -> list[Layer]:
         if config.flag("enable_moe_block"):
             ffn, norms = _blocks.experts(config, "moe_intermediate_size", shared_width=ffn.width), 8
     stacked = _blocks.stack(config, mixers, ffn, norms)
-    return _with_embeddings(config, _sharing_caches(config, stacked)) if model_type == "gemma4" else stacked
+    return (
+        _with_embeddings(config, _with_shared_kv_layers(config, stacked))
+        if model_type == "gemma4"
+        else stacked
+    )
 
 
-def _sharing_caches(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
+def _with_shared_kv_layers(config: ModelConfig, layers: list[Layer]) -> list[Layer]:
     """Make the last layers of a Gemma 4 E model reuse earlier layers' KV cache, and optionally widen their FFN."""
     count = _blocks.optional(config, "num_kv_shared_layers")
     if count >= len(layers):

@@ -32,15 +32,15 @@ def with_adapter(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
     """Add the overhead of serving the model's LoRA adapter to a replica's base model cost."""
     if model.lora is None:
         return cost
-    products = numbers = 0
+    num_matmuls = num_elements = 0
     for layer, count in model.kinds:
         adapted = model.lora.adapted(layer)
-        products += count * len({FUSED_WITH.get(each.name, each.name) for each in adapted})
-        numbers += count * sum(each.inputs + 2 * each.outputs for each in adapted)
+        num_matmuls += count * len({FUSED_WITH.get(each.name, each.name) for each in adapted})
+        num_elements += count * sum(each.inputs + 2 * each.outputs for each in adapted)
     bandwidth = gpu.memory_bytes_per_s * SHARES.weights_share * cost.tp
     adapter_bytes = cost.attention_ranks * model.adapter_params * BF16_BYTES
-    step_s = products * _KERNELS_S + adapter_bytes / bandwidth
-    token_s = numbers * BF16_BYTES / bandwidth
+    step_s = num_matmuls * _KERNELS_S + adapter_bytes / bandwidth
+    token_s = num_elements * BF16_BYTES / bandwidth
     token_s += 2 * model.adapter_params / (gpu.peak_bf16_flops * SHARES.gemm_share * cost.tp)
     lost_tokens = adapter_bytes // (cost.tp * model.kv_bytes_per_token(cost.tp))
     return replace(
@@ -50,7 +50,7 @@ def with_adapter(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
         least_per_seq_s=cost.least_per_seq_s and cost.least_per_seq_s + token_s,
         prefill_base_s=cost.prefill_base_s + step_s,
         prefill_per_token_s=cost.prefill_per_token_s + token_s,
-        eager_host_s=cost.eager_host_s + products * _LAUNCHES_S,
+        eager_host_s=cost.eager_host_s + num_matmuls * _LAUNCHES_S,
         kv_capacity_tokens=max(1, cost.kv_capacity_tokens - lost_tokens),
         source=f"{cost.source}, with an estimate for LoRA",
     )

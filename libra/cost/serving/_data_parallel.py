@@ -12,7 +12,7 @@ from libra.cost.serving.step_time import ReplicaCost
 
 _EXCHANGED_BYTES: Final = 3
 """The bytes sent per hidden-state element routed to an expert: FP8 out and bfloat16 back, as in DeepEP."""
-_SHARED_OUT: Final = (
+_DIVIDED_COEFFICIENTS: Final = (
     "decode_per_seq_s",
     "decode_per_context_token_s",
     "prefill_per_token_s",
@@ -35,7 +35,7 @@ def across_ranks(
         rank: The cost of an engine that has only one rank's GPUs and uses expert parallelism.
     """
     dp = model.dp_of(num_gpus)
-    each = {name: getattr(rank, name) / dp for name in _SHARED_OUT}
+    each = {name: getattr(rank, name) / dp for name in _DIVIDED_COEFFICIENTS}
     token_s = _exchange_token_s(gpu, model, num_gpus, gpus_per_node)
     each["decode_per_seq_s"] += token_s
     each["prefill_per_token_s"] += token_s

@@ -12,7 +12,7 @@ from libra.cost.hardware import Gpu, Model
 
 _WEIGHTS_SHARE: Final = 0.91
 """The memory bandwidth that an FP8 matmul achieves, relative to a bfloat16 matmul."""
-_PRODUCT_S, _INPUT_S = 2.4e-6, 2.4e-12
+_QUANTIZE_FIXED_S, _QUANTIZE_PER_ELEMENT_S = 2.4e-6, 2.4e-12
 """The fixed and per-element time to quantize a matmul's input to FP8."""
 
 _HOPPER_CACHE_BYTES_PER_S: Final = {64: 2.35e12, 128: 2.85e12, 192: 1.78e12, 256: 1.4e12}
@@ -54,8 +54,10 @@ def overheads(gpu: Gpu, model: Model, tp: int) -> Overheads:
     share = 1.0
     if has_fp8_products(gpu, model):
         share = _WEIGHTS_SHARE
-        step_s += 2 * model.num_blocks * _PRODUCT_S
-        token_s += _INPUT_S * sum(count * _inputs(layer, model.hidden, tp) for layer, count in model.kinds)
+        step_s += 2 * model.num_blocks * _QUANTIZE_FIXED_S
+        token_s += _QUANTIZE_PER_ELEMENT_S * sum(
+            count * _inputs(layer, model.hidden, tp) for layer, count in model.kinds
+        )
     if model.kv_dtype == "fp8":
         is_hopper = architecture_of(gpu) == "hopper"
         byte_s = _hopper_byte_s(model) if is_hopper else 0.0

@@ -43,7 +43,7 @@ def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
     if is_cpu(gpu):
         return cost
     tp, bandwidth = cost.tp, gpu.memory_bytes_per_s
-    products = tp * (gpu.peak_fp8_flops if has_fp8_products(gpu, model) else gpu.peak_bf16_flops)
+    matmul_flops = tp * (gpu.peak_fp8_flops if has_fp8_products(gpu, model) else gpu.peak_bf16_flops)
     # With an FP8 cache, attention may multiply in FP8 too.
     attention = max(gpu.peak_bf16_flops, gpu.peak_fp8_flops if model.kv_dtype == "fp8" else 0.0)
     context_bytes, context_flops, state_bytes = model.decode_work(tp)
@@ -55,13 +55,14 @@ def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
         # A prefill step already takes at least `decode_base_s`, but the experts' time is added only to
         # `prefill_base_s`.
         "prefill_base_s": weights_s if model.num_experts else 0.0,
-        "prefill_per_token_s": 2 * prefilled_params(model) / products + model.mixer_flops / (tp * attention),
+        "prefill_per_token_s": 2 * prefilled_params(model) / matmul_flops
+        + model.mixer_flops / (tp * attention),
         "prefill_per_attention_s": model.attention_flops / (tp * attention),
         "experts_s": model.served_expert_bytes(tp) / bandwidth if cost.num_experts else 0.0,
     }
     raised = {name: seconds for name, seconds in least.items() if seconds > getattr(cost, name) * _ROUNDING}
     source = f"{cost.source}, with {' and '.join(raised)} at the GPU's peak" if raised else cost.source
-    token_s = 2 * (prefilled_params(model) + model.embedding_params) / products
+    token_s = 2 * (prefilled_params(model) + model.embedding_params) / matmul_flops
     return replace(cost, source=source, least_per_seq_s=token_s, **raised)
 
 

@@ -30,7 +30,7 @@ _PUBLISHED_ACCEPTED: Final = (0.665, 1.107, 1.4)
 arXiv 2604.26779, for a frozen EAGLE-3 draft trained on chat data and run on Qwen3-8B's reasoning. The others
 assume the same acceptance rate at every position.
 """
-_SUPPORTED_TOKENS: Final = 3
+_MAX_AUTO_DRAFT_TOKENS: Final = 3
 """The longest draft that Libra chooses for a draft model. At 5 and 7 tokens, arXiv 2604.26779 measured far
 less speedup than this cost model predicts.
 """
@@ -83,7 +83,7 @@ _DELIVERED_TOKENS: Final = 16
 """The number of tokens that an engine receives for drafting per token that it samples. This assumes groups of
 8 over two epochs, with each member on a different replica.
 """
-_LEAST_GAIN: Final = 0.03
+_MIN_GAIN: Final = 0.03
 """The minimum fraction of the time per token that a longer draft must save to be chosen."""
 _TIERS: Final = (0, 1, 2, 4, 8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024)
 """The batch sizes after which the automatic draft length may change. It is 0 beyond the last one."""
@@ -209,7 +209,7 @@ class SpeculationConfig:
         if not self.is_trained:
             return self.num_speculative_tokens
         given = (length for _, _, length in self.num_speculative_tokens_per_batch_size)
-        return max(1, min(self.num_speculative_tokens, max(given, default=_SUPPORTED_TOKENS)))
+        return max(1, min(self.num_speculative_tokens, max(given, default=_MAX_AUTO_DRAFT_TOKENS)))
 
     def accepted(self, length: int) -> float:
         """Return the mean accepted tokens per step at this draft length."""
@@ -243,8 +243,8 @@ class SpeculationConfig:
         basis = "that no GPU has measured" if self.method == "ngram_gpu" else "from published speed-ups"
         if self.method == "ngram":
             basis += ", and were up to a third too low on an H200 with vLLM 0.26"
-        if self.is_trained and self.longest > _SUPPORTED_TOKENS:
-            basis += f", and far too low in some of them for drafts above {_SUPPORTED_TOKENS} tokens"
+        if self.is_trained and self.longest > _MAX_AUTO_DRAFT_TOKENS:
+            basis += f", and far too low in some of them for drafts above {_MAX_AUTO_DRAFT_TOKENS} tokens"
         return f"speculation: {acceptance}; its step costs are estimates {basis}"
 
 
@@ -325,7 +325,7 @@ def _draft_steps(
                 step(batch, length).token_s(ranks * batch * config.acceptance.context_tokens)
                 for batch in (first, (first + last) // 2, last)
             )
-            if token_s < (1 - _LEAST_GAIN) * best_s:
+            if token_s < (1 - _MIN_GAIN) * best_s:
                 best, best_s = length, token_s
         return best
 

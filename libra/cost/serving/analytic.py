@@ -21,7 +21,7 @@ from libra.cost.serving._peak import dense_read_bytes, prefilled_params, unread_
 from libra.cost.serving.step_time import ReplicaCost
 
 GPUS_PER_NODE: Final = 8
-_SLOWER_B200: Final = 0.8
+_GB200_BANDWIDTH_FACTOR: Final = 0.8
 """The `engine_bandwidth_factor` of a GB200, which has the same chip as a B200."""
 
 
@@ -160,7 +160,11 @@ def _bandwidth_factor(gpu: Gpu, shares: AnalyticShares) -> float:
     if not shares.is_fitted:
         return 1.0
     is_b200 = "B200" in (gpu.name, gpu.base) and gpu.engine_bandwidth_factor == 1
-    return _SLOWER_B200 if is_b200 and not shares.has_full_b200_bandwidth else gpu.engine_bandwidth_factor
+    return (
+        _GB200_BANDWIDTH_FACTOR
+        if is_b200 and not shares.has_full_b200_bandwidth
+        else gpu.engine_bandwidth_factor
+    )
 
 
 def analytic_cost(

@@ -100,10 +100,10 @@ def read_points(path: Path) -> Points:
             f"{table.header_place}: neither a grid ({', '.join(GRID_COLUMNS)}) nor a mixed table "
             f"({', '.join(MIXED_COLUMNS)}); rename the columns"
         )
-    return _grid(table) if kind == "grid" else _mixed(table)
+    return _read_grid_points(table) if kind == "grid" else _read_mixed_points(table)
 
 
-def _grid(table: Table) -> Points:
+def _read_grid_points(table: Table) -> Points:
     _check_kinds(table, ("decode", "prefill", "prefill_batch"))
     kinds = table.text("kind")
     batch, prompt = table.ints("batch", minimum=1), table.ints("prompt_tokens", minimum=1)
@@ -144,7 +144,7 @@ def _is_measured(table: Table, row: int, seconds: float) -> bool:
     )
 
 
-def _mixed(table: Table) -> Points:
+def _read_mixed_points(table: Table) -> Points:
     _check_kinds(table, ("decode", "prefill_alone", "mixed", "warm_prefix_"))
     kinds = table.text("kind")
     batch, param = table.ints("batch", minimum=1), table.ints("param")
@@ -301,12 +301,14 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
         features = all_features[:, columns]
         return features, known, fit_relative(features, seconds, known)
 
-    told = _told(all_features)
-    features, known, fit = solve(told)
+    fitted_columns = _independent_columns(all_features)
+    features, known, fit = solve(fitted_columns)
     # A zero is a negative value clipped by the fit: the data cannot separate that term from noise.
     while 0.0 in fit.coefficients:
-        told = [column for column, value in zip(told, fit.coefficients, strict=True) if value]
-        features, known, fit = solve(told)
+        fitted_columns = [
+            column for column, value in zip(fitted_columns, fit.coefficients, strict=True) if value
+        ]
+        features, known, fit = solve(fitted_columns)
 
     def without(index: int) -> float:
         kept = np.arange(len(seconds)) != index
@@ -315,7 +317,7 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
             float(features[index] @ np.array(other.coefficients) + known[index]) / float(seconds[index]) - 1.0
         )
 
-    names = tuple(_DECODE[column] for column in told)
+    names = tuple(_DECODE[column] for column in fitted_columns)
     cost = replace(start, **dict(zip(names, fit.coefficients, strict=True)))
     errors = {
         "decode_mean": fit.mean_error,
@@ -325,19 +327,19 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
     return PointFit(cost, names, errors)
 
 
-def _told(features: Floats) -> list[int]:
+def _independent_columns(features: Floats) -> list[int]:
     """Return the indices of the columns that are linearly independent of earlier columns.
 
     For example, with a single batch size, the fixed term absorbs what it shares with the per-sequence term.
     """
-    told: list[int] = []
+    kept_columns: list[int] = []
     scale = np.abs(features).max(axis=0)
     scale[scale == 0.0] = 1.0
     for column in range(features.shape[1]):
-        tried = [*told, column]
+        tried = [*kept_columns, column]
         if np.linalg.matrix_rank((features / scale)[:, tried], tol=COLLINEAR) == len(tried):
-            told = tried
-    return told
+            kept_columns = tried
+    return kept_columns
 
 
 _PREFILL: Final = ("prefill_base_s", "prefill_per_token_s", "graph_host_s", "eager_host_s")
@@ -385,7 +387,7 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
 
     return PointFit(
         cost,
-        tuple(name for name in _PREFILL if _is_felt(name, rows, cost, chunk_tokens)),
+        tuple(name for name in _PREFILL if _affects_predictions(name, rows, cost, chunk_tokens)),
         {
             "prefill_mean": float(np.abs(errors).mean()),
             "prefill_max": float(np.abs(errors).max()),
@@ -394,7 +396,9 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
     )
 
 
-def _is_felt(name: str, rows: Sequence[tuple[int, float]], cost: ReplicaCost, chunk_tokens: int) -> bool:
+def _affects_predictions(
+    name: str, rows: Sequence[tuple[int, float]], cost: ReplicaCost, chunk_tokens: int
+) -> bool:
     """Return whether raising a coefficient by 10 % noticeably changes the prediction for any point."""
     more = scaled(cost, (name,), np.array([1.1]))
     return any(

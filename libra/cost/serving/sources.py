@@ -250,13 +250,17 @@ def _from_one_source(
     wanted = sorted(set(degrees))
     capacity = {tp: kv_capacity_tokens(the_gpu, the_model, tp, gpu_memory_utilization) for tp in wanted}
     if any(the_model.dp_of(tp) > 1 for tp in wanted):
-        return _with_ranks(the_gpu, the_model, capacity, config)
+        return _data_parallel_costs(the_gpu, the_model, capacity, config)
     named = [load_calibration(Path(path)) for path in config.calibrations]
     if named:
-        return _named(named, the_gpu, the_model, wanted, capacity, gpu_memory_utilization, config)
-    found = _by_method(the_gpu, the_model, capacity, gpu_memory_utilization, config)
-    known_as = _known_as(the_gpu, the_model) if gpu == "CPU" else None
-    tabled = sorted(tp for name, priced, tp in _entries() if (name, priced) == known_as) if known_as else []
+        return _from_calibrations(named, the_gpu, the_model, wanted, capacity, gpu_memory_utilization, config)
+    found = _costs_by_source(the_gpu, the_model, capacity, gpu_memory_utilization, config)
+    known_as = _catalogue_names(the_gpu, the_model) if gpu == "CPU" else None
+    tabled = (
+        sorted(tp for name, model_name, tp in _entries() if (name, model_name) == known_as)
+        if known_as
+        else []
+    )
     if tabled and not set(wanted) <= set(tabled):
         have = ", ".join(map(str, tabled))
         raise UserError(
@@ -266,7 +270,7 @@ def _from_one_source(
     return {tp: found[method][tp] for tp in wanted}
 
 
-def _with_ranks(
+def _data_parallel_costs(
     gpu: Gpu, model: Model, capacity: Mapping[int, int], config: RolloutCostConfig
 ) -> dict[int, ReplicaCost]:
     """Return analytic costs for replicas with data-parallel attention, which no calibration or table covers."""
@@ -288,13 +292,13 @@ def _fitted_shares(config: RolloutCostConfig) -> AnalyticShares:
     return shares if config.network_latency else replace(shares, exchange_network_s=0.0)
 
 
-def _known_as(gpu: Gpu, model: Model) -> tuple[str, str]:
+def _catalogue_names(gpu: Gpu, model: Model) -> tuple[str, str]:
     """Return the GPU and model names that index the built-in costs, each empty if not in the catalogue."""
     reference = reference_of(gpu)
     return reference.name if reference else "", catalogue_name(model) or ""
 
 
-def _by_method(
+def _costs_by_source(
     gpu: Gpu, model: Model, capacity: Mapping[int, int], utilization: float, config: RolloutCostConfig
 ) -> dict[str, dict[int, ReplicaCost]]:
     """Return costs by source and TP size, best source first. The last source covers all sizes in `capacity`."""
@@ -302,14 +306,14 @@ def _by_method(
         model, name=catalogue_name(model) or model.name
     )  # A fine-tuned model costs the same as its base model.
     plain = without_fp8(model)
-    known_as = _known_as(gpu, plain)
+    known_as = _catalogue_names(gpu, plain)
     reference = reference_of(gpu) or gpu
     measured: dict[int, ReplicaCost] = {}
     for each in committed_calibrations():
         stamp = each.stamp
         if (stamp.gpu, stamp.model) == known_as and stamp.tp in capacity:
             fit = with_physical_slope(each.cost, reference, plain) if config.bounded else each.cost
-            measured[stamp.tp] = _at(
+            measured[stamp.tp] = _scale_calibration(
                 replace(each, cost=fit), (reference, plain), (gpu, model), utilization, config
             )
     uses_tables = config.estimates == "tables" or known_as[0] == "CPU"
@@ -317,7 +321,7 @@ def _by_method(
     return {
         "measured": measured,
         "table": {
-            tp: transferred(_tabled(row, gpu, model, tp, tokens), (reference, plain), (gpu, model))
+            tp: transferred(_from_table_row(row, gpu, model, tp, tokens), (reference, plain), (gpu, model))
             for tp, tokens in capacity.items()
             if uses_tables and (row := _entries().get((*known_as, tp))) is not None
         },
@@ -328,7 +332,7 @@ def _by_method(
     }
 
 
-def _named(
+def _from_calibrations(
     named: Sequence[Calibration],
     gpu: Gpu,
     model: Model,
@@ -353,7 +357,7 @@ def _named(
         if each.stamp.tp in costs:
             raise UserError(f"{each.path}: a second calibration of tp {each.stamp.tp}; give one per TP size")
         if each.stamp.tp in capacity:
-            costs[each.stamp.tp] = _at(each, known, (gpu, model), utilization, config)
+            costs[each.stamp.tp] = _scale_calibration(each, known, (gpu, model), utilization, config)
     missing = [tp for tp in wanted if tp not in costs]
     if missing and not config.allow_mixed:
         raise UserError(
@@ -363,7 +367,7 @@ def _named(
     for tp in missing:
         costs[tp] = next(
             found[tp]
-            for found in _by_method(gpu, model, capacity, utilization, config).values()
+            for found in _costs_by_source(gpu, model, capacity, utilization, config).values()
             if tp in found
         )
     return costs
@@ -392,7 +396,7 @@ def _calibrated_model(calibration: Calibration, model: Model) -> Model:
     return known
 
 
-def _at(
+def _scale_calibration(
     calibration: Calibration,
     known: tuple[Gpu, Model],
     wanted: tuple[Gpu, Model],
@@ -424,7 +428,9 @@ def _entries() -> dict[tuple[str, str, int], dict[str, Any]]:
     return {(str(row["gpu"]), str(row["model"]), int(row["tp"])): row for row in rows}
 
 
-def _tabled(row: Mapping[str, Any], gpu: Gpu, model: Model, tp: int, capacity_tokens: int) -> ReplicaCost:
+def _from_table_row(
+    row: Mapping[str, Any], gpu: Gpu, model: Model, tp: int, capacity_tokens: int
+) -> ReplicaCost:
     """Build a cost from a table row, using analytic host times unless the row has its own."""
     host: dict[str, Any] = {
         "graph_host_s": model.num_layers * SHARES.graph_layer_s,

@@ -12,7 +12,7 @@ from libra.cost.hardware import Model
 from libra.cost.training._cudnn import CUDNN_FROM_TOKENS
 from libra.cost.training.step_time import TrainCost, forward_time
 
-_KEYS_SHARE: Final = 8
+_KV_COPY_DIVISOR: Final = 8
 """The divisor for the memory of each extra bundle member's copy of the prompt's keys and values, which is at
 most an eighth of the prompt's activations.
 """
@@ -79,12 +79,12 @@ def bundles_of(
 
     def duration(bundles: list[Bundle]) -> float:
         works = [bundle.work(attention_tokens) for bundle in bundles]
-        busiest = sum(works[i] for i in _busiest(works, num_ranks))
+        busiest = sum(works[i] for i in _busiest_rank_items(works, num_ranks))
         return busiest + (num_stages - 1) * max(works, default=0.0)
 
     share = -(-sum(prompt + sum(lengths) - prompt * len(lengths) for prompt, lengths in groups) // num_ranks)
     limits = {0, budget_tokens, *(min(budget_tokens, 3 * share // parts) for parts in (2, 3, 4, 6, 12))}
-    tried = (_bundled(groups, limit, attention_tokens, num_copies) for limit in sorted(limits))
+    tried = (_pack_bundles(groups, limit, attention_tokens, num_copies) for limit in sorted(limits))
     return min(tried, key=duration)
 
 
@@ -104,13 +104,16 @@ def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) ->
         return bundle.slowdown
 
     def busiest(bundles: list[Bundle]) -> tuple[int, float]:
-        own = [bundles[i] for i in _busiest([each.work(attention_tokens) for each in bundles], num_ranks)]
+        own = [
+            bundles[i]
+            for i in _busiest_rank_items([each.work(attention_tokens) for each in bundles], num_ranks)
+        ]
         tokens = sum(each.tokens for each in own)
         return tokens, sum(each.pairs * slowdown(each) for each in own) / tokens
 
     if not any(lengths for _, lengths in groups):
         return 1.0, 1.0
-    plain = busiest(_bundled(groups, 0, attention_tokens))
+    plain = busiest(_pack_bundles(groups, 0, attention_tokens))
     cp_size = layout.cp if layout.memory_plan_version > 1 else 1
     shared = busiest(
         bundles_of(groups, layout.micro_batch_tokens, num_ranks, layout.pp, attention_tokens, cp_size)
@@ -121,7 +124,7 @@ def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) ->
     return fewer, shared[1] / plain[1] * computed / fewer
 
 
-def _bundled(
+def _pack_bundles(
     groups: Sequence[Group], limit_tokens: int, attention_tokens: float, num_copies: int = 1
 ) -> list[Bundle]:
     """Fill bundles of at most `limit_tokens` first-fit, longest first, and undo those that save nothing.
@@ -136,7 +139,7 @@ def _bundled(
         alone = {first + i: Bundle(0, (first + i,), n, n, n * n) for i, n in enumerate(lengths)}
         for single in sorted(alone.values(), key=lambda each: -each.tokens):
             rest = single.tokens - prompt
-            held = rest + -(-num_copies * prompt // _KEYS_SHARE)
+            held = rest + -(-num_copies * prompt // _KV_COPY_DIVISOR)
             for place, bundle in enumerate(bundles if prompt else ()):
                 if bundle.held_tokens + held <= limit_tokens:
                     bundles[place] = Bundle(
@@ -157,7 +160,7 @@ def _bundled(
     return found
 
 
-def _busiest(works: Sequence[float], num_ranks: int) -> list[int]:
+def _busiest_rank_items(works: Sequence[float], num_ranks: int) -> list[int]:
     """Assign items to the least loaded rank, largest first, and return the busiest rank's item indices."""
     ranks: list[tuple[float, int, list[int]]] = [(0.0, rank, []) for rank in range(num_ranks)]
     for item in sorted(range(len(works)), key=lambda i: -works[i]):

@@ -52,7 +52,7 @@ class TrainerOptimizerConfig:
             )
 
 
-_RELEASED: Final = positional_order(
+_POSITIONAL_ORDER: Final = positional_order(
     "train_tp_size train_pp_size train_dp_size train_cp_size train_ep_size expert_tensor_parallel_size "
     "micro_batch_tokens sequence_parallel recompute attention reference_model logits_chunk_tokens optimizer "
     "recompute_layers dtype mini_batches implementation fp8 fsdp grad_reduce_in_fp32 reference_offload share_prompts"
@@ -60,7 +60,7 @@ _RELEASED: Final = positional_order(
 
 
 @dataclass(frozen=True, slots=True)
-class TrainerLayoutConfig(TrainerKeys, _RELEASED):
+class TrainerLayoutConfig(TrainerKeys, _POSITIONAL_ORDER):
     """The trainer's parallelism and memory settings, for simulations, plans and training jobs."""
 
     expert_tensor_parallel_size: int = 1
@@ -176,22 +176,22 @@ def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool,
     """
     if config.fp8 and not pool.gpu.peak_fp8_flops:
         raise UserError(f"{pool.gpu.name} has no FP8 matrix units; set it to false", key="trainer.fp8")
-    room_gib = pool.gpu.memory_gib * (AUTO_MEMORY_SHARE if config.recompute == "auto" else 1.0)
+    budget_gib = pool.gpu.memory_gib * (AUTO_MEMORY_SHARE if config.recompute == "auto" else 1.0)
     needed_gib: dict[TrainLayout, float] = {}
-    refusal: UserError | None = None
+    first_error: UserError | None = None
     for layout in _candidates(config, model, pool):
         try:
             found = _feasibility(layout, model, pool)
         except UserError as error:
-            refusal = refusal or error
+            first_error = first_error or error
             continue
-        if found.memory.total_gib <= room_gib:
+        if found.memory.total_gib <= budget_gib:
             return layout
         needed_gib[layout] = found.memory.total_gib
     if needed_gib:
         return min(needed_gib, key=needed_gib.__getitem__)
-    problem = refusal or UserError(
-        f"no layout with {_sizes(config)} makes {pool.num_gpus} GPUs; change a size in trainer or train_gpus",
+    problem = first_error or UserError(
+        f"no layout with {_format_sizes(config)} makes {pool.num_gpus} GPUs; change a size in trainer or train_gpus",
         key=place,
     )
     raise UserError(problem, fix=working_layout(config, model, pool))
@@ -217,10 +217,10 @@ def working_layout(
     """
     for num_gpus in range(pool.num_gpus, max(pool.num_gpus, most_gpus) + 1):
         larger = replace(pool, num_gpus=num_gpus)
-        for lean in _leaner(config):
+        for lean in _memory_saving_variants(config):
             found = [
                 (_changes(config, lean, layout), layout, needs.memory.total_gib)
-                for layout in _any_sizes(lean, model, larger)
+                for layout in _valid_layouts(lean, model, larger)
                 if (needs := _feasibility(layout, model, larger)).fits and accepts(layout)
             ]
             if found:
@@ -241,7 +241,7 @@ _SIZE_KEYS: Final = {
 }
 
 
-def _leaner(config: TrainerLayoutConfig) -> Iterator[TrainerLayoutConfig]:
+def _memory_saving_variants(config: TrainerLayoutConfig) -> Iterator[TrainerLayoutConfig]:
     """Yield `config`, then variants with progressively more memory-saving options."""
     yield config
     optimizer = replace(config.optimizer, use_distributed_optimizer=True)
@@ -263,7 +263,7 @@ def _leaner(config: TrainerLayoutConfig) -> Iterator[TrainerLayoutConfig]:
     yield replace(config, optimizer=replace(optimizer, optimizer_cpu_offload=False))
 
 
-def _any_sizes(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> Iterator[TrainLayout]:
+def _valid_layouts(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> Iterator[TrainLayout]:
     """Yield every valid layout with the options of `config`, ignoring its parallel sizes."""
     for cp in (1,) if config.implementation == "libra" and config.fsdp else CONTEXT_DEGREES:
         sizes = dict.fromkeys(_SIZE_KEYS, 0) | {"train_cp_size": cp, "expert_tensor_parallel_size": 1}
@@ -293,7 +293,7 @@ def _changes(given: TrainerLayoutConfig, lean: TrainerLayoutConfig, layout: Trai
     ]
 
 
-def _sizes(config: TrainerLayoutConfig) -> str:
+def _format_sizes(config: TrainerLayoutConfig) -> str:
     named = (
         ("TP", config.train_tp_size),
         ("PP", config.train_pp_size),
@@ -308,15 +308,15 @@ def _candidates(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) ->
     """Yield the layouts that match the sizes set in `config`, ordered by TP x PP, then PP, then EP."""
     cp = config.train_cp_size
     sizes: list[tuple[int, int, int]] = []
-    for tp in _open(config.train_tp_size, pool.num_gpus, pool.gpus_per_node):
-        for pp in _open(config.train_pp_size, pool.num_gpus, model.num_layers):
+    for tp in _size_options(config.train_tp_size, pool.num_gpus, pool.gpus_per_node):
+        for pp in _size_options(config.train_pp_size, pool.num_gpus, model.num_layers):
             dp, rest = divmod(pool.num_gpus, tp * pp * cp)
             if rest or dp < 1 or config.train_dp_size not in (0, dp):
                 continue
             if not is_searched(model, 1 if config.train_tp_size else tp, 1 if config.train_pp_size else pp):
                 continue
             spread = tp * cp * dp // config.expert_tensor_parallel_size
-            for ep in _open(config.train_ep_size, spread, model.num_experts or 1):
+            for ep in _size_options(config.train_ep_size, spread, model.num_experts or 1):
                 if (tp * cp * dp) % (ep * config.expert_tensor_parallel_size) == 0:
                     sizes.append((tp, pp, ep))
     for tp, pp, ep in sorted(sizes, key=lambda size: (size[0] * size[1], size[1], size[2])):
@@ -364,7 +364,7 @@ def layout_with(config: TrainerLayoutConfig, degrees: Degrees, longest_sequence_
     )
 
 
-def _open(given: int, whole: int, most: int) -> list[int]:
+def _size_options(given: int, whole: int, most: int) -> list[int]:
     """Return `[given]` if it is nonzero, or else every divisor of `whole` up to `most`."""
     if given:
         return [given]

@@ -27,15 +27,15 @@ def deal(
         steps: Each pipeline's score increase per replica.
         begun: Each pipeline's initial score.
     """
-    hands = dict.fromkeys(pipelines, NO_GPUS)
+    assigned = dict.fromkeys(pipelines, NO_GPUS)
     queue = [(begun[name] if begun else 0.0, order, name) for order, name in enumerate(pipelines)]
     heapify(queue)
     while queue:
-        way, order, name = heappop(queue)
+        score, order, name = heappop(queue)
         rank = choose(pipelines[name], room)
         if rank is not None:
             gpus = pipelines[name].ranks[rank].gpus
-            hands[name] |= gpus
+            assigned[name] |= gpus
             room &= ~gpus
-            heappush(queue, (way + steps[name], order, name))
-    return hands
+            heappush(queue, (score + steps[name], order, name))
+    return assigned

@@ -75,10 +75,10 @@ class _Gangs:
 
     def serve(self, waiting: Iterable[GangView]) -> list[Reservation]:
         """Try to grant the requests in the given order, and return reservations for the rest."""
-        to_be_had, reserved = self._draft.room, NO_GPUS
+        available, reserved = self._draft.room, NO_GPUS
         for pipeline in self._draft.view.pipelines.values():
-            to_be_had |= pipeline.revocable_gpus
-        taken = self._draft.view.all_gpus ^ to_be_had
+            available |= pipeline.revocable_gpus
+        taken = self._draft.view.all_gpus ^ available
         for gang in waiting:
             gpus = gang.gpus
             missing = gpus & taken
@@ -108,9 +108,9 @@ class _Gangs:
 
     def _delays(self, gang: GangView, end_s: float, ahead: list[Reservation]) -> bool:
         """Return whether letting `gang` hold its GPUs until `end_s` may delay a reservation in `ahead`."""
-        return not all(end_s <= one.start_s < inf or self._is_needed(gang, one.gang) for one in ahead)
+        return not all(end_s <= one.start_s < inf or self._may_overtake(gang, one.gang) for one in ahead)
 
-    def _is_needed(self, gang: GangView, first: GangView) -> bool:
+    def _may_overtake(self, gang: GangView, first: GangView) -> bool:
         """Return whether `gang` must be allowed to overtake `first` to avoid a deadlock.
 
         That is so if its pipeline has held GPUs that `first` needs since before `first` was requested.

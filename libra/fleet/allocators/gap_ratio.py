@@ -64,8 +64,10 @@ class GapRatio:
 
     def _is_uneven(self, view: FleetView) -> bool:
         """Return whether to replan without new events, because a pipeline is starved or far from its share."""
-        listed = [one for one in view.pipelines.values() if _is_listed(one)]
-        if any(gang.state is GangState.WAITING for gang in view.gangs.values()) or any(map(_waits, listed)):
+        listed = [one for one in view.pipelines.values() if _is_competing(one)]
+        if any(gang.state is GangState.WAITING for gang in view.gangs.values()) or any(
+            map(_awaits_first_replica, listed)
+        ):
             return False
         if any(one.demand.remaining and not one.active for one in listed):
             return True
@@ -81,14 +83,18 @@ class GapRatio:
         )
 
 
-def _waits(pipeline: PipelineView) -> bool:
+def _awaits_first_replica(pipeline: PipelineView) -> bool:
     """Return whether the pipeline is still waiting for its current rollout's first replica."""
     return pipeline.demand.is_open and not pipeline.demand.served
 
 
-def _is_listed(pipeline: PipelineView) -> bool:
+def _is_competing(pipeline: PipelineView) -> bool:
     """Return whether a pipeline competes for rollout GPUs: it awaits a first replica or has reported progress."""
-    return pipeline.is_built and pipeline.demand.is_open and (_waits(pipeline) or pipeline.demand.reported)
+    return (
+        pipeline.is_built
+        and pipeline.demand.is_open
+        and (_awaits_first_replica(pipeline) or pipeline.demand.reported)
+    )
 
 
 def _serve_gangs(draft: Draft) -> None:
@@ -136,10 +142,10 @@ class _Generation:
         self._min_gap = min_gap
         self._shares: list[_Share] = []
         for name, one in draft.view.pipelines.items():
-            if not _is_listed(one):
+            if not _is_competing(one):
                 continue
             demand = one.demand
-            remaining = demand.remaining + demand.target * _waits(one)
+            remaining = demand.remaining + demand.target * _awaits_first_replica(one)
             active = one.active & ~draft.slept.get(name, 0)
             have = active.bit_count() * one.tp
             left = remaining / demand.target

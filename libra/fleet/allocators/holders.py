@@ -60,7 +60,7 @@ class Holder:
         self.serving = self.spare = NO_GPUS
         self.changed_s = self.waits_since_s = self.left_gpu_s = 0.0
         self._ripe: dict[float, tuple[GpuSet, float]] = {}
-        self._changed(DRAFTED)
+        self._update_levels(DRAFTED)
 
     def read(self, slept: int, owed_gpu_s: float, now_s: float) -> None:
         """Refresh the cache from the pipeline, treating the replicas in the bit mask `slept` as asleep."""
@@ -73,16 +73,18 @@ class Holder:
         have = ((pipeline.active | pipeline.loading | pipeline.promised) & ~slept).bit_count()
         if wants:
             self.serving = serving
-            self.spare = _idle(pipeline, pipeline.active & ~slept, have - wants) if have > wants else NO_GPUS
+            self.spare = (
+                _idle_gpus(pipeline, pipeline.active & ~slept, have - wants) if have > wants else NO_GPUS
+            )
         else:
             self.serving, self.spare = NO_GPUS, serving | gpus_of(pipeline, pipeline.promised & ~slept)
         self.have, self.wants, self.changed_s = have, wants, pipeline.changed_s
         self.waits_since_s = inf if have else min(pipeline.unserved_since_s, now_s)
         self.left_gpu_s = pipeline.demand.remaining_gpu_s
         self.owed = int(owed_gpu_s / (pipeline.tp * self.turn_s))
-        self._changed(DRAFTED if slept else pipeline.revision)
+        self._update_levels(DRAFTED if slept else pipeline.revision)
 
-    def _changed(self, revision: int) -> None:
+    def _update_levels(self, revision: int) -> None:
         self.revision = revision
         self.level = self.level_with(0)
         self.level_up, self.level_down = self.level_with(1), self.level_with(-1)
@@ -107,7 +109,7 @@ class Holder:
         """Record that the pipeline gains a replica."""
         self.have += 1
         self.changed_s, self.waits_since_s = now_s, inf
-        self._changed(DRAFTED)
+        self._update_levels(DRAFTED)
 
     def lose(self, rank: int, now_s: float) -> None:
         """Record that one of the pipeline's replicas goes to sleep."""
@@ -116,7 +118,7 @@ class Holder:
         self.serving &= ~self.pipeline.ranks[rank].gpus
         if not self.have:
             self.waits_since_s = now_s
-        self._changed(DRAFTED)
+        self._update_levels(DRAFTED)
 
     def ripe(self, now_s: float, hold_s: float) -> tuple[GpuSet, float]:
         """Return the GPUs of replicas that have served for at least `hold_s`, and when the next qualifies."""
@@ -163,7 +165,7 @@ class Holder:
         return TAIL * self.left_gpu_s / (2 * gpus + self.pipeline.tp if taken else gpus) if gpus else inf
 
 
-def _idle(pipeline: PipelineView, serving: int, most: int) -> GpuSet:
+def _idle_gpus(pipeline: PipelineView, serving: int, most: int) -> GpuSet:
     """Return the GPUs of up to `most` serving replicas that have no tokens in flight.
 
     If no replica has any, assume that tokens were not counted and return no GPUs.
@@ -246,20 +248,20 @@ class Holders:
             else:
                 self.wanting.pop(one.name, None)
         for one in [one for one, refusal in self.refusals.items() if refusal.until_s <= now_s]:
-            self._withdraw(one)
+            self._invalidate(one)
 
     def _read(self, one: Holder, slept: int, owed_gpu_s: float, now_s: float) -> None:
         before, place, serving, spare = one.as_giver, one.place, one.serving, one.spare
-        was_patient = one in self.refusals and self._is_patient(one)
+        was_patient = one in self.refusals and self._accepts_any_move_cost(one)
         one.read(slept, owed_gpu_s, now_s)
         if one.as_giver != before:
             self.has_changed(one, serving | one.serving, max(place[0], one.level))
-        elif not (was_patient and one.place == place and self._is_patient(one)):
-            self._withdraw(one)
+        elif not (was_patient and one.place == place and self._accepts_any_move_cost(one)):
+            self._invalidate(one)
         if one.spare != spare:
-            self._withdraw_on(spare ^ one.spare)
+            self._invalidate_on_gpus(spare ^ one.spare)
 
-    def _is_patient(self, one: Holder) -> bool:
+    def _accepts_any_move_cost(self, one: Holder) -> bool:
         """Return whether a pipeline wants another replica at any move cost, making its progress irrelevant."""
         return one.have < one.wants and one.patience_s(taken=True) >= self._ample_s
 
@@ -270,10 +272,10 @@ class Holders:
             serving: Its serving GPUs before and after the change, combined.
             level: The higher of its GPUs per weight before and after.
         """
-        self._withdraw(holder)
+        self._invalidate(holder)
         for one in self.neighbours(holder) if serving else ():
             if one.level < level and one.gpus & serving and one in self.refusals:
-                self._withdraw(one)
+                self._invalidate(one)
 
     def set_sources(self, room: GpuSet, spare: GpuSet, barred: GpuSet) -> None:
         """Record the free, spare and off-limits GPUs, and invalidate the cached failures that they affect."""
@@ -281,12 +283,12 @@ class Holders:
         self._sources = room, spare, barred
         changed = (room ^ old_room) | (spare ^ old_spare) | (barred ^ old_barred)
         if changed:
-            self._withdraw_on(changed)
+            self._invalidate_on_gpus(changed)
 
-    def _withdraw_on(self, gpus: GpuSet) -> None:
+    def _invalidate_on_gpus(self, gpus: GpuSet) -> None:
         for one in [one for one in self.refusals if one.gpus & gpus]:
-            self._withdraw(one)
+            self._invalidate(one)
 
-    def _withdraw(self, holder: Holder) -> None:
+    def _invalidate(self, holder: Holder) -> None:
         if holder in self.refusals:
             self.withdrawn.append(self.refusals.pop(holder))

@@ -58,13 +58,13 @@ class Rollout:
             if furthest is None or place > furthest:
                 furthest = place
             taker = wanting[place[-1]]
-            if taker.have < taker.wants and place == taker.place and self._ask(taker):
+            if taker.have < taker.wants and place == taker.place and self._try_allocate(taker):
                 has_moved = True
-                self._queue_withdrawn(furthest)
+                self._requeue_invalidated(furthest)
         self.look_again_s = min([self.look_again_s, *[one.until_s for one in refusals.values()]])
         return has_moved
 
-    def _queue_withdrawn(self, furthest: Place) -> None:
+    def _requeue_invalidated(self, furthest: Place) -> None:
         """Requeue pipelines whose cached failure a move invalidated, if their queue key is after `furthest`.
 
         The others count as having already failed in this round.
@@ -78,7 +78,7 @@ class Rollout:
             if refusal.givers:
                 self._offers[refusal.place[-1]] = {giver: [] for giver in refusal.givers}
 
-    def _ask(self, taker: Holder) -> bool:
+    def _try_allocate(self, taker: Holder) -> bool:
         """Try to give `taker` one more replica, cache a failure, and return whether it succeeded."""
         # Existing candidates miss later changes, so a failure based on them is not cached.
         is_afresh = taker.name not in self._offers
@@ -143,7 +143,7 @@ class Rollout:
         """
         by_giver = self._offers.setdefault(taker.name, {})
         if giver.name not in by_giver:
-            by_giver[giver.name] = self._rank_offers(giver, ripe, taker, source)
+            by_giver[giver.name] = self._candidate_ranks(giver, ripe, taker, source)
         offers = by_giver[giver.name]
         while offers:
             rank = offers.pop()
@@ -151,7 +151,7 @@ class Rollout:
                 return True
         return False
 
-    def _rank_offers(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> list[int]:
+    def _candidate_ranks(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> list[int]:
         """Return `taker`'s sleeping replicas that fit in `source` and overlap the GPUs in `ripe`, best last."""
         ranks, asleep = taker.pipeline.ranks, taker.pipeline.asleep
         touched = ranks_on(taker.pipeline, ripe & source)
@@ -176,7 +176,7 @@ class Rollout:
         draft, now_s = self._draft, self._now_s
         missing = taker.pipeline.ranks[rank].gpus & ~draft.room
         victims = draft.in_the_way(missing) if missing else []
-        if taken and not self._may_go(taker, missing, victims):
+        if taken and not self._can_preempt(taker, missing, victims):
             return False
         sleep_s = max((draft.view.pipelines[name].spec.costs.sleep_s for name, _ in victims), default=0.0)
         if sleep_s + taker.pipeline.spec.costs.wake_s > taker.patience_s(taken=taken):
@@ -195,7 +195,7 @@ class Rollout:
         self._holders.set_sources(draft.room, self._spare, self._barred)
         return True
 
-    def _may_go(self, taker: Holder, missing: GpuSet, victims: Victims) -> bool:
+    def _can_preempt(self, taker: Holder, missing: GpuSet, victims: Victims) -> bool:
         """Return whether `victims` free all `missing` GPUs, have served long enough, and may yield to `taker`."""
         taken: dict[str, list[GpuSet]] = {}
         for name, rank in victims:

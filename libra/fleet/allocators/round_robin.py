@@ -46,8 +46,8 @@ class RoundRobin:
             first = turn % len(wanting)
             wanting = wanting[first:] + wanting[:first]
             look_again_s = min(look_again_s, (turn + 1) * self._config.turn_s)
-        hands = _deal(draft, {name: view.pipelines[name] for name in wanting}, ~reserved)
-        for name, gpus in hands.items():
+        assigned = _deal(draft, {name: view.pipelines[name] for name in wanting}, ~reserved)
+        for name, gpus in assigned.items():
             pipeline = view.pipelines[name]
             for rank in ranks_on(pipeline, gpus & ~pipeline.serving_gpus):
                 for other, victim in draft.in_the_way(pipeline.ranks[rank].gpus & ~draft.room):

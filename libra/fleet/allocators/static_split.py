@@ -39,19 +39,19 @@ class StaticSplit:
         reserved, look_again_s = barred(view, serve_gangs(draft))
         own = self._split(view)
         # GPUs of replicas outside their partition, woken while there were fewer pipelines.
-        strangers = NO_GPUS
+        misplaced = NO_GPUS
         for name, pipeline in view.pipelines.items():
             # These GPUs have just been granted to a gang.
             slept = gpus_of(pipeline, draft.slept.get(name, 0))
-            strangers |= pipeline.serving_gpus & ~own[name] & ~slept
+            misplaced |= pipeline.serving_gpus & ~own[name] & ~slept
         for name, pipeline in view.pipelines.items():
             allowed = own[name] & ~reserved if pipeline.is_built and pipeline.demand.is_open else NO_GPUS
-            while (rank := pick(pipeline, (draft.room | strangers) & allowed)) is not None:
+            while (rank := pick(pipeline, (draft.room | misplaced) & allowed)) is not None:
                 gpus = pipeline.ranks[rank].gpus
                 for other, victim in draft.in_the_way(gpus & ~draft.room):
                     draft.sleep(other, victim, f"its GPUs are of {name} now")
                 draft.wake(name, rank, "its own GPUs")
-                strangers &= ~gpus
+                misplaced &= ~gpus
         return draft.plan(look_again_s)
 
     def _split(self, view: FleetView) -> dict[str, GpuSet]:

@@ -18,7 +18,7 @@ TURNS_COLUMN: Final = MAX_TURNS
 """The index of the column for the number of turns. Earlier columns are for the remaining length at each turn."""
 MAX_TOTALS: Final = 16
 """The number of recent total lengths stored per prompt: one group of the published size (arXiv 2606.03077)."""
-_FIRST_PROMPTS: Final = 64
+_INITIAL_CAPACITY: Final = 64
 """The initial capacity of the tables, in prompts. It doubles as needed."""
 
 
@@ -94,7 +94,7 @@ class PromptEvidence:
             return slot
         slot = len(self._slots)
         if slot == len(self.sums):
-            room = min(self._max_prompts, max(_FIRST_PROMPTS, 2 * slot))
+            room = min(self._max_prompts, max(_INITIAL_CAPACITY, 2 * slot))
             more = ((0, room - slot), (0, 0))
             self.sums, self.counts = np.pad(self.sums, more), np.pad(self.counts, more)
             self._settled_sums = np.pad(self._settled_sums, more)

@@ -11,7 +11,7 @@ from libra.core import events as ev
 from libra.core.ids import NextStep, PromptId, ToolStatus, TrajectoryId
 from libra.core.views import ClusterView
 
-_SWEEP_EVERY: Final = 256
+_PURGE_EVERY: Final = 256
 """The number of finished trajectories between purges of dropped ones. A purge scans every tracked trajectory."""
 
 
@@ -57,7 +57,7 @@ class Histories:
 
     def __init__(self) -> None:
         self._live: dict[TrajectoryId, Live] = {}
-        self._num_until_sweep = _SWEEP_EVERY
+        self._num_until_sweep = _PURGE_EVERY
 
     def __len__(self) -> int:
         return len(self._live)
@@ -101,7 +101,7 @@ class Histories:
         live = self._live.pop(trajectory_id, None)
         self._num_until_sweep -= 1
         if not self._num_until_sweep:
-            self._num_until_sweep = _SWEEP_EVERY
+            self._num_until_sweep = _PURGE_EVERY
             for gone in [known for known in self._live if known not in view.trajectories]:
                 del self._live[gone]
         if live is None or not live.output_tokens:

@@ -36,14 +36,14 @@ card D7).
 """
 _MIN_SUPPORT: Final = 8.0
 """The number of trajectories from prompts of similar length below which the mean over all prompts is used instead."""
-_OUTLIVED: Final = 1.5
+_OUTLIER_FACTOR: Final = 1.5
 """The predicted total, as a multiple of the length so far, for a trajectory longer than any seen. Any factor
 keeps it among the longest.
 """
 _CELLS_PER_OCTAVE: Final = 4
 _NUM_CELLS: Final = 24 * _CELLS_PER_OCTAVE + 1
 """The number of histogram bins. They cover up to 16 M tokens, which exceeds any context."""
-_FULL: Final = 2048.0
+_DECAY_THRESHOLD: Final = 2048.0
 """The total count at which a histogram is halved, so that lengths from older model weights decay."""
 
 
@@ -60,7 +60,7 @@ class Lengths:
 
     def add(self, tokens: int) -> None:
         """Add an output length to the histogram."""
-        if self.weight >= _FULL:
+        if self.weight >= _DECAY_THRESHOLD:
             self._number = [number / 2 for number in self._number]
             self._tokens = [total / 2 for total in self._tokens]
             self.weight /= 2
@@ -139,7 +139,7 @@ class PromptLengths:
             number, mean = self.all.beyond(so_far)
         own = [tokens for tokens in self._prompts.get(prompt_id, ()) if tokens > so_far]
         if not own and not number:
-            return so_far * _OUTLIVED
+            return so_far * _OUTLIER_FACTOR
         prior = _PRIOR if number else 0.0
         return max(float(so_far), (sum(own) + prior * mean) / (len(own) + prior))
 

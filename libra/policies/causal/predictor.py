@@ -154,7 +154,7 @@ class RestPredictor:
         self._num_until_fit = 1
         self._prior = Prior(math.log(config.prior_median_tokens), config.prior_sigma)
         self._estimates = no_estimates(self._prior)
-        # The arguments of the cached `_of_prompt` result, or None if it is invalid. A metrics poll queries
+        # The arguments of the cached `_prompt_adjustment` result, or None if it is invalid. A metrics poll queries
         # siblings consecutively.
         self._question: tuple[PromptId, int, int] | None = None
 
@@ -202,7 +202,7 @@ class RestPredictor:
             state = self._states.get(self._state(returns[-1]), -1)
             if 0 <= state < len(estimates.effects):
                 place += c[4] * estimates.effects[state]
-        rate, failures = self._of_returns(returns, own_sums) if returns else (0.0, 0.0)
+        rate, failures = self._tool_result_features(returns, own_sums) if returns else (0.0, 0.0)
         place += c[14] * failures
         if config.progress:
             so_far = so_far_feature(output_tokens)
@@ -210,7 +210,7 @@ class RestPredictor:
             place += c[6] * so_far * so_far + c[7] * rate * rate + c[8] * so_far * rate
         question = prompt_id, turn, output_tokens if config.progress else 0
         if question != self._question:
-            self._question, self._answer = question, self._of_prompt(*question)
+            self._question, self._answer = question, self._prompt_adjustment(*question)
         num, corrections, shape, siblings, weight = self._answer
         if group_excess and config.prompt_id:
             # Each of these features would move by this much if the samples in flight finished as expected.
@@ -219,7 +219,7 @@ class RestPredictor:
             place += correction
         return Rest(place, shape, siblings, weight)
 
-    def _of_prompt(self, prompt_id: PromptId, turn: int, so_far: int) -> _OfPrompt:
+    def _prompt_adjustment(self, prompt_id: PromptId, turn: int, so_far: int) -> _OfPrompt:
         estimates = self._estimates
         shapes, sibling_weights = estimates.spread
         slot = self._evidence.slot(prompt_id)
@@ -229,7 +229,7 @@ class RestPredictor:
         sums, counts = self._evidence.sums, self._evidence.counts
         num = counts.item(slot, TURNS_COLUMN)
         at_turn, num_turn = sums.item(slot, turn), counts.item(slot, turn)
-        longer, over, siblings = self._against_totals(slot, so_far, mean)
+        longer, over, siblings = self._sibling_total_features(slot, so_far, mean)
         corrections = (
             c[9] * sums.item(slot, 0) / (counts.item(slot, 0) + SAMPLE_WEIGHT),
             c[10] * sums.item(slot, TURNS_COLUMN) / (num + SAMPLE_WEIGHT),
@@ -243,7 +243,7 @@ class RestPredictor:
 
     def learn(self, done: CompletedTrajectory) -> None:
         """Learn from a finished trajectory, and refit the model if a refit is due."""
-        self._take_in(done)
+        self._add_to_window(done)
         self._num_until_fit -= 1
         if not self._num_until_fit:
             self.fit()
@@ -255,7 +255,7 @@ class RestPredictor:
         """
         until_fit = half = max(1, self._config.window // 2)
         for done in evidence:
-            self._take_in(done)
+            self._add_to_window(done)
             until_fit -= 1
             if not until_fit:
                 self.fit()
@@ -277,7 +277,7 @@ class RestPredictor:
             num_tools=len(self._tools),
         ).estimates()
 
-    def _take_in(self, done: CompletedTrajectory) -> None:
+    def _add_to_window(self, done: CompletedTrajectory) -> None:
         self._question = None
         sample = self._sample(done)
         if self._config.prompt_id:
@@ -321,7 +321,9 @@ class RestPredictor:
         tool = returned.tool if returned.tool in self._tools else ANY
         return self._signals.state(tool, returned.status, returned.payload_tokens)
 
-    def _of_returns(self, returns: Sequence[ToolReturn], sums: ReturnSums | None) -> tuple[float, float]:
+    def _tool_result_features(
+        self, returns: Sequence[ToolReturn], sums: ReturnSums | None
+    ) -> tuple[float, float]:
         """Return the features for tokens per turn (`RATE`) and for excess failed tool calls (`FAILURES`)."""
         estimates = self._estimates
         tools, codes = estimates.tools, self._tools
@@ -349,7 +351,7 @@ class RestPredictor:
         failures = excess / (1.0 + num / FAILURES_WEIGHT) if self._outcome else 0.0
         return min(max(weighted / precision, -FAR), FAR), failures
 
-    def _against_totals(
+    def _sibling_total_features(
         self, slot: int, so_far: int, mean: float
     ) -> tuple[float, float, list[tuple[float, float]]]:
         """Compare the tokens generated so far with the total lengths of the prompt's finished samples.

@@ -28,7 +28,7 @@ SIBLING_SIGMA: Final = 0.3
 """The standard deviation of a sample's log remaining length around that of a similar sibling, about a third
 either way. Between 0.15 and 0.3, hit rates on the measured datasets differ by about one point.
 """
-_HARDLY_ANY: Final = 1e-9
+_MIN_MASS: Final = 1e-9
 """The probability mass below which a range is treated as never observed."""
 _LARGEST_LOG: Final = 40.0
 """The cap on a predicted log length (2e17 tokens), which prevents overflow."""
@@ -106,7 +106,7 @@ class Shape:
         top = LOWEST + BIN_WIDTH * (index + 1)
         mass = inside + self.below[-1] - self.below[index + 1]
         logs = inside * (residual + top) / 2 + self.log_above[index + 1]
-        mean = logs / mass if mass > _HARDLY_ANY else residual
+        mean = logs / mass if mass > _MIN_MASS else residual
         return max(0.0, mean - self.log_above[0])
 
     def quantile(self, q: float) -> float:
@@ -118,7 +118,7 @@ class Shape:
 
 
 _SIBLING: Final = Shape(normal_mass(SIBLING_SIGMA))
-_ALMOST: Final = 1e-6
+_QUANTILE_TOLERANCE: Final = 1e-6
 """The tolerance of the quantile search, in log tokens."""
 
 
@@ -171,7 +171,7 @@ class Rest:
                 mass += share * count * more
                 mean += share * count * factor * sibling
         # The floor of one bin width covers lengths beyond any observed.
-        return max(mean / mass - tokens if mass > _HARDLY_ANY else 0.0, BIN_WIDTH * tokens)
+        return max(mean / mass - tokens if mass > _MIN_MASS else 0.0, BIN_WIDTH * tokens)
 
     def excess(self, tokens: float, shift: float = 0.0) -> float:
         """Return the rise (at least 0) in expected log length once `tokens` are generated without finishing.
@@ -191,7 +191,7 @@ class Rest:
         # A mixture's quantile lies between the quantiles of its components.
         parts = [at, *(math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings)]
         low, high = min(parts), max(parts)
-        while high - low > _ALMOST:
+        while high - low > _QUANTILE_TOLERANCE:
             middle = (low + high) / 2
             if self.probability_below(math.exp(middle)) < q:
                 low = middle

@@ -24,9 +24,9 @@ PRIOR_ROWS: Final = 20.0
 """The weight of the prior, in regression rows (turns). It equals one or two trajectories."""
 _SPREAD_WEIGHT: Final = 50.0
 """The weight, in regression rows, of the pooled error histogram against that of one class. It is also the
-weight of the prior `_FIRST_WEIGHT`.
+weight of the prior `_INITIAL_SIBLING_WEIGHT`.
 """
-_FIRST_WEIGHT: Final = 0.3
+_INITIAL_SIBLING_WEIGHT: Final = 0.3
 """The initial mixture weight of sibling samples. It lies between the values fitted on the two measured
 datasets, 0.43 and 0.17 (docs/studies/length_prediction.md).
 """
@@ -89,7 +89,7 @@ def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Float
     rows = np.flatnonzero(~np.isnan(by_siblings))
     of_rows, density = known[rows], by_siblings[rows]
     num = np.bincount(of_rows, minlength=NUM_CLASSES)
-    weights = np.where(num > 0, _FIRST_WEIGHT, 0.0)
+    weights = np.where(num > 0, _INITIAL_SIBLING_WEIGHT, 0.0)
     alone = np.ones(len(errors))
     mass = _mass(cell, alone, size, sigma)
     for _ in range(_NUM_ROUNDS if len(rows) else 0):
@@ -98,7 +98,9 @@ def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Float
         share = sibling / (sibling + (1 - weights[of_rows]) * around)
         alone[rows] = 1 - share
         sums = np.bincount(of_rows, share, NUM_CLASSES)
-        weights = np.where(num > 0, (sums + _SPREAD_WEIGHT * _FIRST_WEIGHT) / (num + _SPREAD_WEIGHT), 0.0)
+        weights = np.where(
+            num > 0, (sums + _SPREAD_WEIGHT * _INITIAL_SIBLING_WEIGHT) / (num + _SPREAD_WEIGHT), 0.0
+        )
         mass = _mass(cell, alone, size, sigma)
     return Spread([[Shape(each) for each in of_band] for of_band in mass], weights.tolist())
 

@@ -60,8 +60,8 @@ class TreeConfig:
     def max_bytes(self) -> int:
         """An upper bound on the memory used by all prefix trees together."""
         own = self.max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.window) + _TREE_BYTES
-        everybody = self.global_max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.global_window) + _TREE_BYTES
-        return everybody + (self.max_prompts * own if self.by_prompt else 0)
+        global_bytes = self.global_max_nodes * (_NODE_BYTES + _VALUE_BYTES * self.global_window) + _TREE_BYTES
+        return global_bytes + (self.max_prompts * own if self.by_prompt else 0)
 
 
 class Estimate(NamedTuple):
@@ -227,9 +227,9 @@ class PrefixTrees:
             remaining = min(trajectory.output_tokens + to_come, MAX_TOKENS) - generated
             path.append((self._signals.state(tool, status, payload), max(0, remaining)))
             to_come -= payload if counts else 0
-        self._walk(self._everybody, total, path, self._global_bounds)
+        self._insert_path(self._everybody, total, path, self._global_bounds)
         if self._config.by_prompt:
-            self._walk(self._taught(trajectory.prompt_id), total, path, self._own_bounds)
+            self._insert_path(self._touch_tree(trajectory.prompt_id), total, path, self._own_bounds)
 
     def lookup(self, prompt_id: PromptId, states: Sequence[CausalState]) -> Estimate | None:
         """Estimate the output tokens that remain after the tool results `states`, or return None for lack of data.
@@ -259,10 +259,10 @@ class PrefixTrees:
         """
         if other._config != self._config:
             raise ValueError("trees of different configurations cannot be merged")
-        self._join(self._everybody, self._everybody.root, other._everybody.root, self._global_bounds)
+        self._merge_node(self._everybody, self._everybody.root, other._everybody.root, self._global_bounds)
         for prompt_id, tree in other._of_prompt.items():
-            mine = self._taught(prompt_id)
-            self._join(mine, mine.root, tree.root, self._own_bounds)
+            mine = self._touch_tree(prompt_id)
+            self._merge_node(mine, mine.root, tree.root, self._own_bounds)
 
     def content(self) -> dict[str, Any]:
         """Return all trees as plain data, for tests and debugging."""
@@ -271,7 +271,7 @@ class PrefixTrees:
             "prompts": {prompt_id: _content(tree.root) for prompt_id, tree in self._of_prompt.items()},
         }
 
-    def _taught(self, prompt_id: PromptId) -> _Tree:
+    def _touch_tree(self, prompt_id: PromptId) -> _Tree:
         """Get or create the prompt's tree, and mark it as the most recently used."""
         prompts = self._of_prompt
         tree = prompts.pop(prompt_id, None)
@@ -282,7 +282,7 @@ class PrefixTrees:
         prompts[prompt_id] = tree
         return tree
 
-    def _walk(
+    def _insert_path(
         self, tree: _Tree, total: int, path: Iterable[tuple[CausalState, int]], bounds: tuple[int, int]
     ) -> None:
         config = self._config
@@ -302,7 +302,7 @@ class PrefixTrees:
                 node = child
                 num_left -= 1
 
-    def _join(self, tree: _Tree, node: _Node, source: _Node, bounds: tuple[int, int]) -> None:
+    def _merge_node(self, tree: _Tree, node: _Node, source: _Node, bounds: tuple[int, int]) -> None:
         max_nodes, window = bounds
         values = source.in_order()
         for value in values:
@@ -311,7 +311,7 @@ class PrefixTrees:
         for state, child in (source.children or {}).items():
             mine = tree.child(node, state, max_nodes, self._config.min_support)
             if mine is not None:
-                self._join(tree, mine, child, bounds)
+                self._merge_node(tree, mine, child, bounds)
 
 
 def _content(node: _Node) -> dict[str, Any]:

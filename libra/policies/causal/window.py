@@ -25,7 +25,7 @@ in calls.
 """
 _BAND_WEIGHT: Final = 100.0
 """The weight, in rows, of the coefficients pooled over all turns against those of one range of turns."""
-_LEAST_VARIANCE: Final = 0.05
+_MIN_VARIANCE: Final = 0.05
 """The floor on the variance of a tool's log tokens per turn, which limits the influence of any one turn."""
 
 
@@ -146,7 +146,7 @@ class Fit:
             [part for each in self._window for part in (each.log_rest, (each.log_turns,))]
         )
         means = self._means(values)
-        distances = self._move(values - means[self._columns], math.exp(-means[0]))
+        distances = self._recenter(values - means[self._columns], math.exp(-means[0]))
         y = distances[self._is_turn]
         state = np.array([state for sample in self._window for state in sample.state])
         effects = self._effects(state, y)
@@ -199,7 +199,7 @@ class Fit:
             means.append(before)
         return np.array([*means, sums[TURNS_COLUMN] / counts[TURNS_COLUMN]])
 
-    def _move(self, distances: Floats, scale: float) -> Floats:
+    def _recenter(self, distances: Floats, scale: float) -> Floats:
         old = np.concatenate([sample.distances for sample in self._window])
         if (self._slots >= 0).all():
             np.add.at(
@@ -245,7 +245,7 @@ class Fit:
         rates = (np.bincount(tool, failed, self._num_tools) + _TURN_WEIGHT * failed.mean()) / (
             counts + _TURN_WEIGHT
         )
-        return np.column_stack([means, 1 / np.maximum(variance, _LEAST_VARIANCE), rates])
+        return np.column_stack([means, 1 / np.maximum(variance, _MIN_VARIANCE), rates])
 
     def _add_failures(self, x: Floats, after_return: npt.NDArray[np.bool_], own: Floats) -> None:
         """Fill in the feature column of `x` for excess failed tool calls.
@@ -255,8 +255,8 @@ class Fit:
         """
         excess = -own[:, 2]
         excess[after_return] += [each for sample in self._window for each in sample.failed]
-        num = self._running(after_return.astype(np.float64))
-        x[:, ft.FAILURES] = ft.failures_feature(self._running(excess), num)
+        num = self._cumsum_per_trajectory(after_return.astype(np.float64))
+        x[:, ft.FAILURES] = ft.failures_feature(self._cumsum_per_trajectory(excess), num)
 
     def _add_progress(
         self, x: Floats, so_far: Floats, after_return: npt.NDArray[np.bool_], own: Floats
@@ -266,13 +266,15 @@ class Fit:
         log_tokens = np.zeros(len(x))
         log_tokens[after_return] = np.concatenate([sample.log_tokens for sample in self._window])
         mean, precision, _ = own.T
-        rate = self._running(precision * (log_tokens - mean)) / (self._running(precision) + ft.RATE_WEIGHT)
+        rate = self._cumsum_per_trajectory(precision * (log_tokens - mean)) / (
+            self._cumsum_per_trajectory(precision) + ft.RATE_WEIGHT
+        )
         x[:, ft.RATE] = np.clip(rate, -ft.FAR, ft.FAR)
         x[:, ft.SO_FAR_SQUARED] = x[:, ft.SO_FAR] ** 2
         x[:, ft.RATE_SQUARED] = x[:, ft.RATE] ** 2
         x[:, ft.SO_FAR_RATE] = x[:, ft.SO_FAR] * x[:, ft.RATE]
 
-    def _running(self, values: Floats) -> Floats:
+    def _cumsum_per_trajectory(self, values: Floats) -> Floats:
         """Return cumulative sums that restart with each trajectory, whose first entry in `values` must be 0."""
         sums = np.cumsum(values)
         return sums - sums[self._starts - np.arange(len(self._starts))][self._who]
@@ -285,31 +287,31 @@ class Fit:
         Returns:
             The number of those samples and the `sibling_density`, for each row.
         """
-        evidence, who, turn = self._evidence, self._who, self._turn
+        evidence, sample_of_row, turn = self._evidence, self._who, self._turn
         own_sums, own_counts = np.zeros((2, len(self._slots), MAX_TURNS + 1))
         owner = np.repeat(np.arange(len(self._slots)), self._lengths)
         np.add.at(own_sums, (owner, self._columns), distances)
         np.add.at(own_counts, (owner, self._columns), 1.0)
         counts, sums = evidence.counts[self._slots] - own_counts, evidence.sums[self._slots] - own_sums
         shrunk = sums / (counts + ft.SAMPLE_WEIGHT)
-        x[:, ft.PROMPT] = shrunk[who, 0]
-        x[:, ft.PROMPT_TURNS] = shrunk[who, TURNS_COLUMN]
-        x[:, ft.PROMPT_TURN] = shrunk[who, turn]
+        x[:, ft.PROMPT] = shrunk[sample_of_row, 0]
+        x[:, ft.PROMPT_TURNS] = shrunk[sample_of_row, TURNS_COLUMN]
+        x[:, ft.PROMPT_TURN] = shrunk[sample_of_row, turn]
         totals = evidence.totals[self._slots]
         own = (np.arange(len(totals)), np.array([sample.place for sample in self._window]))
         mine = np.array([sample.share for sample in self._window])
         totals[own] = np.where(
             totals[own] == mine, 0.0, totals[own]
         )  # Exclude each sample's own total, unless a later sample has overwritten it.
-        rest = totals[who] * math.exp(means[0]) - so_far[:, np.newaxis]
+        rest = totals[sample_of_row] * math.exp(means[0]) - so_far[:, np.newaxis]
         longer = rest > ft.LEAST_REST
         num_longer = longer.sum(axis=1)
         logs = np.where(longer, np.log(np.where(longer, rest, 1.0)) - means[turn][:, np.newaxis], 0.0)
-        num = (totals > 0).sum(axis=1)[who]
+        num = (totals > 0).sum(axis=1)[sample_of_row]
         x[:, ft.LONGER] = logs.sum(axis=1) / (num_longer + ft.SAMPLE_WEIGHT)
         x[:, ft.OVER] = (num - num_longer) / (num + ft.SAMPLE_WEIGHT)
-        num_known, num_turn = counts[who, TURNS_COLUMN], counts[who, turn]
-        at_turn = sums[who, turn] / np.where(num_turn > 0, num_turn, 1.0)
+        num_known, num_turn = counts[sample_of_row, TURNS_COLUMN], counts[sample_of_row, turn]
+        at_turn = sums[sample_of_row, turn] / np.where(num_turn > 0, num_turn, 1.0)
         by_siblings = sibling_density(
             distances[self._is_turn],
             np.column_stack([logs, at_turn]),

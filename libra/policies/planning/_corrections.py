@@ -16,7 +16,7 @@ from libra.policies.planning._filtering import Filtering
 from libra.policies.planning._step_times import StepTimes
 from libra.policies.planning._trials import Trials
 
-_CLEAR: Final = 1.5
+_MIN_STANDARD_ERRORS: Final = 1.5
 """The number of standard errors of the mean trajectory length that a predicted gain must exceed."""
 
 
@@ -72,7 +72,7 @@ class Corrections:
         if num_groups < 2 or not self._problem.counts_all_work:
             return 0.0
         tokens = sizes.context_tokens[: num_groups * size].reshape(num_groups, size).mean(axis=1)
-        return _CLEAR * float(tokens.std() / tokens.mean()) / sqrt(num_groups)
+        return _MIN_STANDARD_ERRORS * float(tokens.std() / tokens.mean()) / sqrt(num_groups)
 
     def faster_earlier_plan(self, plan: Plan, sizes: TrajectorySizes) -> Plan | None:
         """Record the current plan's step time, and return an earlier plan that was faster, or None.

@@ -12,7 +12,7 @@ from libra.planner.history import LEAST_KEPT_SHARE
 
 _WINDOWS: Final = (64, 128, 256, 512, 1024)
 """The candidate window sizes, in groups, for measuring the kept fraction."""
-_CLEAR: Final = 2.0
+_MIN_STANDARD_ERRORS: Final = 2.0
 """The number of standard errors by which a longer window must differ for a shorter one to be preferred."""
 
 
@@ -56,6 +56,6 @@ class Filtering:
             share = float(window.mean())
             if not low <= share <= high:
                 break
-            margin = _CLEAR * sqrt(share * (1 - share) / len(window)) + 1 / len(window)
+            margin = _MIN_STANDARD_ERRORS * sqrt(share * (1 - share) / len(window)) + 1 / len(window)
             low, high, found = max(low, share - margin), min(high, share + margin), share
         return max(LEAST_KEPT_SHARE, round(found, 2))

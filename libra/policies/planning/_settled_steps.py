@@ -9,10 +9,10 @@ import numpy as np
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
 
-_MOST_STEPS: Final = 32
-_ALIKE: Final = 1.1
+_MAX_STEPS: Final = 32
+_MAX_WORKLOAD_RATIO: Final = 1.1
 """The largest ratio of rollout time per trained token at which two steps count as having the same workload."""
-_USUAL_SCATTER: Final = 0.25
+_PRIOR_RELATIVE_STD: Final = 0.25
 """The assumed relative variation of step times, until enough steps have been measured."""
 
 
@@ -31,10 +31,10 @@ class SettledSteps:
 
     def __init__(self, problem: Problem) -> None:
         self._batch_size = problem.batch_size
-        self._unsettled = self._to_skip = min(problem.cycle.num_steps - 1, _MOST_STEPS // 4)
-        self._rows: deque[tuple[float, float, int]] = deque(maxlen=_MOST_STEPS)
+        self._unsettled = self._to_skip = min(problem.cycle.num_steps - 1, _MAX_STEPS // 4)
+        self._rows: deque[tuple[float, float, int]] = deque(maxlen=_MAX_STEPS)
         # Rollout time per trained token for each step in `_rows`, or 0 until known.
-        self._works: deque[float] = deque(maxlen=_MOST_STEPS)
+        self._works: deque[float] = deque(maxlen=_MAX_STEPS)
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -59,8 +59,8 @@ class SettledSteps:
         Args:
             work: The current predicted rollout time per trained token. It is also assigned to the new steps.
         """
-        self._works = deque((each or work for each in self._works), maxlen=_MOST_STEPS)
-        while any(not 1 / _ALIKE <= each / work <= _ALIKE for each in self._works):
+        self._works = deque((each or work for each in self._works), maxlen=_MAX_STEPS)
+        while any(not 1 / _MAX_WORKLOAD_RATIO <= each / work <= _MAX_WORKLOAD_RATIO for each in self._works):
             self._works.popleft()
             self._rows.popleft()
 
@@ -82,6 +82,6 @@ class SettledSteps:
         times_s, tokens = rows[:, column], rows[:, 2]
         token_s = float(times_s.sum() / tokens.sum())
         squares = float(((times_s - token_s * tokens) ** 2).sum())
-        squares += (_USUAL_SCATTER * float(rows[:, 0].mean())) ** 2
+        squares += (_PRIOR_RELATIVE_STD * float(rows[:, 0].mean())) ** 2
         expected_tokens = self._batch_size * float(sizes.context_tokens.mean())
         return Mean(token_s * expected_tokens, sqrt(squares) / float(tokens.sum()) * expected_tokens)

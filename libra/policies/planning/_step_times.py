@@ -36,9 +36,9 @@ _TOLERANCE: Final = 1.15
 _WAITING_SHARE: Final = 0.1
 """The fraction of a step that the trainer must spend waiting for rollout to count as the bottleneck."""
 _MAX_FACTOR: Final = 1e4
-_CLEAR: Final = 2.0
+_MIN_STANDARD_ERRORS: Final = 2.0
 """The number of standard errors by which the trainer's measured wait must differ from the prediction."""
-_LEAST_TRIAL_STEPS: Final = 3
+_MIN_TRIAL_STEPS: Final = 3
 _FEW_STEPS: Final = 8
 
 
@@ -111,7 +111,7 @@ class StepTimes:
             plan.train,
             plan.rollout_tp,
         )
-        return self._settled.step(sizes) if serves and len(self._settled) >= _LEAST_TRIAL_STEPS else None
+        return self._settled.step(sizes) if serves and len(self._settled) >= _MIN_TRIAL_STEPS else None
 
     def corrected(self, sizes: TrajectorySizes, kept_share: float = 1.0) -> Problem:
         """Refit the time scale factors for these trajectory lengths, and return the updated problem.
@@ -128,19 +128,19 @@ class StepTimes:
             found = median_low(self._ratios) / shared_fraction(problem, self._plan.train, sizes)
             found /= _ragged_factor(problem, self._plan.train, sizes)
             problem = replace(problem, train_scale=_settled(problem.train_scale, found))
-        if self._plan is not None and self._knows_waits():
+        if self._plan is not None and self._has_enough_waits():
             model = StepModel(replace(problem, rollout_scale=1.0), sizes)
             rollout = model.rollout(model.counts(self._plan.rollout_tp)[None])
             self._settled.forget_unlike(
                 float(model.rollout_side_s(rollout, 0.0)[0] / sizes.context_tokens.mean())
             )
-            if self._knows_waits():
+            if self._has_enough_waits():
                 found = self._rollout_scale(model, self._plan, self._wait_s(model, self._plan, sizes))
                 problem = replace(problem, rollout_scale=_settled(problem.rollout_scale, found))
         self.problem = problem
         return problem
 
-    def _knows_waits(self) -> bool:
+    def _has_enough_waits(self) -> bool:
         """Return whether the trainer's wait has been measured on enough steps to fit the rollout factor.
 
         That takes the steps of one staleness cycle, or `_WAIT_STEPS // 2` if fewer.
@@ -161,7 +161,10 @@ class StepTimes:
         # If training hides rollout completely, the waits cannot contradict the latest factor.
         is_hidden = expected_with(self.problem.rollout_scale) <= 0
         expected_s = expected_with(self.problem.rollout_scale if is_hidden else self._scale_before)
-        surprise_s, scatter_s = measured.value_s - max(0.0, expected_s), _CLEAR * measured.error_s
+        surprise_s, scatter_s = (
+            measured.value_s - max(0.0, expected_s),
+            _MIN_STANDARD_ERRORS * measured.error_s,
+        )
         if abs(surprise_s) <= scatter_s:
             return expected_s
         wait_s = measured.value_s - scatter_s**2 / surprise_s

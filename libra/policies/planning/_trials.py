@@ -12,7 +12,7 @@ from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
 from libra.policies.planning._settled_steps import Mean
 
-_CLEAR: Final = 2.0
+_MIN_STANDARD_ERRORS: Final = 2.0
 """The number of standard errors by which two plans' step times must differ to be significant."""
 
 _Split: TypeAlias = tuple[int, tuple[int, ...]]
@@ -63,7 +63,7 @@ class Trials:
         current = self._trials.get(_split(plan))
         if current is None:
             return None
-        faster = [each for each in self._trials.values() if self._clear_gain(current, each)]
+        faster = [each for each in self._trials.values() if self._significant_gain(current, each)]
         if not faster:
             return None
         current.has_lost = True
@@ -72,16 +72,20 @@ class Trials:
     def measured_gain(self, before: Plan, after: Plan) -> float | None:
         """Return the fraction of the step time that a plan change saves, or None without a clear measured gain."""
         old, new = self._trials.get(_split(before)), self._trials.get(_split(after))
-        return None if old is None or new is None else self._clear_gain(old, new)
+        return None if old is None or new is None else self._significant_gain(old, new)
 
     def has_lost(self, plan: Plan) -> bool:
         """Return whether this plan was marked for rollback because an earlier plan was faster."""
         trial = self._trials.get(_split(plan))
         return trial is not None and trial.has_lost
 
-    def _clear_gain(self, old: _Trial, new: _Trial) -> float | None:
+    def _significant_gain(self, old: _Trial, new: _Trial) -> float | None:
         gain = 1 - new.step_s / old.step_s
-        return gain if gain > max(self._min_gain_ratio, _CLEAR * hypot(old.error, new.error)) else None
+        return (
+            gain
+            if gain > max(self._min_gain_ratio, _MIN_STANDARD_ERRORS * hypot(old.error, new.error))
+            else None
+        )
 
 
 def _split(plan: Plan) -> _Split:

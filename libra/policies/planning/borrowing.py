@@ -28,7 +28,7 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, StepModel
 
-_OVER: Final = (Place.FINISHED, Place.TRAINING)
+_FINISHED_PLACES: Final = (Place.FINISHED, Place.TRAINING)
 _MAX_CHOICES: Final = 17
 """The most loan sizes to compare in a run's last steps. The comparison blocks routing, and is quadratic in this."""
 _EARLY_GAIN_RATIO: Final = 1 / 3
@@ -96,7 +96,7 @@ class Borrower:
         if self.counts_down(view):
             # From here on loans only grow and cannot oscillate, so any gain counts once lengths are known.
             last = LastSteps(model, sizes, self.last_batches(view))
-            return self._last_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO)
+            return self._final_steps_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO)
 
         def predict(num_lent: int) -> Prediction:
             return model.predict(pool.outlook(num_lent, live))
@@ -115,10 +115,10 @@ class Borrower:
         # The rule amortizes a change over the signal's TTL. The next step is spent moving replicas. If fewer
         # steps than the TTL remain after it, the change costs more per step.
         ttl_steps = self._config.elastic_hybrid_signal_ttl_steps
-        left = min(1.0, (self._total_steps - step - 1) / max(1, ttl_steps))
+        remaining_fraction = min(1.0, (self._total_steps - step - 1) / max(1, ttl_steps))
 
         def change_s(num: int) -> float:
-            return self._change_s(num, pool, now.train_s) / max(left, 1e-9)
+            return self._change_cost_s(num, pool, now.train_s) / max(remaining_fraction, 1e-9)
 
         def step_s(num: int) -> float:
             then_s = predict(num).step_s
@@ -127,7 +127,7 @@ class Borrower:
 
         return borrow_signal(self._config, situation, step_s, change_s)
 
-    def _last_signal(
+    def _final_steps_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float
     ) -> BorrowSignal:
         """Choose how many replicas to borrow now to end the run soonest, given that more loans can follow."""
@@ -165,7 +165,7 @@ class Borrower:
         batches: list[list[int]] = [[] for _ in range(steps_left)]
         before = 0
         for group in begun:
-            unfinished = (each for each in group.members() if each.place not in _OVER)
+            unfinished = (each for each in group.members() if each.place not in _FINISHED_PLACES)
             batches[before // problem.batch_size] += [each.output_tokens for each in unfinished]
             before += group.size
         return batches
@@ -182,7 +182,7 @@ class Borrower:
         )
         return [each.replica_id for each in ready if stays.get(each.tp) != each.replica_id]
 
-    def _change_s(self, num: int, pool: HybridPool, train_s: float) -> float:
+    def _change_cost_s(self, num: int, pool: HybridPool, train_s: float) -> float:
         """Return the cost of lending and returning `num` trainer replicas, in GPU-seconds per cluster GPU.
 
         The moving GPUs idle for a train step, until the trainer can add them, and again while their engines

@@ -97,10 +97,10 @@ def _remaining_s(num_turns: int, mean_s: float) -> list[float]:
 
 
 _TIMER: Final = "loans"
-_EARLY_S: Final = 1e-3
+_TIMER_TOLERANCE_S: Final = 1e-3
 """The tolerance for timers that fire early because of clock rounding."""
 
-_HEARD: Final = (
+_HANDLED_EVENTS: Final = (
     ev.ReplicaDrained,
     ev.ReplicaStopped,
     ev.ReplicaLost,
@@ -109,7 +109,7 @@ _HEARD: Final = (
     ev.TrainerResized,
 )
 _JOINING: Final = (LoanState.FETCHING_STATE, LoanState.ZERO_SYNC, LoanState.ACTIVATING)
-_NOBODY: Final[frozenset[int]] = frozenset()
+_NO_LOANS: Final[frozenset[int]] = frozenset()
 
 
 class Lending:
@@ -123,7 +123,7 @@ class Lending:
         self.pool = HybridPool(placement, config)
         self._config = config
         self._token = self.pool.take_over("planning")
-        self._training = _NOBODY  # The generations of the loans whose GPUs the trainer has.
+        self._training = _NO_LOANS  # The generations of the loans whose GPUs the trainer has.
         self._next: frozenset[int] | None = None  # The value of `_training` after the pending resize.
         self._why: dict[int, str] = {}  # Why each loan was started or recalled.
         self._drains_until_s: dict[int, float] = {}  # The drain deadline of each loan.
@@ -148,14 +148,14 @@ class Lending:
         """
         if self._refused:
             return
-        for order in self._noted(self.pool.follow(now, self._token, signal, live)):
+        for order in self._record_reasons(self.pool.follow(now, self._token, signal, live)):
             if order.state is LoanState.REQUESTED:
                 drain_s = self._drain_s(order, leaving)
                 self._drains_until_s[order.generation] = now + drain_s
-                leaves = DrainReplica if drain_s > _EARLY_S else StopReplica
+                leaves = DrainReplica if drain_s > _TIMER_TOLERANCE_S else StopReplica
                 for replica in order.replicas:
                     yield leaves(replica.replica_id, self._reason(order.generation))
-        yield from self._go_on(now, view)
+        yield from self._advance(now, view)
 
     def make_way(self, now: float, transition: Transition, view: ClusterView) -> Iterable[Action]:
         """Recall the lent replicas that a plan transition affects, and return the resulting actions.
@@ -163,8 +163,8 @@ class Lending:
         Raises:
             UserError: If `HybridPool.make_way` rejects the transition.
         """
-        self._noted(self.pool.make_way(now, self._token, transition))
-        return self._go_on(now, view)
+        self._record_reasons(self.pool.make_way(now, self._token, transition))
+        return self._advance(now, view)
 
     def settle(self, placement: Placement) -> None:
         """Record the GPU placement that results from a completed or aborted plan transition."""
@@ -197,14 +197,14 @@ class Lending:
         if not self.pool.loans:
             return ()
         if self._next is not None and type(view.closed) is ResizeTrainer:
-            return self._resized(now, event, view)
+            return self._on_resized(now, event, view)
         if isinstance(event, ev.TrainStepFinished):
-            self._noted(self.pool.on_train_step(now, event.version))
-        if isinstance(event, _HEARD) or (isinstance(event, ev.TimerFired) and event.key == _TIMER):
-            return self._go_on(now, view)
+            self._record_reasons(self.pool.on_train_step(now, event.version))
+        if isinstance(event, _HANDLED_EVENTS) or (isinstance(event, ev.TimerFired) and event.key == _TIMER):
+            return self._advance(now, view)
         return ()
 
-    def _resized(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
+    def _on_resized(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Advance the loans after a trainer resize has succeeded or failed."""
         before, after = self._training, self._next
         assert after is not None
@@ -212,59 +212,61 @@ class Lending:
         if isinstance(event, ev.ActionFailed):
             self._refused |= event.kind is FailureKind.REFUSED
             for generation in sorted(after - before):
-                self._noted(self.pool.cancel(now, generation, event.message))
+                self._record_reasons(self.pool.cancel(now, generation, event.message))
             # A failed shrink is retried only after another event.
-            yield from self._go_on(now, view, resize=False)
+            yield from self._advance(now, view, resize=False)
             return
         self._training = after
         for generation in sorted(after - before):
             loan = self.pool.loans[generation]
             for state in _JOINING:
                 self.pool.report(now, Report(generation, state, loan.gpus, view.trainer.version))
-        yield from self._go_on(now, view)
+        yield from self._advance(now, view)
 
-    def _go_on(self, now: float, view: ClusterView, *, resize: bool = True) -> Iterator[Action]:
+    def _advance(self, now: float, view: ClusterView, *, resize: bool = True) -> Iterator[Action]:
         """Yield the next actions for each loan: stop or restart replicas, resize the trainer, set a timer."""
         pool = self.pool
         if self._next is None:
-            self._noted(pool.on_time(now + _EARLY_S))
+            self._record_reasons(pool.on_time(now + _TIMER_TOLERANCE_S))
         if not any(replica.wanted and replica.status not in GONE for replica in view.replicas.values()):
             for generation in tuple(pool.loans):
-                self._noted(pool.cancel(now, generation, "nobody else serves"))
+                self._record_reasons(pool.cancel(now, generation, "nobody else serves"))
         for loan in tuple(pool.loans.values()):
             if loan.state is LoanState.REQUESTED:
-                yield from self._empty(now, loan, view)
+                yield from self._vacate_replicas(now, loan, view)
             elif loan.is_lent:
                 self._check_ranks(now, loan, view)
         for loan in tuple(pool.loans.values()):
             if loan.state is LoanState.RETURNING:
-                yield from self._give_back(now, loan, view)
+                yield from self._return_to_rollout(now, loan, view)
         if resize and not view.trainer.resizing:
             yield from self._resize(view)
-        wakes_s = min((self._due_s(now, loan) for loan in pool.loans.values()), default=inf)
+        wakes_s = min((self._next_deadline_s(now, loan) for loan in pool.loans.values()), default=inf)
         if wakes_s not in (self._wakes_s, inf):
             self._wakes_s = wakes_s
             yield SetTimer(_TIMER, max(now, wakes_s), "a loan should be further by then")
 
     # Engines
 
-    def _empty(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
+    def _vacate_replicas(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
         """Stop a new loan's replicas as they drain, or cancel the loan if one is lost or fails to stop."""
         replicas = _members(loan, view)
         for replica in replicas:
             if replica.status is ReplicaStatus.LOST or replica.wanted:
                 what = "was lost" if replica.status is ReplicaStatus.LOST else "did not stop"
                 reason = f"replica {replica.replica_id} {what}"
-                self._noted(self.pool.cancel(now, loan.generation, reason))
+                self._record_reasons(self.pool.cancel(now, loan.generation, reason))
                 return
         if all(replica.status is ReplicaStatus.STOPPED for replica in replicas):
             self.pool.report(now, Report(loan.generation, loan.state, loan.gpus))
             return
-        yield from self._stop(replicas, loan, late=now + _EARLY_S >= self._drains_until_s[loan.generation])
+        yield from self._stop(
+            replicas, loan, late=now + _TIMER_TOLERANCE_S >= self._drains_until_s[loan.generation]
+        )
 
-    def _give_back(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
+    def _return_to_rollout(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
         """Restart a recalled loan's replicas once their GPUs are free, skipping those that already serve."""
-        if loan.generation in self._training | (self._next or _NOBODY):
+        if loan.generation in self._training | (self._next or _NO_LOANS):
             return
         replicas = _members(loan, view)
         yield from self._stop(replicas, loan, late=True)
@@ -290,16 +292,16 @@ class Lending:
         """Recall the loan if a trainer rank on its GPUs has died, which shows as a lost replica."""
         lost = [each for each in loan.replicas if view.replicas[each.replica_id].status is ReplicaStatus.LOST]
         if lost:
-            self._noted(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
+            self._record_reasons(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
 
     def _resize(self, view: ClusterView) -> Iterator[Action]:
         """Shrink the trainer by the GPUs of recalled loans, or else grow it by those of drained loans."""
         loans = self.pool.loans
-        shall = frozenset(
+        wanted = frozenset(
             number for number, loan in loans.items() if loan.state in (*_JOINING, LoanState.ACTIVE)
         )
-        leaving = self._training - shall
-        after = self._training - leaving if leaving else shall
+        leaving = self._training - wanted
+        after = self._training - leaving if leaving else wanted
         changing = sorted(after ^ self._training)
         still_draining = any(loan.state is LoanState.REQUESTED for loan in loans.values())
         if not changing or (still_draining and not leaving):
@@ -323,13 +325,13 @@ class Lending:
         worthwhile_s = max(leaving[replica.replica_id].until_s for replica in order.replicas)
         return min(worthwhile_s, self._config.elastic_hybrid_join_timeout_s / 2)
 
-    def _due_s(self, now: float, loan: Loan) -> float:
+    def _next_deadline_s(self, now: float, loan: Loan) -> float:
         """Return the loan's next deadline: the end of its drain, or else its timeout."""
         drains_until_s = self._drains_until_s[loan.generation]
-        drains = loan.state is LoanState.REQUESTED and now + _EARLY_S < drains_until_s
+        drains = loan.state is LoanState.REQUESTED and now + _TIMER_TOLERANCE_S < drains_until_s
         return drains_until_s if drains else loan.deadline_s
 
-    def _noted(self, orders: Sequence[Order]) -> Sequence[Order]:
+    def _record_reasons(self, orders: Sequence[Order]) -> Sequence[Order]:
         """Record why each loan was started or recalled, and return the orders unchanged."""
         for order in orders:
             if order.state in (LoanState.REQUESTED, LoanState.RETURNING):

@@ -32,15 +32,15 @@ History: TypeAlias = tuple[
 fields.
 """
 
-_MEMORY: Final = 64.0
+_DECAY_STEPS: Final = 64.0
 """The time constant, in train steps, with which a trend forgets old data."""
 _LOOK_BACK: Final = 4
 """The number of trajectories stored for each one that is passed to the planner."""
-_CLEAR: Final = 3.0
+_MIN_STANDARD_ERRORS: Final = 3.0
 """The standard errors by which a slope must differ from zero. Noise exceeds this in 0.3 % of tests."""
-_AT_LIMIT: Final = 3
+_MIN_COUNT_AT_LIMIT: Final = 3
 """The number of trajectories that must share the longest context length for it to count as a context limit."""
-_LEAST_LATENCY_S: Final = 1e-3
+_MIN_LATENCY_S: Final = 1e-3
 _USUAL_SLOPE: Final = 0.015
 """The typical growth of log length per train step: 2.5K to 11.5K tokens in about 100 steps (arXiv 2606.03077)."""
 
@@ -83,7 +83,7 @@ class Trend:
 
     def fade(self) -> None:
         """Decay the weight of past observations by one train step."""
-        keep = 1.0 - 1.0 / _MEMORY
+        keep = 1.0 - 1.0 / _DECAY_STEPS
         self._num *= keep
         self._step_squares *= keep
         self._value_products *= keep
@@ -110,10 +110,10 @@ class Trend:
         slope = self._value_products / self._step_squares
         unexplained = max(0.0, self._value_squares - slope * self._value_products) / (self._num - 2.0)
         error_squared = unexplained / self._step_squares
-        if slope**2 <= _CLEAR**2 * error_squared:
+        if slope**2 <= _MIN_STANDARD_ERRORS**2 * error_squared:
             return 0.0
-        sure = 1.0 - _CLEAR**2 * error_squared / slope**2
-        return steps * slope * sure * _USUAL_SLOPE**2 / (_USUAL_SLOPE**2 + error_squared)
+        confidence = 1.0 - _MIN_STANDARD_ERRORS**2 * error_squared / slope**2
+        return steps * slope * confidence * _USUAL_SLOPE**2 / (_USUAL_SLOPE**2 + error_squared)
 
     def _level(self, step: float) -> float:
         """Return the length at `step`, relative to the length at the mean step of the fit.
@@ -204,13 +204,13 @@ class LengthHistory:
             case ev.ToolReturned():
                 live = self._live.get(event.trajectory_id)
                 if live is not None:
-                    live[1] += _own_s(event.latency_s, event.waited_s)
+                    live[1] += _without_queueing_s(event.latency_s, event.waited_s)
                     self._turn_ends_s.pop(event.trajectory_id, None)
                     self._count_call(event, view)
             case ev.TrajectoryStarted():
                 trajectory = view.trajectories.get(event.trajectory_id)
                 if trajectory is not None:
-                    start_s = _own_s(trajectory.start_latency_s, event.waited_s)
+                    start_s = _without_queueing_s(trajectory.start_latency_s, event.waited_s)
                     self._live[event.trajectory_id] = [trajectory.prompt_tokens, start_s, start_s, 0.0]
                     if self._keeps_groups:
                         self._views[event.trajectory_id] = trajectory
@@ -233,14 +233,16 @@ class LengthHistory:
         if isinstance(event, ev.TurnFinished):
             self._turn_ends_s[event.trajectory_id] = now
         else:
-            live[3] = _own_s(now - self._turn_ends_s.pop(event.trajectory_id, now), event.waited_s)
+            live[3] = _without_queueing_s(
+                now - self._turn_ends_s.pop(event.trajectory_id, now), event.waited_s
+            )
             live[1] += live[3]
 
     def _count_call(self, event: ev.ToolReturned, view: ClusterView) -> None:
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is not None and (group := self._groups.get(trajectory.group_id)) is not None:
             group.log_payloads += log(max(1, event.payload_tokens))
-            group.log_latencies += log(max(_LEAST_LATENCY_S, event.latency_s - event.waited_s))
+            group.log_latencies += log(max(_MIN_LATENCY_S, event.latency_s - event.waited_s))
             group.num_calls += 1
 
     def _finished(self, event: ev.TrajectoryFinished, view: ClusterView) -> None:
@@ -283,7 +285,7 @@ class LengthHistory:
                 self._latency_trend.add(group.position, group.log_latencies / group.num_calls)
         return means
 
-    def _fair_sample(self) -> list[tuple[float, _Finished]]:
+    def _unbiased_sample(self) -> list[tuple[float, _Finished]]:
         """Sample about `most` trajectories from groups that started before the oldest unfinished group.
 
         This avoids a bias towards short trajectories. If those groups are under half of the history, sample
@@ -299,7 +301,7 @@ class LengthHistory:
 
     def expected(self, view: ClusterView) -> History:
         """Return a sample of recent trajectory sizes for `SolvePlan`, extrapolated up to the context limit."""
-        positions, finished = zip(*self._fair_sample(), strict=True)
+        positions, finished = zip(*self._unbiased_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
         until = self._position + self._ahead_steps
         factors, payload_factors, latency_factors = (
@@ -333,7 +335,7 @@ class LengthHistory:
         return sizes.with_shares(*self.wait_shares)
 
 
-def _own_s(latency_s: float, waited_s: float) -> float:
+def _without_queueing_s(latency_s: float, waited_s: float) -> float:
     """Return a latency minus its queueing time, which the planner models separately for each plan."""
     return max(0.0, latency_s - waited_s) if waited_s else latency_s
 
@@ -362,6 +364,6 @@ def _context_limit(contexts: tuple[int, ...], view: ClusterView) -> int:
     `max_model_len`.
     """
     longest = max(contexts)
-    if contexts.count(longest) >= _AT_LIMIT:
+    if contexts.count(longest) >= _MIN_COUNT_AT_LIMIT:
         return longest
     return min((r.max_model_len for r in view.replicas.values() if r.max_model_len), default=0)

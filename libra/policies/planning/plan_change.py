@@ -39,7 +39,7 @@ from libra.policies.planning.lending import Drains, Lending
 
 _DRAIN_KEY: Final = "replan-drain:"
 
-_Asked: TypeAlias = tuple[type[Action], int]
+_ActionKey: TypeAlias = tuple[type[Action], int]
 """The key of an in-flight action: its type, and its replica id or -1. Only one action per key runs at a time."""
 
 
@@ -63,7 +63,7 @@ class PlanChange:
         self._waiting: Transition | None = None  # Waiting for blocking loans to return.
         self.refused_replicas: dict[int, str] = {}  # The backend's reason for rejecting a TP size.
         self._run: TransitionRun | None = None
-        self._open: dict[_Asked, Step] = {}  # Steps in flight.
+        self._open: dict[_ActionKey, Step] = {}  # Steps in flight.
 
     @property
     def is_under_way(self) -> bool:
@@ -93,7 +93,7 @@ class PlanChange:
                 return self._on_lost(event.replica_id, view)
             case ev.TimerFired() if event.key.startswith(_DRAIN_KEY):
                 return self._on_drain_timeout(now, event.key, view)
-            case _ if view.closed is not None and _asked(view.closed) in self._open:
+            case _ if view.closed is not None and _action_key(view.closed) in self._open:
                 return self._on_closed(now, event, view)
             case _:
                 return ()
@@ -109,15 +109,15 @@ class PlanChange:
             active = ActivePlan(self._version, change.before.plan)
             self._version += 1
             self._run = TransitionRun(change, active, self._version)
-            yield from self._ask(now, self._run.start(), view)
+            yield from self._issue_steps(now, self._run.start(), view)
 
-    def _ask(self, now: float, steps: Iterable[Step], view: ClusterView) -> Iterator[Action]:
+    def _issue_steps(self, now: float, steps: Iterable[Step], view: ClusterView) -> Iterator[Action]:
         """Yield the actions for these transition steps, and finalize the transition if it has finished."""
         run = self._run
         assert run is not None
         for step in steps:
             action = self._action(step.change, f"{STEP_OF_PLAN}{self._version}", view)
-            self._open[_asked(action)] = step
+            self._open[_action_key(action)] = step
             yield action
             if isinstance(action, DrainReplica):
                 until_s = now + self._drains[action.replica_id].until_s
@@ -154,9 +154,9 @@ class PlanChange:
         run, action = self._run, view.closed
         assert run is not None
         assert action is not None
-        step = self._open.pop(_asked(action))
+        step = self._open.pop(_action_key(action))
         if not isinstance(event, ev.ActionFailed):
-            yield from self._ask(now, run.done(step), view)
+            yield from self._issue_steps(now, run.done(step), view)
             return
         if isinstance(action, ResizeTrainer) and event.kind is FailureKind.ENGINE_ERROR:
             self.failed_starts[action.train_layout] += 1
@@ -164,7 +164,7 @@ class PlanChange:
             self.refused_replicas[action.tp] = event.message
         if isinstance(action, StartReplica) and view.replicas[action.replica_id].wanted:
             yield StopReplica(action.replica_id, "did not come up")  # Keeps other policies from retrying it.
-        yield from self._ask(now, run.failed(step), view)
+        yield from self._issue_steps(now, run.failed(step), view)
 
     def _on_lost(self, replica_id: ReplicaId, view: ClusterView) -> Iterator[Action]:
         assert self._run is not None
@@ -179,7 +179,7 @@ class PlanChange:
         if self._run is None or int(version) != self._version:
             return ()
         step = self._open.pop((DrainReplica, int(replica_id)), None)
-        return () if step is None else self._ask(now, self._run.done(step), view)
+        return () if step is None else self._issue_steps(now, self._run.done(step), view)
 
 
 def all_serve(view: ClusterView) -> bool:
@@ -187,5 +187,5 @@ def all_serve(view: ClusterView) -> bool:
     return all(r.status is ReplicaStatus.READY for r in view.replicas.values() if r.wanted)
 
 
-def _asked(action: Action) -> _Asked:
+def _action_key(action: Action) -> _ActionKey:
     return type(action), getattr(action, "replica_id", -1)

@@ -31,14 +31,14 @@ from libra.policies.planning.length_history import History, LengthHistory
 from libra.policies.planning.measured import Measurements
 from libra.policies.planning.plan_change import PlanChange, all_serve
 
-_LEAST_FOR_DRIFT: Final = 16
+_MIN_GROUPS_FOR_DRIFT: Final = 16
 """The minimum number of groups in each of the two samples that are compared to detect length drift."""
 _MAX_FAILED_STARTS: Final = 2
 _CROWDED: Final = 1.5
-_FEW: Final = 8
+_SMALL_BATCH: Final = 8
 """The number of trajectories that a replica decodes nearly as fast as a single one."""
 _MOSTLY_KNOWN: Final = 0.75
-_OTHER_LENGTHS: Final = 1.5
+_LENGTH_CHANGE_FACTOR: Final = 1.5
 """The factor by which trajectory lengths must change before a clearly better plan may lose its advantage."""
 
 
@@ -120,12 +120,12 @@ class Triggers:
             return "given up"
         if step - self._looked_at < config.runtime_replan_cooldown_steps:
             return ""
-        reason = next((each for each in self._pressing(view) if each not in self._asked), "")
+        reason = next((each for each in self._active_triggers(view) if each not in self._asked), "")
         if reason:
             self._asked.add(reason)
         return reason
 
-    def _pressing(self, view: ClusterView) -> Iterator[str]:
+    def _active_triggers(self, view: ClusterView) -> Iterator[str]:
         """Yield the name of each drift, imbalance or load trigger whose condition currently holds."""
         config = self._config
         if self._has_drifted():
@@ -155,7 +155,7 @@ class Triggers:
 
     def _has_drifted(self) -> bool:
         since, before = self._since, self._before
-        if min(since.num, before.num) < _LEAST_FOR_DRIFT:
+        if min(since.num, before.num) < _MIN_GROUPS_FOR_DRIFT:
             return False
         error = sqrt(since.variance_of_mean + before.variance_of_mean)
         return abs(since.mean - before.mean) > self._config.runtime_drift_threshold * error
@@ -221,7 +221,11 @@ def _crowded(view: ClusterView) -> list[ReplicaId]:
     """
     ready = view.replicas_in(ReplicaStatus.READY)
     per_gpu = sum(each.num_resident for each in ready) / max(1, sum(each.tp for each in ready))
-    return [each.replica_id for each in ready if each.num_resident > max(_FEW, _CROWDED * per_gpu * each.tp)]
+    return [
+        each.replica_id
+        for each in ready
+        if each.num_resident > max(_SMALL_BATCH, _CROWDED * per_gpu * each.tp)
+    ]
 
 
 class Replan:
@@ -310,21 +314,23 @@ class Replan:
                 measured.on_event(now, event, view, in_transition=changes.is_under_way)
                 self._transitions, self._borrower.transitions = measured.of_plans, measured.of_loans
         if changes.is_under_way or changes.lending.pool.loans:
-            actions = self._go_on(now, event, view, changes)
+            actions = self._advance(now, event, view, changes)
         else:
-            actions = self._answer(now, event, view, changes)
+            actions = self._handle_outside_transition(now, event, view, changes)
         return measured.timed(now, actions) if actions and measured is not None else actions
 
-    def _go_on(self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange) -> Iterator[Action]:
+    def _advance(
+        self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange
+    ) -> Iterator[Action]:
         yield from changes.lending.on_event(now, event, view)
         if changes.is_under_way:
             yield from changes.on_event(now, event, view)
             if self._planner.spread_after_change and not changes.is_under_way and (crowded := _crowded(view)):
                 yield from self._spreading.from_replicas(crowded, view)
         else:
-            yield from self._answer(now, event, view, changes)
+            yield from self._handle_outside_transition(now, event, view, changes)
 
-    def _answer(
+    def _handle_outside_transition(
         self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
         """Start a search, adjust loans or evaluate a new plan, while no plan transition is in progress.
@@ -358,7 +364,7 @@ class Replan:
         """
         if self._searching:
             return ()
-        asked = tuple(map(self._with_scales, self._look(step, view)))
+        asked = tuple(map(self._with_scales, self._plan_request(step, view)))
         self._searching = bool(asked) and self._planner.runtime_dynamic_reconfiguration_enabled
         return asked
 
@@ -379,7 +385,7 @@ class Replan:
         }
         return replace(asked, **scales, kept_share=corrections.kept_share)
 
-    def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
+    def _plan_request(self, step: int, view: ClusterView) -> tuple[Action, ...]:
         """Return a `SolvePlan` action if a trigger fires, except in the last steps, which are not a steady state."""
         reason = self._triggers.asks(step, view) if self._planner.enabled else ""
         if not reason or self._borrower.last_batches(view):
@@ -456,8 +462,8 @@ class Replan:
         if transition.touched and not planner.runtime_manage_rollout_processes:
             return (DeclinePlan("runtime_manage_rollout_processes rules it out"),)
         # A measured gain is not noise, however small it is.
-        plainness = gain_s / event.current_step_s if measured_gain is None else 1.0
-        steps = self._steps_to_gain(view, changes.applied_at, plainness)
+        gain_ratio = gain_s / event.current_step_s if measured_gain is None else 1.0
+        steps = self._steps_to_gain(view, changes.applied_at, gain_ratio)
         cost_s = self._cost_s(transition, leaving)
         if not forced and gain_s * steps <= cost_s:
             why = f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s (predicted)"
@@ -472,7 +478,7 @@ class Replan:
         lasts: float = max(self._planner.plan_interval, view.trainer.version - changed_at)
         plain = self._planner.plain_gain_ratio
         if plain is not None and gain_ratio >= plain and self._knows_most_lengths(view):
-            lasts = max(lasts, self._triggers.history.steps_to_change_by(_OTHER_LENGTHS))
+            lasts = max(lasts, self._triggers.history.steps_to_change_by(_LENGTH_CHANGE_FACTOR))
         return int(min(lasts, self._config.total_steps - view.trainer.version))
 
     def _knows_most_lengths(self, view: ClusterView) -> bool:

@@ -99,7 +99,7 @@ class _ChosenPlans(Replan):
 
     choose: ChooseSplit
 
-    def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
+    def _plan_request(self, step: int, view: ClusterView) -> tuple[Action, ...]:
         history = self._triggers.history
         if not len(history):
             return ()

@@ -35,11 +35,11 @@ from libra.policies.routing.replica_loads import Floats, Load, ReplicaLoads
 Beyond: TypeAlias = Callable[[Floats], Floats]
 """A function from KV copy times, [replicas], to the part of each that is expected to delay the next turn."""
 
-_MEMORY: Final = 32.0
+_AVERAGING_COPIES: Final = 32.0
 """The number of KV copies over which the copy time and the delivered fraction are averaged."""
 _MAX_FACTOR: Final = 1000.0
 """The cap on a KV copy's observed slowdown. Copies take milliseconds over NVLink, but seconds through files."""
-_LEAST_SHARE: Final = 0.1
+_MIN_DELIVERED_FRACTION: Final = 0.1
 """The fraction of copied KV cache that must arrive for a pair of TP sizes to be tried again.
 
 Without any success, a pair falls below it after eight rejected copies.
@@ -55,7 +55,7 @@ class _Ratio:
         self._seen = self._expected = prior
 
     def learn(self, seen: float, expected: float) -> None:
-        keep = 1.0 - 1.0 / _MEMORY
+        keep = 1.0 - 1.0 / _AVERAGING_COPIES
         self._seen = keep * self._seen + seen
         self._expected = keep * self._expected + expected
 
@@ -119,7 +119,7 @@ class CopyCosts:
         """Learn from the outcomes of KV copies, and track each replica's weight version."""
         match event:
             case ev.TurnFinished():
-                self._served(event)
+                self._on_turn_finished(event)
             case ev.TrajectoryMigrated():
                 self._arrived(now, event)
             case ev.ActionFailed() if isinstance(view.closed, MigrateTrajectory):
@@ -136,7 +136,7 @@ class CopyCosts:
                     self._versions[index] = view.replicas[event.replica_id].weight_version
             case ev.TurnFailed() | ev.TrainStepFinished() | ev.MetricsSampled():
                 if self._copies:
-                    self._sweep(event, view)
+                    self._purge(event, view)
             case _:
                 pass
 
@@ -151,13 +151,13 @@ class CopyCosts:
         Args:
             beyond: Maps copy times to the part that delays the next turn.
         """
-        self._see(view)
+        self._sync_replicas(view)
         source = view.replicas[home]
         latency_s = self._cost.config.latency_s
         copy_s = self._slowness_now() * (latency_s + self._per_token(home, view) * context_tokens)
         visible_s = beyond(copy_s)
         missing = np.array([1.0 - self._share((source.tp, tp)) for tp in self._degrees])[self._degree_at]
-        possible = (self._versions == source.weight_version) & (missing <= 1.0 - _LEAST_SHARE)
+        possible = (self._versions == source.weight_version) & (missing <= 1.0 - _MIN_DELIVERED_FRACTION)
         return CopyPrices(np.where(possible, visible_s, np.inf), missing)
 
     def begun(self, now: float, action: MigrateTrajectory, context_tokens: int, view: ClusterView) -> None:
@@ -192,7 +192,7 @@ class CopyCosts:
             took_s = min(max(0.0, now - copy.asked_s), _MAX_FACTOR * expected_s)
             self._slowness.learn(took_s, expected_s)
 
-    def _served(self, event: ev.TurnFinished) -> None:
+    def _on_turn_finished(self, event: ev.TurnFinished) -> None:
         copy = self._copies.pop(event.trajectory_id, None)
         if copy is None or not copy.arrived or event.replica_id != copy.target:
             return
@@ -203,7 +203,7 @@ class CopyCosts:
         if copy.tokens > 0:
             self._arriving.setdefault(copy.pair, _Ratio(1.0)).learn(tokens / copy.tokens, 1.0)
 
-    def _sweep(
+    def _purge(
         self, event: ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled, view: ClusterView
     ) -> None:
         """Stop tracking the copies of dropped trajectories, and a copy whose next turn has failed."""
@@ -212,7 +212,7 @@ class CopyCosts:
         for gone in [known for known in self._copies if known not in view.trajectories]:
             del self._copies[gone]
 
-    def _see(self, view: ClusterView) -> None:
+    def _sync_replicas(self, view: ClusterView) -> None:
         """Rebuild the per-replica arrays if replicas were added.
 
         Replicas are never removed, and each keeps its TP size and node.
@@ -247,7 +247,7 @@ class CopyCosts:
 Outlasting: TypeAlias = Callable[[ev.TurnFinished, Floats], Floats]
 """A function that predicts by how many seconds each of k durations will outlast the tool call after a turn."""
 
-_HOLDING = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
+_COPYABLE_STATUSES = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
 """The statuses in which a replica's KV cache can be copied."""
 
 
@@ -283,7 +283,7 @@ class CacheMoves:
         self._costs.on_event(now, event, view)
         self._ready = event.trajectory_id if isinstance(event, (ev.ToolReturned, ev.TurnFailed)) else None
         if isinstance(event, ev.ActionFailed) and isinstance(view.closed, MigrateTrajectory):
-            self._stays(view.closed.trajectory_id, view)
+            self._restore_load(view.closed.trajectory_id, view)
 
     def as_tool_begins(self, event: ev.TurnFinished, view: ClusterView) -> tuple[MigrateTrajectory, ...]:
         """Return a KV cache migration to overlap with the tool call that just started, if one pays off.
@@ -303,9 +303,9 @@ class CacheMoves:
         )
         rest_tokens = self._rest_of(trajectory)
         chosen = self._finish.choose(self._now, trajectory, rest_tokens, view, prices)
-        if chosen is not None and chosen.by_copy and self._may_go(home, chosen.replica_id, view):
+        if chosen is not None and chosen.by_copy and self._can_copy(home, chosen.replica_id, view):
             return (
-                self._ask(
+                self._start_copy(
                     trajectory, home, chosen, f"in its tool, about {rest_tokens:.0f} tokens left", view
                 ),
             )
@@ -328,11 +328,11 @@ class CacheMoves:
         chosen = self._finish.choose(self._now, trajectory, rest_tokens, view, prices)
         if chosen is None or home is None or not chosen.by_copy:
             return chosen
-        if not self._may_go(home, chosen.replica_id, view):
+        if not self._can_copy(home, chosen.replica_id, view):
             return self._finish.choose(self._now, trajectory, rest_tokens, view)
-        return self._ask(trajectory, home, chosen, why, view)
+        return self._start_copy(trajectory, home, chosen, why, view)
 
-    def _ask(
+    def _start_copy(
         self, trajectory: TrajectoryView, home: ReplicaId, chosen: Chosen, why: str, view: ClusterView
     ) -> MigrateTrajectory:
         reason = f"{why}, moves for {chosen.gain:.0%}" if chosen.gain else f"{why}, its replica closes"
@@ -344,14 +344,14 @@ class CacheMoves:
     def _holder(trajectory: TrajectoryView, view: ClusterView) -> ReplicaId | None:
         """Return the replica that holds the trajectory's KV cache, or None if it cannot be copied from there."""
         home = view.replicas.get(trajectory.replica_id)
-        return home.replica_id if home is not None and home.status in _HOLDING else None
+        return home.replica_id if home is not None and home.status in _COPYABLE_STATUSES else None
 
     @staticmethod
-    def _may_go(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
+    def _can_copy(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
         """Return whether neither replica is loading weights, which would get the KV copy rejected at its end."""
         return not (view.replicas[home].loading or view.replicas[target].loading)
 
-    def _stays(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
+    def _restore_load(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
         """Move a trajectory's load back to its current replica after a KV copy failed during its tool call.
 
         A trajectory that is already ready is skipped, since the router places it again.

@@ -132,10 +132,10 @@ class CmlfqCost:
         )
         moves = None
         if kv_copies is not None:
-            moves = CacheMoves(finish, kv_copies, self._rest_after_tool, self._outlasting)
+            moves = CacheMoves(finish, kv_copies, self._remaining_after_tool, self._outlasting)
         self._router = SoonestFinish(
             finish,
-            self._rest_tokens,
+            self._remaining_tokens,
             TurnMoves(config.cmlfq_cost_turn_moves, config.cmlfq_cost_turn_min_gain),
             moves=moves,
             about="about ",
@@ -153,17 +153,17 @@ class CmlfqCost:
             self._progress.on_event(event, view)
         return self._router.on_event(now, event, view)
 
-    def _rest_tokens(self, trajectory: TrajectoryView, done_tokens: float) -> float:
+    def _remaining_tokens(self, trajectory: TrajectoryView, done_tokens: float) -> float:
         """Predict the remaining output tokens of a trajectory that is `done_tokens` into its current turn."""
-        return self._rest_beyond(trajectory, trajectory.output_tokens, done_tokens)
+        return self._remaining_beyond(trajectory, trajectory.output_tokens, done_tokens)
 
-    def _rest_after_tool(self, trajectory: TrajectoryView) -> float:
+    def _remaining_after_tool(self, trajectory: TrajectoryView) -> float:
         """Predict a trajectory's remaining output tokens as its tool call starts, before the result is known."""
         live = self._histories.of(trajectory.trajectory_id)
         before = live.returns[-1].output_tokens if live is not None and live.returns else 0
-        return self._rest_beyond(trajectory, before, float(trajectory.output_tokens - before))
+        return self._remaining_beyond(trajectory, before, float(trajectory.output_tokens - before))
 
-    def _rest_beyond(self, trajectory: TrajectoryView, output_tokens: int, done_tokens: float) -> float:
+    def _remaining_beyond(self, trajectory: TrajectoryView, output_tokens: int, done_tokens: float) -> float:
         """Predict the output tokens that remain after `output_tokens` plus `done_tokens`.
 
         Args:

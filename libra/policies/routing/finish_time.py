@@ -50,7 +50,7 @@ Bools: TypeAlias = npt.NDArray[np.bool_]
 RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
 """A function that predicts a trajectory's remaining output tokens, given those generated in its current turn."""
 
-_LEAST_TOKENS: Final = 1.0
+_MIN_REMAINING_TOKENS: Final = 1.0
 """The lower bound on an unfinished trajectory's predicted remaining tokens."""
 _SHORTLIST: Final = 1024
 """The number of migration candidates, by largest gain, that are kept after the first move of a pass."""
@@ -128,7 +128,7 @@ class FinishTimes:
         if len(loads.ids) != len(view.replicas):
             loads.see(view)
         loads.forget(trajectory.trajectory_id)
-        rest_tokens = max(_LEAST_TOKENS, rest_tokens)
+        rest_tokens = max(_MIN_REMAINING_TOKENS, rest_tokens)
         context_tokens = trajectory.prompt_tokens + rest_tokens / 2
         home = loads.index.get(trajectory.replica_id)
         growth, by_copy = self._growth(rest_tokens, context_tokens, trajectory.prompt_tokens, home, copies)
@@ -177,10 +177,10 @@ class FinishTimes:
         if home is not None:
             prefill_s[home] = 0.0
             others = np.minimum(others, num * own)
-        growth = self._decoding(then_s, now_s, own, others)
+        growth = self._decode_cost(then_s, now_s, own, others)
         if not loads.all_open:
             growth += loads.closed
-        waits = self._waits(then_s, prefill_s, rest)
+        waits = self._prefill_cost(then_s, prefill_s, rest)
         by_copy = None
         if copies is not None:
             waited = copies.missing * waits + self._own_wait(then_s, copies.visible_s, rest)
@@ -189,7 +189,7 @@ class FinishTimes:
         growth += waits
         return growth, by_copy
 
-    def _decoding(self, then_s: Floats, without_s: Floats, own: Floats | float, others: Floats) -> Floats:
+    def _decode_cost(self, then_s: Floats, without_s: Floats, own: Floats | float, others: Floats) -> Floats:
         """Return the finish time cost of a trajectory's own decoding, plus the slowdown of the others.
 
         Args:
@@ -206,7 +206,7 @@ class FinishTimes:
             return delay
         return then_s**power * (own + others) - without_s**power * others
 
-    def _waits(self, then_s: Floats, prefill_s: Floats, rest: Floats | float) -> Floats:
+    def _prefill_cost(self, then_s: Floats, prefill_s: Floats, rest: Floats | float) -> Floats:
         """Return the finish time cost of a prefill, which delays every trajectory on the replica."""
         loads, power = self._loads, self._loads.power
         if power == 1.0:
@@ -227,16 +227,18 @@ class FinishTimes:
         replicas), and each further one O(`_SHORTLIST` x replicas).
         """
         loads = self._loads
-        turning = self._turning(view) if limit else []
+        turning = self._generating(view) if limit else []
         if not turning:
             return
         at = np.array([loads.by_trajectory[t.trajectory_id].index for t in turning])
         done = np.array([now - loads.by_trajectory[t.trajectory_id].since_s for t in turning])
         # Cap the estimated progress at the context limit, in case the clock jumped or an engine is stuck.
-        room = np.array([view.replicas[t.replica_id].max_model_len - t.prompt_tokens for t in turning])
-        done = np.minimum(np.maximum(done, 0.0) / loads.now_s()[at], room)
+        max_new_tokens = np.array(
+            [view.replicas[t.replica_id].max_model_len - t.prompt_tokens for t in turning]
+        )
+        done = np.minimum(np.maximum(done, 0.0) / loads.now_s()[at], max_new_tokens)
         for trajectory, tokens in zip(turning, done.tolist(), strict=True):
-            self._rebook(trajectory, tokens, max(_LEAST_TOKENS, rest_of(trajectory, tokens)))
+            self._update_load(trajectory, tokens, max(_MIN_REMAINING_TOKENS, rest_of(trajectory, tokens)))
         prompt = np.array([t.prompt_tokens for t in turning]) + done
         yield from self._best_moves(now, turning, prompt, min_gain, limit)
 
@@ -251,7 +253,7 @@ class FinishTimes:
         context = np.array([load.context_tokens for load in known])
         rows = np.arange(len(turning))  # The candidates that may still move.
         for _ in range(min(limit, len(turning), _SHORTLIST)):
-            stay, go = self._growths(at[rows], rest[rows], context[rows], prompt_tokens[rows])
+            stay, go = self._stay_and_move_costs(at[rows], rest[rows], context[rows], prompt_tokens[rows])
             gain = np.where(go < stay[:, None] * (1.0 - min_gain), stay[:, None] - go, 0.0)
             which, to = divmod(int(gain.argmax()), len(loads.ids))
             if not gain[which, to] > 0.0:
@@ -266,7 +268,7 @@ class FinishTimes:
                 rows = np.sort(rows[np.argsort(-gain.max(axis=1), kind="stable")[:_SHORTLIST]])
             rows = rows[rows != row]
 
-    def _turning(self, view: ClusterView) -> list[TrajectoryView]:
+    def _generating(self, view: ClusterView) -> list[TrajectoryView]:
         """Return the tracked trajectories that are generating on an available replica."""
         loads = self._loads
         loads.sweep(view)
@@ -277,7 +279,7 @@ class FinishTimes:
             if t.place is Place.GENERATING and loads.closed[loads.by_trajectory[t.trajectory_id].index] == 0.0
         ]
 
-    def _rebook(self, trajectory: TrajectoryView, done_tokens: float, rest_tokens: float) -> None:
+    def _update_load(self, trajectory: TrajectoryView, done_tokens: float, rest_tokens: float) -> None:
         """Update a running trajectory's remaining tokens and context size in its replica's load.
 
         The turn's start time is kept, for the next estimate of its progress.
@@ -291,7 +293,7 @@ class FinishTimes:
             Load(old.index, rest_tokens, context_tokens, old.since_s),
         )
 
-    def _growths(
+    def _stay_and_move_costs(
         self, at: Ints, rest: Floats, context: Floats, prompt_tokens: Floats
     ) -> tuple[Floats, Floats]:
         """Return each trajectory's finish time cost on its current replica, and on every other replica.
@@ -302,11 +304,11 @@ class FinishTimes:
         own, num, now_s = rest**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)
         beside = np.minimum(loads.weight[at] - own, (num[at] - 1.0) * own)
-        stay = self._decoding(now_s[at], without_s, own, beside)
+        stay = self._decode_cost(now_s[at], without_s, own, beside)
         then_s = loads.with_one_more_s(context[:, None])
         there = np.minimum(loads.weight, num * own[:, None])
-        go = self._decoding(then_s, now_s, own[:, None], there)
-        go += self._waits(then_s, loads.prefill_s * prompt_tokens[:, None], rest[:, None])
+        go = self._decode_cost(then_s, now_s, own[:, None], there)
+        go += self._prefill_cost(then_s, loads.prefill_s * prompt_tokens[:, None], rest[:, None])
         go += loads.closed
         go[np.arange(len(at)), at] = np.inf
         return stay, go

@@ -20,7 +20,7 @@ _RECENT: Final = 16
 """The number of a prompt's latest trajectories that vote on its length bucket: one typical group."""
 _MAX_TURNS: Final = 64
 """The number of turn indices tracked separately. It covers all but a few percent of the data cards' trajectories."""
-_FULL: Final = 1024.0
+_HALVING_VOTES: Final = 1024.0
 """The vote total, over all prompts, at which the counts are halved so that old votes decay."""
 _PRIOR: Final = 1.0
 """The weight, in votes, of the distribution over all prompts when it is added to one prompt's own votes."""
@@ -81,7 +81,7 @@ class TurnVotes:
         votes = self._all.get(turn)
         if votes is None:
             votes = self._all[turn] = [0.0] * len(self._buckets)
-        elif sum(votes) >= _FULL:
+        elif sum(votes) >= _HALVING_VOTES:
             votes = self._all[turn] = [number / 2 for number in votes]
         votes[bucket] += 1.0
 

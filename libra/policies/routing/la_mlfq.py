@@ -78,7 +78,7 @@ class Scouts:
         return [group_id for group_id, scout in self._scout.items() if scout not in view.trajectories]
 
 
-_MEMORY: Final = 16.0
+_AVERAGING_TURNS: Final = 16.0
 """The number of turns over which the decode speed and the time to first token are averaged."""
 _FIRST_TOKENS_PER_S: Final = 50.0
 """The decode speed assumed until a turn is measured. Its magnitude suits any model on the catalogue's GPUs."""
@@ -104,8 +104,8 @@ class _Speed:
         if not self.tokens_per_s:
             self.tokens_per_s, self.wait_s = seen, wait_s
             return
-        self.tokens_per_s += (seen - self.tokens_per_s) / _MEMORY
-        self.wait_s += (wait_s - self.wait_s) / _MEMORY
+        self.tokens_per_s += (seen - self.tokens_per_s) / _AVERAGING_TURNS
+        self.wait_s += (wait_s - self.wait_s) / _AVERAGING_TURNS
 
 
 class TurnWatch:
@@ -315,10 +315,10 @@ class LaMlfq:
             case _:
                 pass
         if isinstance(event, ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled):
-            yield from self._without_the_dropped(now, event, view)
-        yield from self._watched(now, self._placement.on_event(event, view), view)
+            yield from self._purge_dropped(now, event, view)
+        yield from self._watch_turns(now, self._placement.on_event(event, view), view)
 
-    def _without_the_dropped(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
+    def _purge_dropped(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Forget trajectories that other policies dropped, and release the groups that were waiting for them.
 
         This runs on events that are periodic or accompany a drop.
@@ -327,7 +327,7 @@ class LaMlfq:
             for gone in [known for known in self._levels if known not in view.trajectories]:
                 del self._levels[gone]
         for group_id in self._scouts.of_dead(view):
-            yield from self._let_go(now, group_id, view)
+            yield from self._release_group(now, group_id, view)
 
     # Bucket assignment
 
@@ -341,7 +341,7 @@ class LaMlfq:
             scout = self._scouts.of(trajectory.group_id)
             if scout is not None and scout in view.trajectories:
                 return True
-            ahead = self._ahead(trajectory.group_id, view)
+            ahead = self._highest_sibling_bucket(trajectory.group_id, view)
             if ahead is None:
                 self._scouts.send(trajectory)
                 bucket = 0
@@ -352,7 +352,7 @@ class LaMlfq:
         )
         return False
 
-    def _ahead(self, group_id: GroupId, view: ClusterView) -> int | None:
+    def _highest_sibling_bucket(self, group_id: GroupId, view: ClusterView) -> int | None:
         """Return the highest length bucket assigned to any sample of the group, or None if none has one.
 
         A bucket means that the group's first sample has already reported or timed out.
@@ -391,11 +391,11 @@ class LaMlfq:
             level.spent = level.spent or event.output_tokens < level.waits_for
         level.waits_for = 0
         if level.bucket and self._scouts.of(trajectory.group_id) == trajectory.trajectory_id:
-            yield from self._let_go(now, trajectory.group_id, view)
+            yield from self._release_group(now, trajectory.group_id, view)
 
     # Scouts and demotion
 
-    def _let_go(self, now: float, group_id: GroupId, view: ClusterView) -> Iterator[Action]:
+    def _release_group(self, now: float, group_id: GroupId, view: ClusterView) -> Iterator[Action]:
         """Release and place the samples that waited for their group's first sample, the scout.
 
         Each gets the bucket of the prompt's past or predicted length, but no shorter bucket than the scout's.
@@ -410,25 +410,25 @@ class LaMlfq:
             if bucket is None:
                 bucket = self._bucket_of_length(trajectory)
             self._levels[trajectory_id] = _Level(max(bucket, ahead))
-            yield from self._watched(now, self._placement.offer(trajectory, view), view)
+            yield from self._watch_turns(now, self._placement.offer(trajectory, view), view)
 
     def _after_finish(self, now: float, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
         trajectory = view.trajectories.get(trajectory_id)
         if trajectory is not None and self._scouts.of(trajectory.group_id) == trajectory_id:
-            yield from self._let_go(now, trajectory.group_id, view)
+            yield from self._release_group(now, trajectory.group_id, view)
         self._levels.pop(trajectory_id, None)
 
     def _after_timer(self, now: float, key: str, view: ClusterView) -> Iterator[Action]:
         group_id = self._scouts.group_of(key)
         if group_id is not None:
-            yield from self._let_go(now, group_id, view)
+            yield from self._release_group(now, group_id, view)
         elif self._watch.is_own(key):
             over: list[TrajectoryId] = []
             yield from self._watch.fired(now, view, over)
             for trajectory_id in over:
                 trajectory, level = view.trajectories[trajectory_id], self._levels[trajectory_id]
                 if self._can_move(trajectory, level, view):
-                    level.waits_for = self._allowed(trajectory, level)
+                    level.waits_for = self._turn_token_limit(trajectory, level)
                     yield AbortTurn(trajectory_id, trajectory.submit_id, "past its bucket's limit")
 
     def _can_move(self, trajectory: TrajectoryView, level: _Level, view: ClusterView) -> bool:
@@ -439,7 +439,7 @@ class LaMlfq:
             least_resident_of(view, degrees, self._config.max_queue_length) is not None
         )
 
-    def _watched(self, now: float, actions: Iterable[Action], view: ClusterView) -> Iterator[Action]:
+    def _watch_turns(self, now: float, actions: Iterable[Action], view: ClusterView) -> Iterator[Action]:
         """Yield the actions, and schedule a token limit check for each submitted turn that could be demoted."""
         last = len(self._config.la_mlfq_buckets) - 1
         for action in actions:
@@ -448,10 +448,10 @@ class LaMlfq:
                 level = self._levels[action.trajectory_id]
                 if level.bucket < last and not level.spent:
                     trajectory = view.trajectories[action.trajectory_id]
-                    tokens = self._allowed(trajectory, level)
+                    tokens = self._turn_token_limit(trajectory, level)
                     yield from self._watch.watch(now, action.trajectory_id, tokens, view)
 
-    def _allowed(self, trajectory: TrajectoryView, level: _Level) -> int:
+    def _turn_token_limit(self, trajectory: TrajectoryView, level: _Level) -> int:
         """Return how many tokens the running turn may generate before it is moved to the next bucket."""
         left = self._config.la_mlfq_buckets[level.bucket].max_tokens + 1 - trajectory.output_tokens
         return max(left, self._config.la_mlfq_migration_threshold)

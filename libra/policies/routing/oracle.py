@@ -78,10 +78,13 @@ class Oracle:
         moves = None
         if kv_copies is not None:
             moves = CacheMoves(
-                finish, kv_copies, lambda trajectory: self._rest(trajectory, 0.0), self._outlasting
+                finish,
+                kv_copies,
+                lambda trajectory: self._remaining_tokens(trajectory, 0.0),
+                self._outlasting,
             )
         turn_moves = TurnMoves(config.turn_moves, config.turn_min_gain)
-        self._router = SoonestFinish(finish, self._rest, turn_moves, moves=moves)
+        self._router = SoonestFinish(finish, self._remaining_tokens, turn_moves, moves=moves)
 
     def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
         """Assign ready turns to replicas, and migrate some running turns on a metrics poll."""
@@ -89,7 +92,7 @@ class Oracle:
         self._finish.loads.weigh_by(config.backlog_power if view.backlog else config.power)
         return self._router.on_event(now, event, view)
 
-    def _rest(self, trajectory: TrajectoryView, done_tokens: float) -> float:
+    def _remaining_tokens(self, trajectory: TrajectoryView, done_tokens: float) -> float:
         lengths = self._foresight.output_tokens(trajectory.trajectory_id)
         return sum(lengths) - trajectory.output_tokens - done_tokens
 

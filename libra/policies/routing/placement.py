@@ -161,10 +161,14 @@ class Placement:
             if type(rank) is not int and not isinstance(rank, Integral):
                 raise WrongAnswer.of(self._rank, rank, "a rank must be a whole number")
         # A running trajectory goes ahead of those that have not started, because its prefix is cached.
-        if not self._waiting.heap or rank < self._waiting.first_rank or _is_home_ready(trajectory, view):
+        if (
+            not self._waiting.heap
+            or rank < self._waiting.first_rank
+            or _is_current_replica_ready(trajectory, view)
+        ):
             chosen = self._choose(trajectory, view)
             if chosen is not None:
-                return (self._asked(trajectory, chosen, rank),)
+                return (self._action_for(trajectory, chosen, rank),)
         self._waiting.add(trajectory.trajectory_id, rank)
         return ()
 
@@ -180,9 +184,9 @@ class Placement:
             if chosen is None:
                 return
             waiting.pop()
-            yield self._asked(trajectory, chosen, rank)
+            yield self._action_for(trajectory, chosen, rank)
 
-    def _asked(self, trajectory: TrajectoryView, chosen: Any, priority: int) -> Action:
+    def _action_for(self, trajectory: TrajectoryView, chosen: Any, priority: int) -> Action:
         if isinstance(chosen, MigrateTrajectory):
             return chosen
         try:
@@ -234,6 +238,6 @@ def became_ready(event: ev.Event, view: ClusterView) -> TrajectoryView | None:
     return trajectory if trajectory is not None and wants_replica(trajectory) else None
 
 
-def _is_home_ready(trajectory: TrajectoryView, view: ClusterView) -> bool:
+def _is_current_replica_ready(trajectory: TrajectoryView, view: ClusterView) -> bool:
     home = view.replicas.get(trajectory.replica_id)
     return home is not None and home.status is _SERVING

@@ -31,7 +31,7 @@ from libra.cost.serving.step_time import ReplicaCost
 Floats = npt.NDArray[np.float64]
 Ints = npt.NDArray[np.int64]
 
-_MEMORY: Final = 64.0
+_AVERAGING_TURNS: Final = 64.0
 """The number of turns over which a replica's decode speed is averaged."""
 _MIN_TOKENS: Final = 16
 """The minimum tokens for a turn's decode speed to count. Shorter turns mostly measure waiting and rounding."""
@@ -178,7 +178,7 @@ class ReplicaLoads:
             ):
                 self.see(view)
             case ev.PeerLoadsSampled():
-                self._see_peers(view)
+                self._update_peer_loads(view)
                 self.see(view)
             case _:
                 pass
@@ -194,7 +194,7 @@ class ReplicaLoads:
         if len(self.ids) != len(view.replicas):  # Replicas are added but never removed.
             ids = self.ids + [replica for replica in view.replicas if replica not in self.index]
             self._grow(ids, [view.replicas[replica].tp for replica in ids])
-            self._see_peers(view)
+            self._update_peer_loads(view)
         for index, replica_id in enumerate(self.ids):
             replica = view.replicas[replica_id]
             ready = replica.status is ReplicaStatus.READY
@@ -205,7 +205,7 @@ class ReplicaLoads:
         self.all_open = not self.closed.any()
         self._stale = set(range(len(self.ids)))
 
-    def _see_peers(self, view: ClusterView) -> None:
+    def _update_peer_loads(self, view: ClusterView) -> None:
         """Update other routers' load, assuming that their trajectories have this router's mean context length."""
         num = float(self.num.sum())
         mean_tokens = float(self.context_tokens.sum()) / num if num else 0.0
@@ -221,7 +221,7 @@ class ReplicaLoads:
         if seen_s > 0.0:
             expected_s = self.now_s().item(index) / self._factor.item(index)  # Without the learned factor.
             ratio = min(_MAX_FACTOR, max(1 / _MAX_FACTOR, seen_s / expected_s))
-            self._factor[index] += (ratio - self._factor[index]) / _MEMORY
+            self._factor[index] += (ratio - self._factor[index]) / _AVERAGING_TURNS
             self._stale.add(index)
 
     def _grow(self, ids: list[ReplicaId], degrees: list[int]) -> None:

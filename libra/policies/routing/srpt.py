@@ -65,7 +65,7 @@ class WorkLedger:
 
     def load(self, replica_id: ReplicaId, view: ClusterView) -> float:
         """Return a replica's predicted remaining tokens divided by its capacity. It must be in `view`."""
-        self._see(view)
+        self._sync_replicas(view)
         index = self._index[replica_id]
         return float(self._work[index] * self._per_weight[index])
 
@@ -75,7 +75,7 @@ class WorkLedger:
         Replicas with `cap` or more trajectories are skipped, and the result is None if none remains. Ties go
         to the replica that was added first.
         """
-        self._see(view)
+        self._sync_replicas(view)
         loads = (self._work + tokens) * self._per_weight
         while len(loads):
             index = int(loads.argmin())
@@ -87,7 +87,7 @@ class WorkLedger:
             loads[index] = np.inf
         return None
 
-    def _see(self, view: ClusterView) -> None:
+    def _sync_replicas(self, view: ClusterView) -> None:
         if len(self._ids) == len(view.replicas):  # Replicas are added but never removed.
             return
         self._ids += [replica_id for replica_id in view.replicas if replica_id not in self._index]
@@ -168,16 +168,16 @@ class Srpt:
         self._work.on_event(event, view)
         return self._placement.on_event(event, view)
 
-    def _rest(self, trajectory: TrajectoryView) -> float:
+    def _remaining_tokens(self, trajectory: TrajectoryView) -> float:
         rest = self._lengths.remaining_tokens(trajectory)
         return _UNKNOWN_TOKENS if rest is None else rest
 
     def _rank(self, trajectory: TrajectoryView) -> int:
-        rank = min(_MAX_PRIORITY, int(self._rest(trajectory)))
+        rank = min(_MAX_PRIORITY, int(self._remaining_tokens(trajectory)))
         return rank if self._config.order == "shortest" else -rank
 
     def _choose(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[ReplicaId, str] | None:
-        rest = self._rest(trajectory)
+        rest = self._remaining_tokens(trajectory)
         work, cap = self._work, self._config.max_queue_length
         work.forget(trajectory.trajectory_id)
         home = view.replicas.get(trajectory.replica_id)

@@ -17,8 +17,8 @@ from libra.record.derived.cluster import ROLES
 from libra.record.derived.columns import Columns
 
 NEAR_STEPS: Final = 10
-_FEWEST_STEPS: Final = 3
-_TOKENS_WITHIN: Final = 0.15
+_MIN_COMPARABLE_STEPS: Final = 3
+_BATCH_TOKENS_TOLERANCE: Final = 0.15
 """The largest relative difference in tokens per batch at which step times are still compared.
 
 Beyond it, the comparison would reflect the workloads rather than the plans.
@@ -53,16 +53,16 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
         before = _comparable(steps, since_s[i], ready_s)[-NEAR_STEPS:]
         after = _comparable(steps, applied_s, until_s[i])[:NEAR_STEPS]
         lost_s[i] = _in_transition_s(pools, ready_s, applied_s)
-        if len(before) >= _FEWEST_STEPS:
+        if len(before) >= _MIN_COMPARABLE_STEPS:
             before_s[i] = mean(lengths_s[before])
-        if len(after) >= _FEWEST_STEPS:
+        if len(after) >= _MIN_COMPARABLE_STEPS:
             after_s[i] = mean(lengths_s[after])
         # Step times cannot separate the effect of lent GPUs from that of a plan.
         if np.isnan(before_s[i] + after_s[i]) or np.any(pools["lent_gpus"]):
             continue
         affected = (finished_s > ready_s) & (finished_s <= until_s[i])
         growth = steps["num_tokens"][affected].mean() / max(1.0, steps["num_tokens"][before].mean())
-        if abs(growth - 1) <= _TOKENS_WITHIN:
+        if abs(growth - 1) <= _BATCH_TOKENS_TOLERANCE:
             saved_s[i] = np.sum(before_s[i] - lengths_s[affected])
     saved_share = saved_s / (lengths_s.sum() + saved_s.sum())
     measured = {"before_s": before_s, "after_s": after_s, "lost_s": lost_s}
@@ -93,7 +93,8 @@ def describe_changes(figures: Mapping[str, float]) -> str:
     subject, gain = counted(int(figures["num_plan_changes"]), 0), figures["plan_gain_realised"]
     if gain != gain:
         return (
-            f"the run cannot tell what {subject} gained; that takes {_FEWEST_STEPS} comparable steps on each side, "
+            f"the run cannot tell what {subject} gained; that takes {_MIN_COMPARABLE_STEPS} comparable steps "
+            "on each side, "
             "with batches of similar size"
         )
     return (

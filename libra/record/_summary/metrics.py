@@ -218,7 +218,9 @@ class SummaryBuilder:
         """
         self._end_s = end_s
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
-        figures |= self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load()
+        figures |= (
+            self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load_metrics()
+        )
         figures |= dict.fromkeys((*PARTS, "slot_wait_mean_s"), nan) | self._outside.figures()
         figures |= dict.fromkeys((*BOUNDS, *OF_EVALUATIONS), nan) | dict(bounds or {})
         for gap, bound in (("schedule_bound_gap", "schedule_bound_s"), ("bound_gap", "makespan_bound_s")):
@@ -283,13 +285,13 @@ class SummaryBuilder:
             for part in ("busy", "paused", "idle"):
                 out[f"rollout_{part}_share"] = _share(float(gpu_s[part].sum()), float(up.sum()))
             out["rollout_down_share"] = _share(float(gpu_s["down"].sum()), float((up + gpu_s["down"]).sum()))
-            for degree in TP_DEGREES:
-                mine = tp == degree
+            for tp_size in TP_DEGREES:
+                mine = tp == tp_size
                 share = _share(float(gpu_s["busy"][mine].sum()), float(up[mine].sum()))
-                out[f"rollout_busy_share_tp{degree}"] = share
+                out[f"rollout_busy_share_tp{tp_size}"] = share
         return out
 
-    def _load(self) -> dict[str, float]:
+    def _load_metrics(self) -> dict[str, float]:
         """Return the mean in-flight trajectories, mean decode batch size and lost prefix cache tokens."""
         unfinished_s = self._end_s - np.asarray(self._unfinished_started, dtype=np.float64)
         finished_s = np.asarray(self._finished, dtype=np.float64) - np.asarray(self._started)

@@ -52,11 +52,11 @@ class OutsideTimes:
 
     def figures(self) -> dict[str, float]:
         """Return the stragglers' time fractions and the mean slot wait, or {} if no trajectory has timings."""
-        late = [times for _, times in self._stragglers.values()]
-        life, *parts = (np.sum(late, axis=0) if late else self._all).tolist()
-        if not life:
+        straggler_times = [times for _, times in self._stragglers.values()]
+        total_time, *parts = (np.sum(straggler_times, axis=0) if straggler_times else self._all).tolist()
+        if not total_time:
             return {}
         total = dict(zip(_COLUMNS, self._all.tolist(), strict=True))
-        found = {name: part / life for name, part in zip(PARTS, parts, strict=True)}
+        found = {name: part / total_time for name, part in zip(PARTS, parts, strict=True)}
         waited_s = (total["slot_wait_s"] + total["reward_wait_s"]) * _UNIT_S
         return found | {"slot_wait_mean_s": waited_s / self._count}

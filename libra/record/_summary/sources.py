@@ -17,7 +17,7 @@ BY_SOURCE: Final = {
 }
 UNNAMED: Final = "(unnamed)"
 OTHERS: Final = "(others)"
-_MOST_SOURCES: Final = 20
+_MAX_SOURCES: Final = 20
 _UNIT: Final = 1e-6
 """The unit to which rewards are rounded, so that sums are exact and independent of row order."""
 _SUMS: Final = ("trained", "dropped", "tokens", "staleness", "rewarded", "reward")
@@ -76,8 +76,8 @@ class SourceFigures:
         Otherwise, a source column with a different value for each prompt would flood the summary.
         """
         names = sorted(self._sums, key=lambda name: (-float(self._sums[name][:2].sum()), name))
-        kept = {name: self._sums[name] for name in sorted(names[:_MOST_SOURCES])}
-        if rest := names[_MOST_SOURCES:]:
+        kept = {name: self._sums[name] for name in sorted(names[:_MAX_SOURCES])}
+        if rest := names[_MAX_SOURCES:]:
             kept[OTHERS] = np.sum([self._sums[name] for name in rest], axis=0)
         return kept
 

@@ -52,9 +52,9 @@ class TrainingData:
         rows["tokens"] = np.where(is_predicted, offered, trajectories["output_tokens"])
         rows["is_whole"] = is_finished | is_predicted
         rows["is_touched"], rows["is_trained"] = place != "backlog", place == "trained"
-        is_given_up = (place == "dropped") | (place == "skipped")
-        rows["is_discarded"] = is_given_up & (trajectories["drop_reason"] != "requeued")
-        rows["is_in_flight"] = rows["is_touched"] & ~rows["is_trained"] & ~is_given_up
+        is_abandoned = (place == "dropped") | (place == "skipped")
+        rows["is_discarded"] = is_abandoned & (trajectories["drop_reason"] != "requeued")
+        rows["is_in_flight"] = rows["is_touched"] & ~rows["is_trained"] & ~is_abandoned
         self._parts.append(rows)
 
     def figures(self) -> dict[str, float]:
@@ -71,7 +71,7 @@ class TrainingData:
         settled_mean = mean(lengths[~known["is_in_flight"]])
         factor = trained_mean / settled_mean if settled_mean else nan
         # For a given seed, the first samples are the same in all variants, however far each has run ahead.
-        due = known[: len(trained)]
+        first_samples = known[: len(trained)]
         return {
             "num_trained": len(trained),
             "trained_length_mean": trained_mean,
@@ -79,7 +79,9 @@ class TrainingData:
             "offered_length_mean": offered_mean,
             "offered_length_p95": percentile(lengths, 95),
             "length_bias": factor - 1,
-            "steady_length_mean": factor * mean(due["tokens"]) if due["is_whole"].all() else trained_mean,
+            "steady_length_mean": factor * mean(first_samples["tokens"])
+            if first_samples["is_whole"].all()
+            else trained_mean,
             "num_unknown_lengths": int(np.count_nonzero(~offered["is_whole"])),
             "num_trained_prompts": len(np.unique(trained["group"])),
             "num_untrained_prompts": len(np.setdiff1d(offered["group"], trained["group"])),

@@ -17,7 +17,7 @@ _REMEDIES: Final[dict[str, str]] = {
     "tools' results",
     Ending.TIME: "raise the environment's tool_time_limit_s, or an agent's timeout_s",
 }
-_MANY: Final = 0.25
+_LIMIT_WARNING_FRACTION: Final = 0.25
 _UNKNOWN: Final = "unknown"
 
 
@@ -47,7 +47,7 @@ def limits_warning(counts: Mapping[str, int]) -> str:
     """Return a warning if many episodes hit a turn, token, context or time limit, or "" otherwise."""
     at_limits = Counter({ending: counts[ending] for ending in AT_A_LIMIT if counts.get(ending)})
     total = sum(counts.values())
-    if not at_limits or at_limits.total() < _MANY * total:
+    if not at_limits or at_limits.total() < _LIMIT_WARNING_FRACTION * total:
         return ""
     limit, count = at_limits.most_common(1)[0]
     return (

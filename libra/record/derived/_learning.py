@@ -55,7 +55,7 @@ _AFTER_ACTION: Final = Metric(
 )
 LEARNING_RATE: Final = Metric("row", "lr", "lr", "Learning rate")
 CLIPPED: Final = Metric("figures", "clip_fraction", "clipped", "Clipped tokens", ".1%")
-_AFTER_REWARD: Final = (
+_CORE_METRICS: Final = (
     KL,
     Metric("figures", "entropy", "entropy", "Entropy [nats]"),
     Metric("figures", "grad_norm", "grad norm", "Gradient norm"),
@@ -64,7 +64,7 @@ _AFTER_REWARD: Final = (
     _AFTER_ACTION,
     TRUNCATED,
 )
-_OF_STALENESS: Final = (
+_STALENESS_METRICS: Final = (
     Metric("row", "staleness_mean", "staleness", "Mean age [versions]", ".2f"),
     Metric("figures", "logprob_diff_mean", "log-prob gap", "Log-prob gap to the engines"),
     Metric("figures", "effective_sample_size", "ESS", "Effective sample size", ".3f"),
@@ -75,7 +75,7 @@ _ENDINGS: Final = tuple(
     for each in Ending
     if each is not Ending.ANSWER
 )
-_ONLY_UNLESS_ZERO: Final = (_AFTER_ACTION, CLIPPED, *_ENDINGS, *_OF_STALENESS)
+_HIDDEN_IF_ZERO: Final = (_AFTER_ACTION, CLIPPED, *_ENDINGS, *_STALENESS_METRICS)
 """The metrics that are hidden if they are zero in every step.
 
 The default loss never clips a token, and an on-policy run has no staleness and rarely caps an importance
@@ -88,17 +88,17 @@ def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metr
 
     KL is omitted if there is no reference model and it is always 0.
     """
-    parts, logged = (_named(rows, source) for source in ("reward_parts", "logged"))
+    parts, logged = (_custom_metrics(rows, source) for source in ("reward_parts", "logged"))
     return [
         metric
-        for metric in (REWARD, *parts, *_AFTER_REWARD, *_ENDINGS, *_OF_STALENESS, LEARNING_RATE, *logged)
+        for metric in (REWARD, *parts, *_CORE_METRICS, *_ENDINGS, *_STALENESS_METRICS, LEARNING_RATE, *logged)
         if any(metric.of(row) is not None for row in rows)
         and (metric is not KL or has_reference or any(map(KL.of, rows)))
-        and (metric not in _ONLY_UNLESS_ZERO or any(map(metric.of, rows)))
+        and (metric not in _HIDDEN_IF_ZERO or any(map(metric.of, rows)))
     ]
 
 
-def _named(rows: Sequence[Row], source: Literal["reward_parts", "logged"]) -> list[Metric]:
+def _custom_metrics(rows: Sequence[Row], source: Literal["reward_parts", "logged"]) -> list[Metric]:
     found: list[Metric] = []
     for key in dict.fromkeys(key for row in rows for key in _section(row, source)):
         name = "".join(each if each.isprintable() else " " for each in key[:_MAX_NAME_CHARACTERS])
@@ -123,7 +123,7 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
     parts = ", ".join(text for metric, text in texts.items() if metric.source == "reward_parts")
     fields = [f"reward {REWARD.text(row)}" + (f" ({parts})" if parts else "")]
     fields += ["no update"] * (_section(row, "figures").get("num_tokens") == 0)
-    fields += [texts[metric] for metric in _AFTER_REWARD if metric in texts]
+    fields += [texts[metric] for metric in _CORE_METRICS if metric in texts]
     fields += [unusual_endings(_section(row, "endings")), *after]
     fields += [text for metric, text in texts.items() if metric is LEARNING_RATE or metric.source == "logged"]
     return " | ".join(filter(None, fields))

@@ -30,7 +30,7 @@ class EngineTimes(NamedTuple):
     is_continued: npt.NDArray[np.bool_]
 
 
-class _Earlier(NamedTuple):
+class _EarlierAttempts(NamedTuple):
     """The combined timing of a turn's interrupted attempts that generated tokens.
 
     Attributes:
@@ -51,7 +51,7 @@ class Attempts:
     """
 
     def __init__(self) -> None:
-        self._earlier: dict[tuple[int, float], _Earlier] = {}
+        self._earlier: dict[tuple[int, float], _EarlierAttempts] = {}
 
     def add_failed(self, turns: Mapping[str, Any]) -> list[int]:
         """Record failed attempts, and return the row indices of those that produced their turn's first token.
@@ -67,9 +67,9 @@ class Attempts:
             began_s = started_s if started_s >= 0 else submitted_s
             before = self._earlier.get((trajectory_id, ready_s))
             if before is None:
-                before = _Earlier(submitted_s, first_token_s if first_token_s >= 0 else began_s)
+                before = _EarlierAttempts(submitted_s, first_token_s if first_token_s >= 0 else began_s)
                 firsts.append(row)
-            self._earlier[trajectory_id, ready_s] = _Earlier(
+            self._earlier[trajectory_id, ready_s] = _EarlierAttempts(
                 before.first_submitted_s,
                 before.first_token_s,
                 before.submitted_s + failed_s - submitted_s,

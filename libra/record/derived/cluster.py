@@ -198,11 +198,11 @@ class PoolRows:
         before, self._lent = self._lent, self._borrows
         self._set_role(before, "transition", event.started_s)
         self._set_role([each for each in before if each not in self._lent], "idle", now_s)
-        has = sum(event.node_gpus) - self._set_role(self._lent, "lent", now_s)
+        num_own_gpus = sum(event.node_gpus) - self._set_role(self._lent, "lent", now_s)
         self._move(event.started_s, "train", "transition", self._trains)
-        self._move(now_s, "transition", "idle", self._trains + self._joins - has)
-        self._move(now_s, "transition", "train", has)
-        self._trains, self._joins = has, 0
+        self._move(now_s, "transition", "idle", self._trains + self._joins - num_own_gpus)
+        self._move(now_s, "transition", "train", num_own_gpus)
+        self._trains, self._joins = num_own_gpus, 0
 
     def resize_failed(self, now_s: float) -> None:
         """Mark the GPUs reserved for a failed trainer resize as idle."""

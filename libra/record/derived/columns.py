@@ -123,7 +123,7 @@ def _failed_columns(rows: Sequence[FailedRow]) -> Columns:
     return columns
 
 
-_LIFE_INTS = [
+_TRAJECTORY_INTS = [
     "num_turns",
     "output_tokens",
     "num_failed_turns",
@@ -139,7 +139,7 @@ _LIFE_INTS = [
 _ARRIVED_INTS = ["trajectory_id", "group_id", "prompt_id", "sample_index", "group_size", "prompt_tokens"]
 
 
-_LIFE_FLOATS = (
+_TRAJECTORY_FLOATS = (
     "arrival_s",
     "requested_s",
     "prepared_s",
@@ -150,16 +150,16 @@ _LIFE_FLOATS = (
     "start_wait_s",
     *("life_s", "starting_s", "in_tools_s", "in_reward_s", "slot_wait_s", "reward_wait_s"),
 )
-_LIFE = Numbers(
-    (*(f"arrived.{name}" for name in _ARRIVED_INTS), *_LIFE_INTS, *_LIFE_FLOATS),
-    ["int"] * (len(_ARRIVED_INTS) + len(_LIFE_INTS)) + ["float"] * len(_LIFE_FLOATS),
+_TRAJECTORY_NUMBERS = Numbers(
+    (*(f"arrived.{name}" for name in _ARRIVED_INTS), *_TRAJECTORY_INTS, *_TRAJECTORY_FLOATS),
+    ["int"] * (len(_ARRIVED_INTS) + len(_TRAJECTORY_INTS)) + ["float"] * len(_TRAJECTORY_FLOATS),
 )
 
 
 def trajectory_columns(lives: Sequence[Life]) -> Columns:
     """Convert per-trajectory tracking state to the columns of the `trajectories` table."""
-    numbers = _LIFE.read(lives)
-    columns: Columns = {name.removeprefix("arrived."): numbers[name] for name in _LIFE.names}
+    numbers = _TRAJECTORY_NUMBERS.read(lives)
+    columns: Columns = {name.removeprefix("arrived."): numbers[name] for name in _TRAJECTORY_NUMBERS.names}
     up_s = np.fmin(columns.pop("prepared_s"), columns["started_s"])
     columns["start_latency_s"] = up_s - columns.pop("requested_s") - columns.pop("start_wait_s")
     for position, name in enumerate(("staleness_min", "staleness_mean", "staleness_max")):
@@ -171,7 +171,7 @@ def trajectory_columns(lives: Sequence[Life]) -> Columns:
     return columns
 
 
-def _typed(name: str, rows: Sequence[dict[str, Any]]) -> Columns:
+def _rows_to_columns(name: str, rows: Sequence[dict[str, Any]]) -> Columns:
     kinds = {int: np.int64, float: np.float64, str: object}
     return {c.name: np.array([row[c.name] for row in rows], dtype=kinds[c.python]) for c in DERIVED[name]}
 
@@ -179,7 +179,7 @@ def _typed(name: str, rows: Sequence[dict[str, Any]]) -> Columns:
 def train_step_columns(steps: Iterable[StepLife]) -> Columns:
     """Convert train step records to the columns of the `train_steps` table."""
     names = [column.name for column in DERIVED["train_steps"]]
-    return _typed("train_steps", [{name: getattr(step, name) for name in names} for step in steps])
+    return _rows_to_columns("train_steps", [{name: getattr(step, name) for name in names} for step in steps])
 
 
 def replica_columns(replicas: Iterable[tuple[ReplicaLife, ReplicaUsage | None]]) -> Columns:
@@ -194,30 +194,30 @@ def replica_columns(replicas: Iterable[tuple[ReplicaLife, ReplicaUsage | None]])
         for name in ("replica_id", "tp", "node_id", "kv_capacity_tokens"):
             row[name] = getattr(replica.ready, name)
         row |= {"ready_s": replica.ready_s, "end_s": replica.end_s, "busy_s": busy_s, "paused_s": paused_s}
-        there_s, down_s = replica.end_s - replica.ready_s, replica.down_s
+        lifetime_s, down_s = replica.end_s - replica.ready_s, replica.down_s
         if usage is not None and usage.up_s == usage.up_s:
-            down_s = max(0.0, there_s - usage.up_s)
-        row["down_s"], row["idle_s"] = down_s, max(0.0, there_s - down_s - busy_s - paused_s)
+            down_s = max(0.0, lifetime_s - usage.up_s)
+        row["down_s"], row["idle_s"] = down_s, max(0.0, lifetime_s - down_s - busy_s - paused_s)
         row["usage_source"] = "events" if usage is None else "engine"
         row["num_steps"] = 0 if usage is None else usage.num_steps
         row["prefill_s"] = np.nan if usage is None else usage.prefill_s
         rows.append(row)
-    return _typed("replicas", rows)
+    return _rows_to_columns("replicas", rows)
 
 
 def cluster_columns(deriver: Deriver) -> dict[str, Columns]:
     """Return the columns of the `plans` and `pools` tables, by table name."""
     cluster = deriver.cluster
     return {
-        "plans": _typed("plans", cluster.plans.rows()),
-        "pools": _typed("pools", cluster.pools.rows()),
+        "plans": _rows_to_columns("plans", cluster.plans.rows()),
+        "pools": _rows_to_columns("pools", cluster.pools.rows()),
     }
 
 
 def take_migrations(deriver: Deriver) -> Columns:
     """Remove and return the `migrations` rows added since the last call."""
     rows, deriver.migrations.rows = deriver.migrations.rows, []
-    return _typed("migrations", rows) if rows else {}
+    return _rows_to_columns("migrations", rows) if rows else {}
 
 
 def take_trajectories(deriver: Deriver) -> Columns:

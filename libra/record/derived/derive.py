@@ -161,7 +161,7 @@ class Deriver:
         if life.drop_reason is None:
             life.place = _IN_TOOL
         else:
-            self._leave(life)
+            self._finalize_trajectory(life)
 
     def _turn_failed(self, event: ev.TurnFailed) -> None:
         replica = self.replicas[event.replica_id]
@@ -186,7 +186,7 @@ class Deriver:
         if life.drop_reason is None:
             life.place = _READY
         else:
-            self._leave(life)
+            self._finalize_trajectory(life)
 
     def _tool_returned(self, event: ev.ToolReturned) -> None:
         life = self._lives.get(event.trajectory_id)
@@ -283,7 +283,7 @@ class Deriver:
         life.ending = event.ending or None
         life.place = _FINISHED
         if not (self.training or event.awaits_reward):
-            self._leave(life)
+            self._finalize_trajectory(life)
 
     def _scored(self, event: ev.TrajectoryScored) -> None:
         life = self._lives[event.trajectory_id]
@@ -292,7 +292,7 @@ class Deriver:
         life.reward = event.reward
         life.rewarded(self.now_s, self.now_s - life.finished_s, event.waited_s)
         if not self.training:
-            self._leave(life)
+            self._finalize_trajectory(life)
 
     def _drop(self, action_id: int, action: ac.DropTrajectory) -> None:
         life = self._lives[action.trajectory_id]
@@ -301,9 +301,9 @@ class Deriver:
         life.drop_reason = action.drop_reason.value
         # If a turn is in flight, its end event will still arrive and needs this trajectory.
         if life.on_replica == NO_VERSION:
-            self._leave(life)
+            self._finalize_trajectory(life)
 
-    def _leave(self, life: Life) -> None:
+    def _finalize_trajectory(self, life: Life) -> None:
         """Queue a trajectory's row for writing and stop tracking the trajectory."""
         self._close_turn(life, nan)
         self.trajectories.append(life)
@@ -316,13 +316,13 @@ class Deriver:
 
     # Training and weights.
 
-    def _members(self, action: ac.StartTrainStep) -> list[Life]:
+    def _batch_trajectories(self, action: ac.StartTrainStep) -> list[Life]:
         lives = [life for group_id in action.group_ids for life in self._groups.get(group_id, ())]
         return [life for life in lives if life.drop_reason is None]
 
     def _start_step(self, action_id: int, action: ac.StartTrainStep) -> None:
         self._asked[action_id] = (action, self.now_s)
-        for life in self._members(action):
+        for life in self._batch_trajectories(action):
             life.place = _TRAINING
 
     def _action_failed(self, event: ev.ActionFailed) -> None:
@@ -330,12 +330,12 @@ class Deriver:
         self.cluster.on_event(event, self.now_s)
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
-            for life in self._members(asked[0]):
+            for life in self._batch_trajectories(asked[0]):
                 life.place = _FINISHED
 
     def _step_finished(self, event: ev.TrainStepFinished) -> None:
         action, requested_s = self._asked.pop(event.closes)
-        consumed = self._members(action)
+        consumed = self._batch_trajectories(action)
         for life in consumed:
             life.set_trained(event.version)
         resize_s = self.cluster.take_resize_s()
@@ -345,7 +345,7 @@ class Deriver:
         self._last_step_end_s = event.finished_s
         step.consume(consumed)
         for life in consumed:
-            self._leave(life)
+            self._finalize_trajectory(life)
 
     def _accumulate(self, action_id: int, action: ac.AccumulateGradients) -> None:
         self._rank_share = len(action.dp_ranks) / self._dp_size or 1.0

@@ -298,7 +298,7 @@ class MigrationRows:
         action, life, asked_s = self._asked.pop(event.closes)
         if event.num_tokens:
             life.served_by = event.target
-        row = _row(action, "copy", life, "finished", asked_s, now_s)
+        row = _copy_row(action, "copy", life, "finished", asked_s, now_s)
         row |= {"num_tokens": event.num_tokens, "num_bytes": event.num_bytes}
         self.rows.append(row | {"started_s": event.started_s})
 
@@ -307,7 +307,7 @@ class MigrationRows:
         asked = self._asked.pop(event.closes, None)
         if asked is not None:
             action, life, asked_s = asked
-            self.rows.append(_row(action, "copy", life, event.kind.value, asked_s, now_s))
+            self.rows.append(_copy_row(action, "copy", life, event.kind.value, asked_s, now_s))
 
     def served(self, life: Life, event: ev.TurnFinished | ev.TurnFailed) -> None:
         """Track which replica caches a trajectory after a turn, adding a recompute row if it changed.
@@ -341,7 +341,7 @@ class MigrationRows:
         life.kv_tokens = event.prompt_tokens + event.output_tokens
 
 
-def _row(
+def _copy_row(
     action: ac.MigrateTrajectory, kind: str, life: Life, status: str, asked_s: float, now_s: float
 ) -> _Row:
     """Build the table row for a KV cache copy.

@@ -76,8 +76,8 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     uses = dict.fromkeys(Use, 0.0)
     for (_, use), gpu_s in run.timeline.gpu_s.items():
         uses[use] += gpu_s / pool_gpu_s
-    pipelines = tuple(_pipeline(run, seat) for seat in run.seats.values())
-    begin_s, end_s = _together(run.seats.values())
+    pipelines = tuple(_pipeline_metrics(run, seat) for seat in run.seats.values())
+    begin_s, end_s = _overlap_period(run.seats.values())
     hours = (end_s - begin_s) / 3600.0 or nan
     return FleetFigures(
         exit_reason=run.reason.value,
@@ -94,8 +94,8 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     )
 
 
-def _pipeline(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
-    steps = _trained(seat)
+def _pipeline_metrics(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
+    steps = _published_steps(seat)
     shares = [share for share in run.shares if share.pipeline_id == seat.name]
     due = sum(share.due_gpu_s for share in shares)
     gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == seat.name)
@@ -122,18 +122,18 @@ def worst_share(shares: Iterable[Share]) -> float:
     Only windows in which the pipeline needed rollout GPUs for long enough (`LEAST_OPEN`) count. Without any,
     return NaN.
     """
-    told = [
+    ratios = [
         share.ratio for share in shares if share.due_gpu_s and share.open_s >= LEAST_OPEN * share.window_s
     ]
-    return min(told, default=nan)
+    return min(ratios, default=nan)
 
 
-def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
+def _overlap_period(seats: Iterable[PipelineRun]) -> tuple[float, float]:
     """Return the start and end of the period in which all pipelines were running.
 
     The period ends with the first pipeline's last step. Both times are equal if there was no overlap.
     """
-    ends = [_ends(seat) for seat in seats]
+    ends = [_step_boundaries(seat) for seat in seats]
     if not all(ends):
         return 0.0, 0.0
     begin_s, end_s = max(each[0] for each in ends), min(each[-1] for each in ends)
@@ -142,16 +142,16 @@ def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
 
 def _steps_between(seat: PipelineRun, begin_s: float, end_s: float) -> float:
     """Return the number of steps between two times, counting partial steps fractionally."""
-    ends = _ends(seat)
+    ends = _step_boundaries(seat)
     first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
     return float(last - first)
 
 
-def _ends(seat: PipelineRun) -> list[float]:
+def _step_boundaries(seat: PipelineRun) -> list[float]:
     """Return the time of the first rollout request and each step's end, or [] if no step finished."""
-    steps = _trained(seat)
+    steps = _published_steps(seat)
     return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
 
 
-def _trained(seat: PipelineRun) -> list[StepTimes]:
+def _published_steps(seat: PipelineRun) -> list[StepTimes]:
     return [step for step in seat.steps.values() if not isnan(step.published_s)]

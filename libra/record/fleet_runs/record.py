@@ -41,8 +41,8 @@ COMMAND_TYPES: Final[Mapping[str, type[Any]]] = {cls.__name__: cls for cls in ge
 
 def fields_text(value: FleetEvent | Command) -> str:
     """Serialize all fields of an event or command except `pipeline_id` to JSON."""
-    own = {name: getattr(value, name) for name in _names(type(value)) if name != "pipeline_id"}
-    return json.dumps(own, default=_nested, separators=(",", ":"))
+    own = {name: getattr(value, name) for name in _field_names(type(value)) if name != "pipeline_id"}
+    return json.dumps(own, default=_dataclass_to_dict, separators=(",", ":"))
 
 
 def read_event(kind: str, pipeline_id: str, text: str) -> FleetEvent:
@@ -57,7 +57,7 @@ def read_command(kind: str, pipeline_id: str, text: str) -> Command:
 
 def _read(cls: type[Any], pipeline_id: str, text: str) -> Any:
     given = json.loads(text)
-    if "pipeline_id" in _names(cls):
+    if "pipeline_id" in _field_names(cls):
         given["pipeline_id"] = pipeline_id
     return _adapter(cls).validate_python(given)
 
@@ -74,13 +74,13 @@ def gpus_text(gpus: GpuSet) -> str:
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)
 
 
-def _nested(value: Any) -> dict[str, Any]:
+def _dataclass_to_dict(value: Any) -> dict[str, Any]:
     assert is_dataclass(value), f"{value!r} has no place in an event"
-    return {name: getattr(value, name) for name in _names(type(value))}
+    return {name: getattr(value, name) for name in _field_names(type(value))}
 
 
 @cache
-def _names(cls: type[Any]) -> tuple[str, ...]:
+def _field_names(cls: type[Any]) -> tuple[str, ...]:
     return tuple(field.name for field in fields(cls))
 
 
@@ -140,9 +140,9 @@ class FleetSteps:
             UserError: If the directory cannot be created, or exists and `overwrite` is false.
         """
         tables = {
-            "events": _rows(self._events, _EVENTS),
-            "commands": _rows(self._commands, _COMMANDS),
-            **_derived(run),
+            "events": _table_from_rows(self._events, _EVENTS),
+            "commands": _table_from_rows(self._commands, _COMMANDS),
+            **_derived_tables(run),
         }
         draft = RecordDraft(directory, overwrite=overwrite)
         try:
@@ -173,14 +173,14 @@ def read_slices(directory: Path) -> list[Slice]:
     path = directory / "slices.parquet"
     try:
         return [
-            Slice(**row | {"use": Use(row["use"]), "gpus": _gpus_of_text(row["gpus"])})
+            Slice(**row | {"use": Use(row["use"]), "gpus": _parse_gpus(row["gpus"])})
             for row in pq.read_table(path).to_pylist()
         ]
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
 
 
-def _gpus_of_text(text: str) -> GpuSet:
+def _parse_gpus(text: str) -> GpuSet:
     spans = [part.split("-") for part in text.split(",")]
     return gpu_set(gpu for span in spans for gpu in range(int(span[0]), int(span[-1]) + 1))
 
@@ -208,7 +208,7 @@ def _without_nan(value: Any) -> Any:
             return value
 
 
-def _derived(run: FleetRun) -> dict[str, Any]:
+def _derived_tables(run: FleetRun) -> dict[str, Any]:
     slices = [
         (one.pipeline_id, one.holder, one.use.value, gpus_text(one.gpus), one.begin_s, one.end_s)
         for one in run.timeline.slices
@@ -220,7 +220,7 @@ def _derived(run: FleetRun) -> dict[str, Any]:
     ]
     names = ("pipeline_id", "holder", "use", "gpus", "begin_s", "end_s")
     return {
-        "slices": _rows(
+        "slices": _table_from_rows(
             slices, {name: pa.float64() if name.endswith("_s") else pa.string() for name in names}
         ),
         "steps": pa.Table.from_pylist(steps),
@@ -228,7 +228,7 @@ def _derived(run: FleetRun) -> dict[str, Any]:
     }
 
 
-def _rows(rows: Sequence[tuple[Any, ...]], types: Mapping[str, Any]) -> Any:
+def _table_from_rows(rows: Sequence[tuple[Any, ...]], types: Mapping[str, Any]) -> Any:
     columns = zip(*rows, strict=True) if rows else [[] for _ in types]
     arrays = [pa.array(column, type=kind) for column, kind in zip(columns, types.values(), strict=True)]
     return pa.Table.from_arrays(arrays, names=list(types))

@@ -75,9 +75,9 @@ class Timeline:
     def observe(self, step: FleetStep) -> None:
         """Update the timeline with a step that the fleet controller has already applied to its state."""
         if not step.refused:
-            self._take_in(step.now_s, step.event)
+            self._apply_event(step.now_s, step.event)
         for command in step.commands:
-            self._obeyed(step.now_s, command)
+            self._apply_command(step.now_s, command)
         free = self._view.free.bit_count()
         if free != self._free:
             self._count_free(step.now_s)
@@ -104,7 +104,7 @@ class Timeline:
         self.gpu_s["", Use.IDLE] += self._free * (now_s - self._free_since_s)
         self._free_since_s = now_s
 
-    def _take_in(self, now_s: float, event: ev.FleetEvent) -> None:
+    def _apply_event(self, now_s: float, event: ev.FleetEvent) -> None:
         match event:
             case ev.RankAwake() | ev.RankAsleep():
                 own, holder = self._open.get(event.pipeline_id, {}), _rank(event.rank)
@@ -114,13 +114,13 @@ class Timeline:
                 if isinstance(event, ev.RankAsleep):
                     self._end(own, holder, now_s)
                 else:
-                    self._use(own, known, self._serving(event.pipeline_id), now_s)
+                    self._change_use(own, known, self._awake_use(event.pipeline_id), now_s)
             case ev.DemandOpened() | ev.ProgressReported() | ev.DemandClosed() | ev.DemandPaused():
-                use = self._serving(event.pipeline_id)
+                use = self._awake_use(event.pipeline_id)
                 own = self._open.get(event.pipeline_id, {})
                 other = Use.AWAKE if use is Use.SERVING else Use.SERVING
                 for known in [known for known in own.values() if known.use is other]:
-                    self._use(own, known, use, now_s)
+                    self._change_use(own, known, use, now_s)
             case ev.GpusReleased() | ev.RequestCancelled():
                 self._end(self._open.get(event.pipeline_id, {}), event.role, now_s)
             case ev.PipelineFailed():  # The pipeline may already be stopping.
@@ -132,7 +132,7 @@ class Timeline:
             case _:
                 pass
 
-    def _obeyed(self, now_s: float, command: Command) -> None:
+    def _apply_command(self, now_s: float, command: Command) -> None:
         name = command.pipeline_id
         own = self._open.setdefault(name, {})
         match command:
@@ -145,7 +145,7 @@ class Timeline:
             case SleepRank():
                 self.num_moves += 1
                 known = own[_rank(command.rank)]
-                self._use(own, known, Use.MOVING, now_s, command.epoch)
+                self._change_use(own, known, Use.MOVING, now_s, command.epoch)
             case GrantGpus(role=role):
                 if role not in own:
                     builds = role is Role.ACTOR_INFER or not self._view.pipelines[name].is_built
@@ -156,13 +156,17 @@ class Timeline:
 
     def _stop(self, own: dict[str, Slice], now_s: float) -> None:
         for known in list(own.values()):
-            self._use(own, known, Use.UNHEALTHY if known.gpus & self._view.unhealthy else Use.STOPPING, now_s)
+            self._change_use(
+                own, known, Use.UNHEALTHY if known.gpus & self._view.unhealthy else Use.STOPPING, now_s
+            )
 
-    def _serving(self, name: str) -> Use:
+    def _awake_use(self, name: str) -> Use:
         pipeline = self._view.pipelines.get(name)
         return Use.SERVING if pipeline is not None and pipeline.demand.is_open else Use.AWAKE
 
-    def _use(self, own: dict[str, Slice], known: Slice, use: Use, now_s: float, epoch: int = 0) -> None:
+    def _change_use(
+        self, own: dict[str, Slice], known: Slice, use: Use, now_s: float, epoch: int = 0
+    ) -> None:
         """End the interval `known`, and start one with the same owner and a new activity."""
         self._end(own, known.holder, now_s)
         own[known.holder] = Slice(
@@ -243,7 +247,7 @@ class Shares:
 
     def observe(self, step: FleetStep) -> None:
         """Update the totals with the controller's most recent step."""
-        self._pass(step.now_s)
+        self._close_elapsed_windows(step.now_s)
         for name, rates in self._controller.changed_rates.items():
             account = self._accounts[name]
             account.add_until(step.now_s)
@@ -251,10 +255,10 @@ class Shares:
 
     def close(self, now_s: float) -> None:
         """Close the last time window, which may be partial, at the end of the run."""
-        self._pass(now_s)
+        self._close_elapsed_windows(now_s)
         self._end_window(now_s)
 
-    def _pass(self, now_s: float) -> None:
+    def _close_elapsed_windows(self, now_s: float) -> None:
         while now_s >= self._begin_s + self._window_s:
             self._end_window(self._begin_s + self._window_s)
 

@@ -16,7 +16,7 @@ from libra.system import attempts
 from libra.system.attempts import ATTEMPTS, RUN_FILE
 from libra.system.locks import is_in_use
 
-_SILENT_S: Final = 90.0
+_HEARTBEAT_TIMEOUT_S: Final = 90.0
 """Time without a heartbeat after which a driver on another host counts as killed. NFS caches attributes for 60 s."""
 
 
@@ -50,7 +50,7 @@ def _has_driver(directory: Path) -> bool:
         state = json.loads((directory / attempts.STATE_FILE).read_bytes())
         is_elsewhere = state["host"] != platform.node() and state["exit_status"] is None
         silent_s = time.time() - state["heartbeat_at"]  # noqa: TID251 - of a real driver, and no decision
-        return is_elsewhere and silent_s < _SILENT_S
+        return is_elsewhere and silent_s < _HEARTBEAT_TIMEOUT_S
     return False
 
 

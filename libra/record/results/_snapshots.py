@@ -15,7 +15,7 @@ from libra.record._journal import last_train_step, rebuild
 
 temporary_folders: Final[set[Path]] = set()
 """Temporary folders that are deleted along with their result objects, so reports must not be written there."""
-_made: Final[dict[tuple[Path, bytes, int | None], Path]] = {}
+_snapshot_cache: Final[dict[tuple[Path, bytes, int | None], Path]] = {}
 
 
 def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
@@ -33,7 +33,7 @@ def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
         return None
     # The step's line contains timestamps, which distinguish this run from a later one in the same folder.
     key = journal.resolve(), line, None if is_running else journal.stat().st_size
-    if key not in _made:
+    if key not in _snapshot_cache:
         try:
             folder = Path(tempfile.mkdtemp(prefix="libra-record-"))
             atexit.register(shutil.rmtree, folder, ignore_errors=True)
@@ -47,5 +47,5 @@ def snapshot(name: str, journal: Path, *, is_running: bool) -> Path | None:
                 place=journal,
                 fix="set TMPDIR to a folder with room",
             ) from error
-        _made[key] = folder / name
-    return _made[key] if _made[key].is_dir() else None
+        _snapshot_cache[key] = folder / name
+    return _snapshot_cache[key] if _snapshot_cache[key].is_dir() else None

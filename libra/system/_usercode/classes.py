@@ -11,7 +11,7 @@ from libra.system._usercode.digest import MAIN, code_of
 from libra.system._usercode.edits import remember
 from libra.system._usercode.loading import is_file, load_module, module_name
 
-_as_imported: Final[dict[str, str]] = {}
+_import_time_digests: Final[dict[str, str]] = {}
 """The import-time digest of each class whose user modules were all first imported by Libra, by class name."""
 
 
@@ -50,13 +50,15 @@ def load_class(name: str) -> type[Any]:
         raise UserError(f"{name}: {source} has no class {class_name}{fix}")
     if module.__name__ not in before:
         code = code_of(found)
-        _as_imported[name] = code.digest if before.isdisjoint(each.__name__ for each in code.modules) else ""
+        _import_time_digests[name] = (
+            code.digest if before.isdisjoint(each.__name__ for each in code.modules) else ""
+        )
     return found
 
 
 def is_as_imported(name: str, digest: str) -> bool:
     """Return whether importing class `name` in a new process is known to give code with this digest."""
-    return _as_imported.get(name) == digest
+    return _import_time_digests.get(name) == digest
 
 
 def is_importable(cls: type[Any]) -> bool:

@@ -30,15 +30,15 @@ from libra.system._usercode.values import parts_of, sorted_alike
 MAIN: Final = frozenset({"__main__", "__mp_main__"})
 copied_modules: Final[set[str]] = set()
 """The names of user modules that this process received in a pickle, and so need not import."""
-_released_digests: Final[dict[str, str]] = {}
+_legacy_digests: Final[dict[str, str]] = {}
 """Maps current digests to those of releases up to 0.5, which hashed all of a module's functions if it used `eval`."""
 _ATOMS: Final = (type(None), bool, int, float, complex, str, type(...), range)
-_BOOKKEEPING: Final = re.compile(
+_GENERATED_ATTRIBUTES: Final = re.compile(
     r"_abc_\w+|__(dict|weakref|module|doc|annotat\w+|dataclass_\w+|pydantic_\w+|slots|slotnames|signature"
     r"|firstlineno|static_attributes|abstractmethods)__"
 )
 """Class attributes that are not hashed because Python or a library generates them, sometimes lazily."""
-_COMPUTED: Final = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgetter"})
+_DYNAMIC_ACCESS_NAMES: Final = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgetter"})
 """Names that let a function access any member of a module dynamically."""
 
 
@@ -64,18 +64,18 @@ class Code:
 
 def code_of(root: Any) -> Code:
     """Compute the hash and dependencies of a loaded object. For a class, include its config class."""
-    code, has_closed_eval = _walked(root, opens_every_eval=False)
-    if has_closed_eval and code.digest not in _released_digests:
-        _released_digests[code.digest] = _walked(root, opens_every_eval=True)[0].digest
+    code, has_closed_eval = _hash_code(root, opens_every_eval=False)
+    if has_closed_eval and code.digest not in _legacy_digests:
+        _legacy_digests[code.digest] = _hash_code(root, opens_every_eval=True)[0].digest
     return code
 
 
 def all_digests(digest: str) -> list[str]:
     """Return a code digest, followed by the digest from releases up to 0.5 if that differs."""
-    return list(dict.fromkeys([digest, _released_digests.get(digest, digest)]))
+    return list(dict.fromkeys([digest, _legacy_digests.get(digest, digest)]))
 
 
-def _walked(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
+def _hash_code(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
     """Return the hash and dependencies of `root`, and whether it calls `eval` with explicit globals."""
     inner = innermost(root)
     home = inner.__module__ if inspect.isfunction(inner) else "__main__"
@@ -152,10 +152,10 @@ class _Walk:
         if isinstance(item, type):
             return self._class(item)
         if isinstance(item, ModuleType):
-            if self._is_own(item.__name__):
+            if self._is_user_module(item.__name__):
                 self._open[id(vars(item))] = vars(item)
             return ["module", path_before_regrouping(item.__name__)]
-        return parts_of(item, is_own=self._is_own(kind.__module__))
+        return parts_of(item, is_own=self._is_user_module(kind.__module__))
 
     def unread_members(self) -> list[Any]:
         """Return unhashed globals that the code may access via a module-valued variable or a dynamic name."""
@@ -167,7 +167,7 @@ class _Walk:
                     found.append((name, self._read(scope, name)))
         return found
 
-    def _is_own(self, name: str) -> bool:
+    def _is_user_module(self, name: str) -> bool:
         """Return whether the named module is user code, and record it as a dependency if so."""
         module = sys.modules.get(name)
         if name in MAIN:
@@ -184,11 +184,13 @@ class _Walk:
         return scope[name]
 
     def _class(self, cls: type[Any]) -> list[Any]:
-        if not self._is_own(cls.__module__):
+        if not self._is_user_module(cls.__module__):
             self.names.update(base.__name__ for base in cls.__mro__)
             return ["class", path_before_regrouping(cls.__module__), cls.__qualname__]
         self.classes.append(cls)
-        members = {name: value for name, value in vars(cls).items() if not _BOOKKEEPING.fullmatch(name)}
+        members = {
+            name: value for name, value in vars(cls).items() if not _GENERATED_ATTRIBUTES.fullmatch(name)
+        }
         return ["class", cls.__name__, cls.__bases__, *sorted(members.items())]
 
     def _function(self, function: FunctionType) -> list[Any]:
@@ -199,13 +201,13 @@ class _Walk:
             except ValueError:  # The cell is not assigned yet.
                 cells.append(None)
         # A library function may wrap user code, so its closure is still hashed.
-        if not self._is_own(function.__globals__.get("__name__", "__main__")):
+        if not self._is_user_module(function.__globals__.get("__name__", "__main__")):
             return ["function", function.__code__.co_qualname, *cells]
         codes = list(nested_code(function.__code__))
         text = repr([_code_fields(code) for code in codes])
         names = sorted({name for code in codes for name in code.co_names})
         self.names.update(names)
-        self._texts.update(each for code in codes for each in _texts_in(code))
+        self._texts.update(each for code in codes for each in _string_constants(code))
         used = [part for code in codes for part in self._globals(code, function.__globals__, names)]
         return ["function", text, function.__defaults__, function.__kwdefaults__, vars(function), cells, used]
 
@@ -217,10 +219,12 @@ class _Walk:
             if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
                 if name in scope and not name.startswith("__"):
                     yield from self._with_members(self._read(scope, name), names, set())
-                elif name == "eval" and not self._opens_every_eval and _is_given_globals(instructions[i:]):
+                elif (
+                    name == "eval" and not self._opens_every_eval and _has_explicit_globals(instructions[i:])
+                ):
                     self.has_closed_eval = True
                 elif name in ("globals", "eval"):
-                    yield from self._any_of(scope)
+                    yield from self._dynamic_members(scope)
             elif instruction.opname == "IMPORT_NAME":
                 level, members = (each.argval for each in instructions[i - 2 : i])
                 module = self._import("." * level + name, scope.get("__package__"))
@@ -228,22 +232,26 @@ class _Walk:
                     self._import(f".{member}", module and module.__name__)
                 yield from self._with_members(module, names, set())
         if "import_module" in names or "__import__" in names:
-            for module in filter(None, (self._import(text, None) for text in _texts_in(code))):
+            for module in filter(None, (self._import(text, None) for text in _string_constants(code))):
                 yield from self._with_members(module, names, set())
 
     def _with_members(self, value: Any, names: list[str], visited: set[str]) -> Iterator[Any]:
         yield value
-        if not isinstance(value, ModuleType) or value.__name__ in visited or not self._is_own(value.__name__):
+        if (
+            not isinstance(value, ModuleType)
+            or value.__name__ in visited
+            or not self._is_user_module(value.__name__)
+        ):
             return
         visited.add(value.__name__)
         members = vars(value)
         for name in names:
             if name in members and not name.startswith("__"):
                 yield from self._with_members(self._read(members, name), names, visited)
-        if not _COMPUTED.isdisjoint(names):
-            yield from self._any_of(members)
+        if not _DYNAMIC_ACCESS_NAMES.isdisjoint(names):
+            yield from self._dynamic_members(members)
 
-    def _any_of(self, scope: dict[str, Any]) -> list[Any]:
+    def _dynamic_members(self, scope: dict[str, Any]) -> list[Any]:
         """Return all functions in a namespace that is accessed dynamically.
 
         Its data is hashed later, by `unread_members`. A notebook's globals also contain results, so for
@@ -258,25 +266,25 @@ class _Walk:
         """Import and return a user module, or return None for a library module or a failed import."""
         try:
             name = resolve_name(name, package)
-            if name not in sys.modules and not self._may_be_own(name):
+            if name not in sys.modules and not self._may_be_user_module(name):
                 return None
             module = import_module(name)
         except Exception:  # The user's code will get this error itself if it reaches the import.
             return None
-        if name in MAIN or not self._is_own(name):
+        if name in MAIN or not self._is_user_module(name):
             return None
         parts = name.split(".")
         for each in (".".join(parts[: i + 1]) for i in range(len(parts))):
             self.imported[each] = sys.modules[each]
         return module
 
-    def _may_be_own(self, name: str) -> bool:
+    def _may_be_user_module(self, name: str) -> bool:
         spec = find_spec(name.partition(".")[0])
         places = [] if spec is None else [spec.origin, *(spec.submodule_search_locations or ())]
         return f"{name}.".startswith(self._home) or any(map(is_users_file, places))
 
 
-def _is_given_globals(instructions: list[dis.Instruction]) -> bool:
+def _has_explicit_globals(instructions: list[dis.Instruction]) -> bool:
     """Return whether the `eval` that the bytecode starts with is called with explicit globals.
 
     The call must have at least two arguments, and no literal None among them.
@@ -314,7 +322,7 @@ def _code_fields(code: CodeType) -> tuple[object, ...]:
     return code.co_code, code.co_exceptiontable, code.co_names, signature, constants
 
 
-def _texts_in(code: CodeType) -> list[str]:
+def _string_constants(code: CodeType) -> list[str]:
     return [each for each in code.co_consts if isinstance(each, str)]
 
 

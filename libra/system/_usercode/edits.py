@@ -70,12 +70,12 @@ def remember(name: str) -> None:
         or not is_users_file(file)
     ):
         return
-    if _is_known(name):
+    if _is_tracked(name):
         return
     source = _read(Path(file))
     imports = frozenset(_imports(source or b"", module.__package__))
     _loaded[name] = _Loaded(
-        module.__spec__, Path(file), source if _is_source(source, module) else None, imports
+        module.__spec__, Path(file), source if _matches_loaded_code(source, module) else None, imports
     )
     for each in imports:
         remember(each)
@@ -93,7 +93,7 @@ def with_imports(names: Iterable[str]) -> set[str]:
     pending = list(names)
     while pending:
         name = pending.pop()
-        if name not in found and _is_known(name):
+        if name not in found and _is_tracked(name):
             found.add(name)
             pending += _loaded[name].imports
     return found
@@ -119,7 +119,7 @@ def unload_edited(keep: Iterable[str] = ()) -> list[Path]:
     return sorted({file for files in stale.values() for file in files})
 
 
-def _is_known(name: str) -> bool:
+def _is_tracked(name: str) -> bool:
     return name in _loaded and name in sys.modules and sys.modules[name].__spec__ is _loaded[name].spec
 
 
@@ -146,7 +146,7 @@ def _imports(source: bytes, package: str | None) -> Iterator[str]:
             yield resolve_name("." * level + name, package)
 
 
-def _is_source(source: bytes | None, module: ModuleType) -> bool:
+def _matches_loaded_code(source: bytes | None, module: ModuleType) -> bool:
     """Return whether compiling `source` reproduces the module's loaded functions and methods."""
     # Other loaders may rewrite the code, so it cannot be compared.
     if source is None or type(module.__loader__) is not SourceFileLoader:

@@ -133,7 +133,7 @@ class _Pickler(cloudpickle.Pickler):
             obj.__module__ in self._names or "<locals>" in obj.__qualname__
         ):
             return cached, (obj.__wrapped__, obj.cache_parameters())
-        if isinstance(obj, ModuleType) and (blank := self._blank(vars(obj))):
+        if isinstance(obj, ModuleType) and (blank := self._empty_module_for(vars(obj))):
             members = {name: value for name, value in vars(obj).items() if name not in _NOT_COPIED}
             self._choose_imports(vars(obj), members)
             return with_hints, (blank, ()), members
@@ -154,14 +154,14 @@ class _Pickler(cloudpickle.Pickler):
         scope, used = function.__globals__, state[1]["__globals__"]
         if any({"globals", "eval"}.intersection(each.co_names) for each in nested_code(function.__code__)):
             used |= self._reads(scope)
-        if blank := self._blank(scope):
+        if blank := self._empty_module_for(scope):
             code, header, *others = arguments
             used |= header
             arguments = code, Call(vars, (blank,)), *others
             self._choose_imports(scope, used)
         return build, arguments, state, *rest
 
-    def _blank(self, scope: dict[str, Any]) -> Call | None:
+    def _empty_module_for(self, scope: dict[str, Any]) -> Call | None:
         """Return a deferred empty module to hold copies of these globals, or None if they are not copied."""
         name = scope.get("__name__", "")
         is_copy = name in copied_modules and getattr(sys.modules.get(name), "__dict__", None) is not scope

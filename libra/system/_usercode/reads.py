@@ -20,27 +20,27 @@ from typing import Any, Final
 from libra.system._usercode.shadowing import PACKAGES
 from libra.system._usercode.sources import is_users_file
 
-_NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
+_SYSTEM_FOLDERS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".egg-info", ".dist-info", ".compiled")
 _LOADERS: Final = frozenset({"_find_and_load", "updatecache"})
 """The stdlib functions that read source files for an import, a traceback or `inspect`."""
 _LARGE_BYTES: Final = 1 << 20
 """The minimum file size for caching a digest. A smaller file can be written twice within one timestamp tick."""
 
-_Stamp = tuple[int, int, int, int]
+_FileSignature = tuple[int, int, int, int]
 
 
 @dataclass(slots=True)
 class Reads:
     """A log of the files that code opened, in order, with their size and timestamps when opened."""
 
-    opened: dict[str, _Stamp | None] = field(default_factory=dict[str, _Stamp | None])
+    opened: dict[str, _FileSignature | None] = field(default_factory=dict[str, _FileSignature | None])
     written: set[str] = field(default_factory=set[str])
-    named: dict[str, _Stamp] = field(default_factory=dict[str, _Stamp])
+    named: dict[str, _FileSignature] = field(default_factory=dict[str, _FileSignature])
 
     def files(self) -> list[str]:
         """Return the absolute paths of the user files that were read but not written, or were missing."""
-        unchanged = {path: stamp for path, stamp in self.named.items() if stamp == _stamp(path)}
+        unchanged = {path: stamp for path, stamp in self.named.items() if stamp == _file_signature(path)}
         return [
             path
             for path, stamp in (unchanged | self.opened).items()
@@ -50,12 +50,12 @@ class Reads:
     def add_named(self, texts: Iterable[object]) -> None:
         """Record each value that is the path of an existing file as read, unless the file is later written."""
         for text in texts:
-            if isinstance(text, str) and "\0" not in text and (stamp := _stamp(text)):
+            if isinstance(text, str) and "\0" not in text and (stamp := _file_signature(text)):
                 self.named[os.path.abspath(text)] = stamp
 
     def has_changed(self, path: str) -> bool:
         """Return whether a file was changed after it was first opened."""
-        return path in self.opened and self.opened[path] != _stamp(path)
+        return path in self.opened and self.opened[path] != _file_signature(path)
 
 
 _current: ContextVar[Reads | None] = ContextVar("reads", default=None)
@@ -83,7 +83,7 @@ def is_unchanged(path: str, digest: str, folder: Path) -> bool:
 
 def digest_of(path: str) -> str:
     """Return the SHA-256 of a file as it is now, or an empty string if it cannot be read."""
-    if (stamp := _stamp(path)) is None:
+    if (stamp := _file_signature(path)) is None:
         return ""
     try:
         return _large_digest(path, stamp) if stamp[0] >= _LARGE_BYTES else _sha256(path)
@@ -92,7 +92,7 @@ def digest_of(path: str) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _large_digest(path: str, stamp: _Stamp) -> str:
+def _large_digest(path: str, stamp: _FileSignature) -> str:
     return _sha256(path)
 
 
@@ -118,7 +118,7 @@ def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
     if arguments[2] & (os.O_WRONLY | os.O_RDWR):
         reads.written.add(path)
     elif path not in reads.opened:
-        reads.opened[path] = _stamp(path)
+        reads.opened[path] = _file_signature(path)
 
 
 def _is_run_by_path() -> bool:
@@ -132,7 +132,7 @@ def _is_run_by_path() -> bool:
     return False
 
 
-def _stamp(path: str) -> _Stamp | None:
+def _file_signature(path: str) -> _FileSignature | None:
     """Return a file's (size, mtime, ctime, inode), or None if it is not a regular file."""
     if not os.path.isfile(path):
         return None
@@ -144,6 +144,6 @@ def is_input(path: str) -> bool:
     """Return whether a file belongs to the user rather than to Python, a package or the OS."""
     file = Path(path)
     is_code = any(part.endswith(_CODE) for part in file.parts)
-    is_system = any(map(file.is_relative_to, _NO_INPUTS)) and not file.is_relative_to("/dev/shm")
+    is_system = any(map(file.is_relative_to, _SYSTEM_FOLDERS)) and not file.is_relative_to("/dev/shm")
     is_system = is_system or "zoneinfo" in file.parts  # conda installs time zone data next to its Python.
     return not is_code and not is_system and is_users_file(path)

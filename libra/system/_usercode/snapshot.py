@@ -20,7 +20,7 @@ from libra.system._usercode.loading import load_module, source_of
 from libra.system._usercode.pickling import Call, dumps, loads
 
 SUFFIX: Final = ".pickle"
-_FORM: Final = "snapshot:"
+_DIGEST_PREFIX: Final = "snapshot:"
 """The prefix that distinguishes the digests of `identity` from earlier releases' incompatible function digests."""
 _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 _captured: Final[dict[int, tuple[object, str]]] = {}
@@ -158,13 +158,13 @@ def identity(function: Any) -> tuple[str, str]:
     digest = _captured[id(function)][1] if id(function) in _captured else code_of(function).digest
     inner = innermost(function)
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
-    forms = " ".join(_FORM + each for each in all_digests(digest))
+    forms = " ".join(_DIGEST_PREFIX + each for each in all_digests(digest))
     return forms, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
 
 
 def is_older(stored: object) -> bool:
     """Return whether a stored function digest has the format of an earlier release."""
-    return not str(stored).startswith(_FORM)
+    return not str(stored).startswith(_DIGEST_PREFIX)
 
 
 def differs(stored: object, current: object) -> bool:

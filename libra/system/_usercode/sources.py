@@ -34,7 +34,7 @@ def is_users_file(file: str | None) -> bool:
         return False
     path = Path(file).resolve()
     is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return not is_installed and not any(map(path.is_relative_to, _folders_of_others()))
+    return not is_installed and not any(map(path.is_relative_to, _non_user_folders()))
 
 
 def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
@@ -82,7 +82,7 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
 
 
 @cache
-def _folders_of_others() -> list[Path]:
+def _non_user_folders() -> list[Path]:
     return [_STDLIB, *(ROOT / name for name in PACKAGES)]
 
 

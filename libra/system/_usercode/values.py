@@ -14,7 +14,7 @@ from typing import Any, Final
 import cloudpickle
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
-_OF_THE_PROCESS: Final = (("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("os", "environ"))
+_PER_PROCESS_OBJECTS: Final = (("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("os", "environ"))
 """Per-process global objects, which are hashed by name and never copied."""
 _SAMPLED_WEIGHTS: Final = 2**16
 """The maximum number of evenly spaced values hashed per weight tensor, since a model may have billions."""
@@ -62,8 +62,8 @@ def can_copy(value: Any) -> bool:
 
 def process_name(item: Any) -> tuple[str, str] | None:
     """Return (module, name) if `item` is a per-process global such as `os.environ`, otherwise None."""
-    for module, name in _OF_THE_PROCESS:
-        if module in sys.modules and item is getattr(sys.modules[module], name, _OF_THE_PROCESS):
+    for module, name in _PER_PROCESS_OBJECTS:
+        if module in sys.modules and item is getattr(sys.modules[module], name, _PER_PROCESS_OBJECTS):
             return module, name
     return None
 

@@ -18,7 +18,7 @@ SHAPE_OPTIONS: Final = (
 """The sbatch options that request whole nodes, or multiple nodes or tasks."""
 CORE_OPTIONS: Final = ("--cpus-per-task", "--mincpus")
 
-_LISTS: Final = ("--gres", "--tres-per-task")
+_RESOURCE_LIST_OPTIONS: Final = ("--gres", "--tres-per-task")
 _GPU_ENTRY: Final = re.compile(r"(gres[:/])?(gpu|mps\b|shard\b)")
 _SHORT: Final = {
     "A": "--account", "a": "--array", "C": "--constraint", "c": "--cpus-per-task", "e": "--error",
@@ -29,14 +29,14 @@ _SHORT: Final = {
 _SHORT_FLAGS: Final = "HOQsvW"
 """The short options that take no value, so another option may follow in the same argument."""
 _LONG: Final = frozenset((
-    *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_LISTS, *_SHORT.values(), "--acctg-freq",
+    *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_RESOURCE_LIST_OPTIONS, *_SHORT.values(), "--acctg-freq",
     "--batch", "--cluster", "--cluster-constraint", "--container", "--cpu-freq", "--delay-boot", "--export",
     "--get-user-env", "--hint", "--mem-bind", "--network", "--no-requeue", "--open-mode", "--power", "--profile",
     "--requeue", "--reservation", "--signal", "--spread-job", "--switches", "--thread-spec", "--threads-per-core",
     "--use-min-nodes", "--wait-all-nodes", "--wckey",
 ))  # fmt: skip
 """The long options that Libra reads or that have an environment variable. sbatch accepts any unambiguous prefix."""
-_OF_CONTAINER: Final = re.compile(r"--(no-)?container\b")
+_CONTAINER_OPTION: Final = re.compile(r"--(no-)?container\b")
 
 
 class SbatchOption(NamedTuple):
@@ -80,14 +80,14 @@ def option_values(options: Sequence[str], *names: str) -> list[str]:
 
 def names_gpu(name: str, value: str) -> bool:
     """Return whether the option is a resource list, such as `--gres`, with a full or partial GPU."""
-    return name in _LISTS and any(map(_GPU_ENTRY.match, value.split(",")))
+    return name in _RESOURCE_LIST_OPTIONS and any(map(_GPU_ENTRY.match, value.split(",")))
 
 
 def for_sbatch(options: Sequence[str]) -> list[str]:
     """Return the options without pyxis container options, which would leave the driver without `srun`."""
-    return [option for option in options if not _OF_CONTAINER.match(option)]
+    return [option for option in options if not _CONTAINER_OPTION.match(option)]
 
 
 def for_containers(options: Sequence[str]) -> list[str]:
     """Return only the pyxis container options, split into arguments for `srun`."""
-    return [word for option in options if _OF_CONTAINER.match(option) for word in shlex.split(option)]
+    return [word for option in options if _CONTAINER_OPTION.match(option) for word in shlex.split(option)]

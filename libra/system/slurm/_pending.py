@@ -11,7 +11,7 @@ from libra.system.slurm.commands import ask, note, on_cluster
 from libra.system.slurm.jobs import Job, job_on
 
 _REQUEST: Final = (Key("slurm.time"), " and ", Key("slurm.options"))
-_NEVER: Final[dict[str, tuple[str, Text]]] = {
+_PERMANENT_REASONS: Final[dict[str, tuple[str, Text]]] = {
     "PartitionTimeLimit": (
         "its time limit exceeds that of its partition",
         ("lower ", Key("slurm.time"), " or change ", Key("slurm.partition")),
@@ -63,7 +63,9 @@ class PendingReasons:
         """
         if reason in ("None", "") or (job_id, reason) in self._seen:
             return
-        never = next((each for pattern, each in _NEVER.items() if re.fullmatch(pattern, reason)), None)
+        never = next(
+            (each for pattern, each in _PERMANENT_REASONS.items() if re.fullmatch(pattern, reason)), None
+        )
         if never and not _has_several_partitions(job_id, cluster):
             cause, fix = never
             scancel = ["scancel", *on_cluster(cluster), job_id]

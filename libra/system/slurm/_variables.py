@@ -19,9 +19,9 @@ _IRREGULAR: Final = {
     "SLURM_HINT": "--hint",
 }
 """Exceptions to the rule that `SBATCH_A_B` sets `--a-b` (see INPUT ENVIRONMENT VARIABLES in `man sbatch`)."""
-_RIVALS: Final = (MEMORY_OPTIONS, ("--requeue", "--no-requeue"), ("--clusters", "--cluster"))
+_EXCLUSIVE_GROUPS: Final = (MEMORY_OPTIONS, ("--requeue", "--no-requeue"), ("--clusters", "--cluster"))
 """Groups of sbatch options that control the same setting."""
-_ONLY_BY_SCRIPT: Final = (*GPU_OPTIONS, "--array", "--error", "--exclusive", "--wait")
+_SCRIPT_ONLY_OPTIONS: Final = (*GPU_OPTIONS, "--array", "--error", "--exclusive", "--wait")
 """Options that a script omits deliberately, so the environment must not add them."""
 
 
@@ -31,7 +31,9 @@ def overriding_variables(script: str) -> list[str]:
     for line in re.findall(r"^#SBATCH (.*)", script, re.MULTILINE):
         with suppress(ValueError):  # sbatch itself reports an unclosed quote.
             given |= {each.name for each in parse_options([line])}
-    decided = given.union(_ONLY_BY_SCRIPT, *(group for group in _RIVALS if given.intersection(group)))
+    decided = given.union(
+        _SCRIPT_ONLY_OPTIONS, *(group for group in _EXCLUSIVE_GROUPS if given.intersection(group))
+    )
     return sorted(
         name
         for name, value in os.environ.items()  # noqa: TID251

@@ -77,11 +77,11 @@ def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str
         raise UserError(
             "give a number of seconds, or None to wait without limit", place=f"timeout_s={shown:.80}"
         )
-    goes_on = f"{name} continues; {reopen} returns it, to wait() or cancel()"
+    job_note = f"{name} continues; {reopen} returns it, to wait() or cancel()"
     try:
-        for active in poll(is_active, goes_on, timeout_s):
+        for active in poll(is_active, job_note, timeout_s):
             if not active:
                 return
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note(goes_on)
+        interrupt.add_note(job_note)
         raise

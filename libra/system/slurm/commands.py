@@ -67,9 +67,11 @@ def ask(
         raise UserError(f"{argv[0]}: no answer within {timeout_s:.0f} s; is Slurm's controller up?") from None
     if done.returncode:
         words = (done.stderr or done.stdout).strip().splitlines()
-        said = words[0].removeprefix(f"{argv[0]}: ").removeprefix("error: ") if words else "it said nothing"
-        fix = "; is Slurm's controller up? `scontrol ping` tells" if "Unable to contact" in said else ""
-        raise UserError(f"{argv[0]} ended with status {done.returncode}: {said}{fix}")
+        message = (
+            words[0].removeprefix(f"{argv[0]}: ").removeprefix("error: ") if words else "it said nothing"
+        )
+        fix = "; is Slurm's controller up? `scontrol ping` tells" if "Unable to contact" in message else ""
+        raise UserError(f"{argv[0]} ended with status {done.returncode}: {message}{fix}")
     return re.sub(r"(?m)^CLUSTER: \S+\n", "", done.stdout).rstrip("\n")
 
 

@@ -99,14 +99,14 @@ def _parse_job(text: str) -> Job:
         ends_at=float(field("EndTime", r"\d+(?=\s)") or 0),
         log=field("StdOut", ".*"),
         shares=tuple(
-            NodeShare(nodes, sum(map(_count, _GPU_INDICES.findall(gres))))
+            NodeShare(nodes, sum(map(_count_indices, _GPU_INDICES.findall(gres))))
             for nodes, gres in _SHARE.findall(text)
         ),
         partition=field("Partition"),
     )
 
 
-def _count(indices: str) -> int:
+def _count_indices(indices: str) -> int:
     """Count the indices in a range list. For example, `0-3,8` has five."""
     ranges = [part.split("-") for part in indices.split(",")]
     return sum(int(ends[-1]) - int(ends[0]) + 1 for ends in ranges)

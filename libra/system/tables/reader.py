@@ -128,14 +128,16 @@ class TableFile:
         is_nested = any(top_name(path, seen) != find_name(path, seen) for path in (columns or {}).values())
         if is_nested or self._stream.container in ("json", "jsonl"):
             return self._table(self._record_batches(columns, limit, seen), columns, seen, row_filter)
-        found = _found(columns, seen)
+        found = _match_columns(columns, seen)
         if layout is None:
-            batches = _selected(self._parquet_batches(sorted(set(found.values()))), found, limit, first=1)
+            batches = _select_columns(
+                self._parquet_batches(sorted(set(found.values()))), found, limit, first=1
+            )
             return self._table(batches, columns, seen, row_filter)
         positions = {ours: layout.header.index(name) for ours, name in found.items()}
         if limit is None:
             with suppress(Irregular):
-                batches = _selected(layout.batches(), positions, None, first=0)
+                batches = _select_columns(layout.batches(), positions, None, first=0)
                 find_lines = cache(lambda: [line for line, _ in layout.rows()])
                 return self._table(batches, columns, seen, row_filter, find_lines)
         batches = (
@@ -168,7 +170,7 @@ class TableFile:
             raise self._empty()
         numbers = np.concatenate([numbers for _, numbers in kept])
         joined = {
-            name: _joined([arrays.pop(name, None) or pa.nulls(len(rows)) for arrays, rows in kept])
+            name: _concat_column([arrays.pop(name, None) or pa.nulls(len(rows)) for arrays, rows in kept])
             for name in dict.fromkeys(name for arrays, _ in kept for name in arrays)
         }
         paths = {name: (columns or {}).get(name, name) for name in joined}
@@ -243,14 +245,14 @@ class TableFile:
         )
 
 
-def _found(columns: Mapping[str, str] | None, names: Collection[str]) -> dict[str, str]:
+def _match_columns(columns: Mapping[str, str] | None, names: Collection[str]) -> dict[str, str]:
     """Map each requested column that exists in the file to the file's spelling of its name."""
     if columns is None:
         return {name: name for name in names}
     return {ours: name for ours, path in columns.items() if (name := find_name(path, names)) is not None}
 
 
-def _selected(
+def _select_columns(
     batches: Iterable[Any], columns: Mapping[str, str | int], limit: int | None, *, first: int
 ) -> Iterator[_Batch]:
     """Select columns from Arrow batches, and number the rows starting at `first`."""
@@ -268,7 +270,7 @@ def _batched(items: Iterator[tuple[int, Any]]) -> Iterator[tuple[Ints, list[Any]
         yield np.array([number for number, _ in batch], dtype=np.int64), [item for _, item in batch]
 
 
-def _joined(arrays: list[Any]) -> Any:
+def _concat_column(arrays: list[Any]) -> Any:
     """Concatenate a column's batches, unifying their types, which may differ in a JSON file."""
     types = {array.type for array in arrays} - {pa.null(), pa.list_(pa.null())}
     if len(types) == 1 or types == {pa.int64(), pa.float64()}:

@@ -24,7 +24,7 @@ SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
 _SAMPLE_BYTES: Final = 1 << 18
 _TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
 _TAR_MAGIC_OFFSET: Final = 257
-_MOST_NAMES: Final = 10
+_MAX_NAMES_SHOWN: Final = 10
 _JSON_START: Final = re.compile(r'\s*(\{\s*["}]|\[\s*[\[{\]])')
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or a PyTorch .pt file",
@@ -124,8 +124,8 @@ def _only_member(path: Path, gzipped: bool) -> tarfile.TarInfo:
     if not files:
         raise UserError(f"{path}: is a tar archive without a file; copy or download it again")
     if len(files) > 1:
-        names = ", ".join(repr(each.name) for each in files[:_MOST_NAMES]) + ", ..." * (
-            len(files) > _MOST_NAMES
+        names = ", ".join(repr(each.name) for each in files[:_MAX_NAMES_SHOWN]) + ", ..." * (
+            len(files) > _MAX_NAMES_SHOWN
         )
         raise UserError(
             f"{path}: is a tar archive of {len(files):,} files ({names}); unpack it, and name one"

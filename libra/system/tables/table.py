@@ -76,7 +76,7 @@ class Cells(Mapping[str, Sequence[str]]):
 
     def __getitem__(self, name: str) -> Sequence[str]:
         if name not in self._lists:
-            self._lists[name] = _listed(self.strings(name))
+            self._lists[name] = _to_list(self.strings(name))
         return self._lists[name]
 
     def __contains__(self, name: object) -> bool:
@@ -89,7 +89,7 @@ class Cells(Mapping[str, Sequence[str]]):
         return len(self.arrays)
 
 
-def _listed(strings: Any) -> list[str]:
+def _to_list(strings: Any) -> list[str]:
     if len(strings) < 100_000:  # Converting through NumPy is faster, but makes Arrow import pandas.
         return strings.to_pylist()
     return strings.to_numpy(zero_copy_only=False).tolist()
@@ -201,7 +201,7 @@ class Table:
     def codes(self, name: str, *, required: bool = False) -> tuple[list[str], Ints]:
         """Return a column's distinct strings in order of appearance, and each row's index into them."""
         encoded = self._cells.strings(name).dictionary_encode()
-        texts, codes = _listed(encoded.dictionary), to_numbers(encoded.indices, np.int32).astype(np.int64)
+        texts, codes = _to_list(encoded.dictionary), to_numbers(encoded.indices, np.int32).astype(np.int64)
         if required and "" in texts:
             raise self.error(int(np.argmax(codes == texts.index(""))), name, _EMPTY)
         return texts, codes
@@ -211,12 +211,12 @@ class Table:
         values, empty = self._numbers(name)
         wrong = ~np.isfinite(values) & ~empty
         try:
-            self._refuse(wrong, name, "{!r} is not a finite number; correct it or leave it empty")
+            self._raise_if_any(wrong, name, "{!r} is not a finite number; correct it or leave it empty")
         except UserError as error:
             raise BadRecord(error) from None
         if required:
-            self._refuse(empty, name, _EMPTY)
-        self._refuse(values < minimum, name, f"{{}} is below {minimum:g}; correct it")
+            self._raise_if_any(empty, name, _EMPTY)
+        self._raise_if_any(values < minimum, name, f"{{}} is below {minimum:g}; correct it")
         return values
 
     def ints(self, name: str, *, minimum: int = 0) -> Ints:
@@ -224,17 +224,17 @@ class Table:
         if self.decimal_comma:
             grouped = compute().match_substring_regex(self._cells.strings(name), _THOUSANDS)
             what = "{!r} may have a thousands separator; write it with digits only"
-            self._refuse(grouped.to_numpy(zero_copy_only=False), name, what)
+            self._raise_if_any(grouped.to_numpy(zero_copy_only=False), name, what)
         values = self.floats(name, required=True, minimum=minimum)
         broken = (values != np.floor(values)) | (values > 2**53)
-        self._refuse(broken, name, "{} is not a whole number; round it")
+        self._raise_if_any(broken, name, "{} is not a whole number; round it")
         return values.astype(np.int64)
 
     def flags(self, name: str) -> Floats:
         """Return a boolean column (1/0 or true/false, in any case) as 1.0 or 0.0, with NaN if empty."""
         texts, codes = self.codes(name)
         values = np.array([_FLAGS.get(text.lower(), -1.0) for text in texts], dtype=np.float64)[codes]
-        self._refuse(values == -1.0, name, "{!r} is not a boolean; write 1, 0 or leave it empty")
+        self._raise_if_any(values == -1.0, name, "{!r} is not a boolean; write 1, 0 or leave it empty")
         return values
 
     def scores(self, name: str) -> Floats:
@@ -294,7 +294,7 @@ class Table:
             offsets.append(len(codes))
         return np.array(offsets, dtype=np.int64), np.array(codes, dtype=np.int64)
 
-    def _refuse(self, wrong: npt.NDArray[np.bool_], name: str, message: str) -> None:
+    def _raise_if_any(self, wrong: npt.NDArray[np.bool_], name: str, message: str) -> None:
         if wrong.any():
             row = int(np.argmax(wrong))
             raise self.error(row, name, message.format(self._cells.strings(name)[row].as_py()))
@@ -317,10 +317,10 @@ class Table:
             filled = text.filter(lengths.cast(pa.bool_())) if empty.any() else text
             values[~empty] = to_numbers(filled.cast(pa.float64()), np.float64)
         except pa.ArrowInvalid:
-            values = self._parsed(name)
+            values = self._parse_floats(name)
         return values, empty
 
-    def _parsed(self, name: str) -> Floats:
+    def _parse_floats(self, name: str) -> Floats:
         cells = self._cells[name]
         # Treat commas as decimal separators only if no cell has a point, and at least one comma cannot be a
         # thousands separator.

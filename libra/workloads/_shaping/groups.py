@@ -16,7 +16,7 @@ from libra.workloads.table import Chunk, Ints, WorkloadSource
 
 _GROUPS_PER_CHUNK = 64
 _STEP_NUMBER = re.compile(r"\d+([.,]0*)?")
-_UNPLAYED = 1 << 40
+_FIRST_EXTERNAL_CHAIN_ID = 1 << 40
 """The first id for shared prefixes that come from trajectories that are not replayed. It exceeds the ids of
 any epoch.
 """
@@ -38,7 +38,7 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> 
     try:
         steps = np.unique(table.floats("step", required=True), return_inverse=True)[1]
     except UserError:  # Non-numeric steps keep their file order.
-        stray = _stray_step(table, labels, steps)
+        stray = _non_numeric_step_notes(table, labels, steps)
     own = steps[rows[first_turn[:-1]]]
     if (np.repeat(own, np.diff(first_turn)) != steps[rows]).any():
         return None
@@ -46,7 +46,7 @@ def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> 
     return own
 
 
-def _stray_step(table: Table, labels: list[str], codes: Ints) -> list[str]:
+def _non_numeric_step_notes(table: Table, labels: list[str], codes: Ints) -> list[str]:
     """Return a note on the first non-numeric step, if other steps are numeric.
 
     Args:
@@ -166,7 +166,7 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
         rows = [row for each in members.values() for group in filled_groups(each, size) for row in group]
         if not rows:
             continue
-        taken, ids = _taken(chunk, np.array(rows)), first_id + np.arange(len(rows))
+        taken, ids = _select_trajectories(chunk, np.array(rows)), first_id + np.arange(len(rows))
         for new, old, group_id in zip(
             ids.tolist(), taken.trajectory_id.tolist(), taken.group_id.tolist(), strict=True
         ):
@@ -206,23 +206,25 @@ class SampledSource:
         self._groups: list[list[int]] = []
         self._next = 0
         if chunks := list(chunks_of(trace)):
-            whole = _joined(chunks)
+            whole = _concat_chunks(chunks)
             recorded = recorded_groups(whole.group_id)
             own = np.array([steps[each] for each in whole.group_id.tolist()]) if steps else None
             drawn = sampled_groups(
                 recorded, whole.prompt_id, lambda members: [sorted(members)], rng, own, trained_groups
             )
-            self._whole = _renumbered(_taken(whole, np.concatenate(drawn)), [len(each) for each in drawn])
+            self._whole = _renumbered(
+                _select_trajectories(whole, np.concatenate(drawn)), [len(each) for each in drawn]
+            )
             self._groups = recorded_groups(self._whole.group_id)
 
     def next_chunk(self) -> Chunk | None:
         """Return the next chunk of sampled groups, or None at the end."""
         groups = self._groups[self._next : self._next + _GROUPS_PER_CHUNK]
         self._next += len(groups)
-        return _taken(self._whole, np.concatenate(groups)) if groups else None
+        return _select_trajectories(self._whole, np.concatenate(groups)) if groups else None
 
 
-def _joined(chunks: list[Chunk]) -> Chunk:
+def _concat_chunks(chunks: list[Chunk]) -> Chunk:
     """Concatenate a run's chunks into one."""
     columns: dict[str, Any] = {}
     for name in (field.name for field in fields(Chunk)):
@@ -243,13 +245,13 @@ def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
     chains = dict(zip(chunk.trajectory_id.tolist(), ids.tolist(), strict=True))
     chains |= zip((-1 - chunk.group_id).tolist(), (-1 - group_ids).tolist(), strict=True)
     prefix = [
-        tuple((chains.setdefault(chain, _UNPLAYED + len(chains)), n) for chain, n in each)
+        tuple((chains.setdefault(chain, _FIRST_EXTERNAL_CHAIN_ID + len(chains)), n) for chain, n in each)
         for each in chunk.prefix
     ]
     return replace(chunk, trajectory_id=ids, group_id=group_ids, prefix=tuple(prefix))
 
 
-def _taken(chunk: Chunk, rows: Ints) -> Chunk:
+def _select_trajectories(chunk: Chunk, rows: Ints) -> Chunk:
     """Return a chunk with only the trajectories at `rows`, in that order."""
     counts = np.diff(chunk.first_turn)[rows]
     first_turn = np.concatenate([[0], np.cumsum(counts)])

@@ -53,7 +53,9 @@ def _sums_before(values: Ints, first_turn: Ints) -> Ints:
     return before - np.repeat(before[first_turn[:-1]], np.diff(first_turn))
 
 
-def _cut(turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None = None) -> tuple[Ints, Ints]:
+def _truncated_lengths(
+    turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None = None
+) -> tuple[Ints, Ints]:
     """Return each turn's prompt and output tokens after truncation. Removed turns have 0 output."""
     response, context = (min(getattr(limits, name) or _NO_LIMIT, _NO_LIMIT) for name in _TOKEN_LIMITS)
     first, output = turns.first_turn, turns.output_tokens
@@ -66,7 +68,7 @@ def _cut(turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None 
     return prompt, np.where(_sums_before(ends.astype(np.int64), first) > 0, 0, np.minimum(output, room))
 
 
-def _played(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
+def _kept_turn_indices(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
     """Return the first-turn offsets after truncation, and the index of each remaining turn's tool call."""
     starts, keep = turns.first_turn[:-1], output > 0
     num_kept = np.add.reduceat(keep.astype(np.int64), starts)
@@ -81,8 +83,8 @@ def turns_within(
     """Return the output tokens and tool latencies of the turns that remain after truncation."""
     if limits is None:
         return turns.output_tokens, turns.tool_latency_s
-    output = _cut(turns, limits, episode)[1]
-    return output[output > 0], turns.tool_latency_s[_played(turns, output)[1]]
+    output = _truncated_lengths(turns, limits, episode)[1]
+    return output[output > 0], turns.tool_latency_s[_kept_turn_indices(turns, output)[1]]
 
 
 def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None) -> Chunk:
@@ -92,12 +94,12 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
     """
     if not ((token_limits(limits) or episode) and chunk.num_trajectories):
         return chunk
-    prompt, output = _cut(chunk, limits, episode)
+    prompt, output = _truncated_lengths(chunk, limits, episode)
     starts, keep = chunk.first_turn[:-1], output > 0
-    first_turn, call = _played(chunk, output)
+    first_turn, call = _kept_turn_indices(chunk, output)
     return replace(
         chunk,
-        prefix=tuple(map(_leading, chunk.prefix, prompt[starts].tolist())),
+        prefix=tuple(map(_truncate_prefix, chunk.prefix, prompt[starts].tolist())),
         first_turn=first_turn,
         prompt_tokens=prompt[keep],
         output_tokens=output[keep],
@@ -109,7 +111,7 @@ def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None
     )
 
 
-def _leading(prefix: Prefix, num_tokens: int) -> Prefix:
+def _truncate_prefix(prefix: Prefix, num_tokens: int) -> Prefix:
     parts: list[tuple[int, int]] = []
     for chain, tokens in prefix:
         if num_tokens > 0:
@@ -122,7 +124,7 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
     """Return notes on how many trajectories and tokens the workload's token limits truncate."""
     num_cut = num_prompts = num_tokens = 0
     for turns in trace:
-        prompt, output = _cut(turns, limits)
+        prompt, output = _truncated_lengths(turns, limits)
         lost = np.add.reduceat(turns.output_tokens - output, turns.first_turn[:-1])
         num_cut += int(np.count_nonzero(lost))
         num_tokens += int(lost.sum())
@@ -142,8 +144,8 @@ def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: 
     """Return a note on how much a training job's episode limits truncate beyond the workload's limits."""
     num_trajectories = num_cut = num_tokens = num_lost = 0
     for turns in trace:
-        whole = _cut(turns, limits)[1]
-        lost = np.add.reduceat(whole - _cut(turns, limits, episode)[1], turns.first_turn[:-1])
+        whole = _truncated_lengths(turns, limits)[1]
+        lost = np.add.reduceat(whole - _truncated_lengths(turns, limits, episode)[1], turns.first_turn[:-1])
         num_trajectories += len(lost)
         num_cut += int(np.count_nonzero(lost))
         num_tokens += int(whole.sum())

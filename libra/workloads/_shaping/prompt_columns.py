@@ -100,9 +100,9 @@ def workload_columns(
         difficulty = SyntheticSource(config, seed=seed, n_samples=1).difficulties()
         columns = {"source": [config.preset] * config.num_prompts, "difficulty": difficulty}
     elif isinstance(config, TurnTableWorkload):
-        prompt_ids, columns = _of_turn_table(config, names, base_dir)
+        prompt_ids, columns = _turn_table_columns(config, names, base_dir)
     elif isinstance(config, RunWorkload) and is_recorded_run(base_dir / config.path):
-        prompt_ids, columns = _of_record(record_folder(base_dir / config.path))
+        prompt_ids, columns = _record_columns(record_folder(base_dir / config.path))
     found = {name: find_name(name, columns) for name in names}
     for name in names:
         if found[name] is None:
@@ -110,7 +110,7 @@ def workload_columns(
     return by_prompt(prompt_ids, {name: columns[key] for name, key in found.items() if key})
 
 
-def _of_turn_table(
+def _turn_table_columns(
     config: TurnTableWorkload, names: Sequence[str], base_dir: Path
 ) -> tuple[list[int], Columns]:
     """Return a turn table's prompt ids and columns, using the first row of one trajectory per prompt."""
@@ -159,7 +159,7 @@ def _with_decimal_points(cells: list[str]) -> list[str]:
     return changed if all(_NUMBER.fullmatch(c) for c in changed if c and c.lower() not in _MISSING) else cells
 
 
-def _of_record(directory: Path) -> tuple[list[int], Columns]:
+def _record_columns(directory: Path) -> tuple[list[int], Columns]:
     path = directory / "events.parquet"
     if "columns" not in pq.read_schema(path).names:
         return [], {}

@@ -16,9 +16,9 @@ from libra.system.tables.names import listed
 from libra.workloads.table import Ints
 
 _COMMON_SHARE: Final = 0.25
-_LEAST_LENGTHS: Final = 3
+_MIN_DISTINCT_ROLLOUTS: Final = 3
 """The minimum number of distinct rollouts for a match to count as a duplicate. Fewer may match by chance."""
-_MOST_CANDIDATES: Final = 3
+_MAX_CANDIDATES: Final = 3
 
 _Steps = dict[int, Ints]
 """The rollout indices of each train step, in file order."""
@@ -105,8 +105,8 @@ def _num_repeated(before: Ints, after: Ints) -> int:
     """Return the length of the overlap between the end of `before` and the start of `after`."""
     for start in np.flatnonzero(before == after[0]).tolist():
         tail = before[start:]
-        is_telling = start == 0 or len(np.unique(tail)) >= _LEAST_LENGTHS
-        if is_telling and np.array_equal(tail, after[: len(tail)]):
+        is_significant = start == 0 or len(np.unique(tail)) >= _MIN_DISTINCT_ROLLOUTS
+        if is_significant and np.array_equal(tail, after[: len(tail)]):
             return len(tail)
     return 0
 
@@ -139,7 +139,7 @@ def _without_reused(steps: _Steps, rollouts: Rollouts) -> _Steps:
     before = np.zeros(0, dtype=np.int64)
     for step, rows in steps.items():
         contents = np.sort(rollouts.contents[rows])
-        if np.array_equal(contents, before) and len(np.unique(contents)) >= _LEAST_LENGTHS:
+        if np.array_equal(contents, before) and len(np.unique(contents)) >= _MIN_DISTINCT_ROLLOUTS:
             changed[step] = rows[:0]
         before = contents
     return changed if len(changed) < len(steps) - 1 else {}
@@ -159,7 +159,7 @@ def _without_validation(steps: _Steps, rollouts: Rollouts) -> _Steps:
     size = _batch_size(steps)
     # Validation comes last in a step, so try the final prompts of the largest or most repeated steps.
     ends = sorted(steps.values(), key=lambda rows: (len(rows), num_steps[prompts[rows[-1]]]), reverse=True)
-    for last in list(dict.fromkeys(int(prompts[rows[-1]]) for rows in ends))[:_MOST_CANDIDATES]:
+    for last in list(dict.fromkeys(int(prompts[rows[-1]]) for rows in ends))[:_MAX_CANDIDATES]:
         own_steps = np.unique(rollouts.steps[prompts == last])
         if len(own_steps) < 2:
             continue

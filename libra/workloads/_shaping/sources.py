@@ -7,7 +7,7 @@ import numpy as np
 from libra.workloads._shaping.repairs import usual_size
 from libra.workloads.table import Ints
 
-_MOST_NAMED = 6
+_MAX_LISTED_SOURCES = 6
 
 
 def numbered(keys: Sequence[object]) -> Ints:
@@ -50,7 +50,7 @@ def group_size_warnings(group_ids: Ints, sources: Sequence[str], n_samples: int)
     names.sort(key=lambda name: -abs(after[name] - before[name]))
     shares = ", ".join(
         f"{name or 'unnamed'} (groups of {usual[name]}) from {before[name]:.0%} to {after[name]:.0%}"
-        for name in names[:_MOST_NAMED]
+        for name in names[:_MAX_LISTED_SOURCES]
     )
     return [
         f"the sources differ in their group sizes, and all are played in groups of n_samples={n_samples}, which "

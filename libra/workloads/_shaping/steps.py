@@ -26,9 +26,9 @@ def sampled_turns(steps: Ints, count: int, rng: np.random.Generator) -> Ints:
     ranks = np.unique(steps, return_inverse=True)[1]
     num_steps = int(ranks.max()) + 1
     drawn = [rng.choice(stretch) for stretch in np.array_split(np.arange(num_steps), count)]
-    turn = count + rng.permutation(num_steps)
-    turn[drawn] = np.arange(count)
-    return turn[ranks]
+    position = count + rng.permutation(num_steps)
+    position[drawn] = np.arange(count)
+    return position[ranks]
 
 
 def share_notes(steps: Ints, trained_groups: int | None, order: str) -> list[str]:

@@ -222,7 +222,7 @@ def _assistant_message(items: list[_Json]) -> _Json:
 
 
 @dataclass
-class _Chain:
+class _Conversation:
     """A conversation being reassembled from the rows of a request log.
 
     Attributes:
@@ -266,16 +266,16 @@ def joined_sessions(
 
     Both input and output items are (row number, record, messages) tuples.
     """
-    chains: list[_Chain] = []
-    by_history: dict[bytes, _Chain] = {}
+    chains: list[_Conversation] = []
+    by_history: dict[bytes, _Conversation] = {}
     for number, record, given in rows:
         if not given or not all(map(is_message, given)):
-            chains.append(_Chain(number, record, [], 0))
+            chains.append(_Conversation(number, record, [], 0))
             continue
         reply, digests = reply_of(record, given), _digests(session_of(record), given)
         found = next((each for each in reversed(digests[:-1]) if each in by_history), None)
         if found is None:
-            chains.append(chain := _Chain(number, record, [], 0))
+            chains.append(chain := _Conversation(number, record, [], 0))
             chain.messages = [each | {"is_demo": True} for each in given] if reply else list(given)
         else:
             chain = by_history.pop(found)
@@ -292,13 +292,16 @@ def _digests(session: str, messages: list[Any]) -> list[bytes]:
     """Return a hash of each prefix of the message list."""
     digest, found = hashlib.sha256(ascii(session).encode()), list[bytes]()
     for message in messages:
-        said = value_at(message, "role"), text_of(value_at(message, "content") or value_at(message, "value"))
-        digest.update(json.dumps(said, default=str).encode())
+        role_and_text = (
+            value_at(message, "role"),
+            text_of(value_at(message, "content") or value_at(message, "value")),
+        )
+        digest.update(json.dumps(role_and_text, default=str).encode())
         found.append(digest.digest())
     return found
 
 
-def _extend(chain: _Chain, record: _Json, given: list[Any], *, is_request: bool) -> None:
+def _extend(chain: _Conversation, record: _Json, given: list[Any], *, is_request: bool) -> None:
     """Append a log row's new messages to a conversation.
 
     The first new message is usually the response to the previous request.

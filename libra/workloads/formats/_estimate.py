@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-_INNER, _LETTER, _CAPITAL, _DIGIT, _SPACE, _NEWLINE, _MARK, _ACCENTED, _WIDE = range(9)
+_CONTINUATION, _LETTER, _CAPITAL, _DIGIT, _SPACE, _NEWLINE, _PUNCTUATION, _ACCENTED, _WIDE = range(9)
 """The byte classes. `_ACCENTED` starts a two-byte UTF-8 character, and `_WIDE` a longer one, as in Chinese."""
 _NUM_KINDS: Final = 9
 _ASCII: Final = {
@@ -30,20 +30,20 @@ def _kind_of(byte: int) -> int:
     if byte >= 0xC0:
         return _ACCENTED
     if byte >= 0x80:
-        return _INNER
-    return next((kind for characters, kind in _ASCII.items() if chr(byte) in characters), _MARK)
+        return _CONTINUATION
+    return next((kind for characters, kind in _ASCII.items() if chr(byte) in characters), _PUNCTUATION)
 
 
 def _hundredths(before: int, kind: int) -> int:
     """Return the weight, in hundredths of a token, of a byte of class `kind` after one of class `before`."""
     if kind in (_LETTER, _CAPITAL):
         # Punctuation often shares a token with the following word.
-        in_word = {_LETTER: 1, _CAPITAL: 1, _MARK: 58}.get(before, 98)
+        in_word = {_LETTER: 1, _CAPITAL: 1, _PUNCTUATION: 58}.get(before, 98)
         return in_word + 4 * (kind == _CAPITAL)
     if kind == _DIGIT:  # Each digit is a token, and so is a space before it.
         return 200 if before == _SPACE else 100
-    if kind == _MARK:
-        return 11 if before == _MARK else 112
+    if kind == _PUNCTUATION:
+        return 11 if before == _PUNCTUATION else 112
     if kind == _NEWLINE:
         return 0 if before == _NEWLINE else 66
     if kind == _SPACE:

@@ -28,7 +28,7 @@ from libra.system.tables.table import Cells, Table
 from libra.workloads.formats.tokens import load_tokenizer
 from libra.workloads.formats.trace import ReadOptions, Trace
 
-_MOST_BYTES: Final = 2**30
+_MAX_BYTES: Final = 2**30
 _DIGEST_BYTES: Final = 32
 _SETTLED_NS: Final = 2 * 10**9
 """The minimum file age for memoizing its hash. A newer file may change again without its timestamp changing."""
@@ -41,19 +41,19 @@ def kept_trace(path: Path, files: Sequence[Path], options: ReadOptions, parse: C
     Exceptions from `parse` propagate.
     """
     try:
-        place = _place(path, files, options)
+        place = _cache_path(path, files, options)
     except (OSError, RuntimeError):  # Let the parser report the problem.
         return parse()
     with suppress(OSError, ValueError, LookupError):
-        return _loaded(place, path)
+        return _load(place, path)
     trace = parse()
     with suppress(OSError):
-        if _place(path, files, options) == place:  # A running job may have changed the files.
+        if _cache_path(path, files, options) == place:  # A running job may have changed the files.
             _store(place, trace)
     return trace
 
 
-def _place(path: Path, files: Sequence[Path], options: ReadOptions) -> Path:
+def _cache_path(path: Path, files: Sequence[Path], options: ReadOptions) -> Path:
     # Paths are part of the key, because steps, ids and the locations in notes derive from them.
     parts = [_reader_digest(), str(path), asdict(options), _tokenizer_digest(options.tokenizer)]
     parts += [(str(file), _digest(file)) for file in files]
@@ -64,14 +64,14 @@ def _place(path: Path, files: Sequence[Path], options: ReadOptions) -> Path:
 def _digest(file: Path) -> str:
     """Return the SHA-256 of a file, memoized per process until the file's `stat` data changes."""
     status = file.stat()
-    stamp = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    if file in _digests and _digests[file][0] == stamp:
+    fingerprint = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    if file in _digests and _digests[file][0] == fingerprint:
         return _digests[file][1]
     is_settled = time.time_ns() - max(status.st_mtime_ns, status.st_ctime_ns) > _SETTLED_NS
     with file.open("rb") as opened:
         digest = hashlib.file_digest(opened, "sha256").hexdigest()
     if is_settled:
-        _digests[file] = stamp, digest
+        _digests[file] = fingerprint, digest
     return digest
 
 
@@ -112,7 +112,7 @@ def _store(place: Path, trace: Trace) -> None:
     _prune(place.parent)
 
 
-def _loaded(place: Path, path: Path) -> Trace:
+def _load(place: Path, path: Path) -> Trace:
     """Load a cached trace, raising `OSError` if the entry is missing and `ValueError` if it is corrupt."""
     stored = place.read_bytes()
     digest, content = stored[:_DIGEST_BYTES], stored[_DIGEST_BYTES:]
@@ -134,11 +134,11 @@ def _loaded(place: Path, path: Path) -> Trace:
 
 
 def _prune(folder: Path) -> None:
-    """Delete the oldest cache entries until the total fits `_MOST_BYTES`, always keeping the newest."""
+    """Delete the oldest cache entries until the total fits `_MAX_BYTES`, always keeping the newest."""
     records = [(each.stat(), each) for each in folder.glob("*.record")]
     records.sort(key=lambda each: each[0].st_mtime_ns, reverse=True)
     total_bytes = 0
     for number, (status, record) in enumerate(records):
         total_bytes += status.st_size
-        if number and total_bytes > _MOST_BYTES:
+        if number and total_bytes > _MAX_BYTES:
             record.unlink(missing_ok=True)

@@ -76,7 +76,9 @@ def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
     ]
     if unclear:
         what = ", and ".join(f"{' or '.join(found[ours])} may be {_MEANINGS[ours]}" for ours in unclear)
-        raise _unclear(file, f"column {what}", {**mapping, **{ours: chosen[ours] for ours in unclear}})
+        raise _ambiguity_error(
+            file, f"column {what}", {**mapping, **{ours: chosen[ours] for ours in unclear}}
+        )
     return chosen
 
 
@@ -90,7 +92,7 @@ def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -
     missing = [name for name in TOKEN_COLUMNS if not table.has(name)]
     if guesses and guesses.keys() >= set(missing):
         what = ", and ".join(f"{theirs} may be {_MEANINGS[ours]}" for ours, theirs in guesses.items())
-        raise _unclear(file, f"no column {' or '.join(guesses)}, but {what}", {**mapping, **guesses})
+        raise _ambiguity_error(file, f"no column {' or '.join(guesses)}, but {what}", {**mapping, **guesses})
     table.require(*TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
 
 
@@ -133,7 +135,7 @@ def is_same_within(keys: Ints, values: Ints) -> bool:
     return bool((last[keys] == values).all())
 
 
-def _unclear(file: TableFile, what: str, mapping: Mapping[str, str]) -> UserError:
+def _ambiguity_error(file: TableFile, what: str, mapping: Mapping[str, str]) -> UserError:
     pairs = ", ".join(f"{ours}: {listed([theirs])}" for ours, theirs in mapping.items())
     return UserError(
         f"{file.path}, {file.unit} {file.header_line}: {what}",
@@ -156,7 +158,7 @@ def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple
         if len(names) == table.num_rows:
             del added["trajectory_id"]
         else:
-            _refuse_turns(file, table, ids, mapping)
+            _reject_if_turns(file, table, ids, mapping)
     if not table.first_of("payload_tokens", "payload_chars"):
         added["payload_tokens"] = np.zeros_like(rows)
     notes: list[str] = []
@@ -180,7 +182,7 @@ def _prompts(table: Table, task: str) -> Ints:
     return ids if source is None else _pairs(ids, table.codes(source)[1])
 
 
-def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
+def _reject_if_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
     """Raise `UserError` if rows with a repeated trajectory id may be turns rather than rollouts.
 
     Repeats are allowed if the id just numbers a prompt's samples, so that the rows have equal prompt lengths.
@@ -201,7 +203,7 @@ def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str
         raise UserError(
             f"{table.header_place}: {what}", fix="add the column turn, or give each rollout an id of its own"
         )
-    raise _unclear(file, f"{what}, numbered by {name}", {**mapping, "turn": name})
+    raise _ambiguity_error(file, f"{what}, numbered by {name}", {**mapping, "turn": name})
 
 
 def _ids_by_step(table: Table) -> Ints | None:

@@ -11,7 +11,7 @@ from libra.system.tables.table import Table
 from libra.workloads.formats.trace import REWARD_COLUMNS, TOKEN_COLUMNS
 
 MISSING_WORDS: Final = frozenset(("", "nan", "-nan", "none", "null", "na", "n/a", "#n/a", "<na>"))
-_FEW: Final = 0.05
+_MAX_ERROR_FRACTION: Final = 0.05
 _NUMERAL: Final = re.compile(r"[+]?\d[\d\s.,']*(e[+-]?\d+)?|[.,]\d+", re.I)
 """Matches number-like cells, which are never skipped. One that fails to parse, such as `1,250`, is ambiguous."""
 
@@ -32,7 +32,7 @@ class Faults:
         """Return a summary line if there were errors, but raise the first if they exceed 5 % of `total`."""
         if self._first is None:
             return []
-        if self.count > _FEW * total:
+        if self.count > _MAX_ERROR_FRACTION * total:
             raise self._first
         return [f"{self.count:,} of {total:,} {what}; the first is {self._first}"]
 
@@ -43,32 +43,32 @@ def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
     Raises:
         UserError: If too many token counts or rewards are malformed.
     """
-    table, notes = _with_sound_rewards(table)
+    table, notes = _clean_rewards(table)
     errors: list[UserError] = []
-    is_spoilt = np.zeros(table.num_rows, dtype=np.bool_)
+    is_malformed = np.zeros(table.num_rows, dtype=np.bool_)
     for name in TOKEN_COLUMNS:
         try:
             table.ints(name)
         except UserError as error:
-            is_spoilt |= _is_no_numeral(table, name)
+            is_malformed |= _is_non_numeric(table, name)
             errors.append(error)
-    if not is_spoilt.any():  # Any remaining errors are raised when the turns are read.
+    if not is_malformed.any():  # Any remaining errors are raised when the turns are read.
         return table, notes, []
     owners = (
         table.codes("trajectory_id")[1] if table.has("trajectory_id", "turn") else np.arange(table.num_rows)
     )
     faults = Faults()
-    faults.add(errors[0], len(np.unique(owners[is_spoilt])))
+    faults.add(errors[0], len(np.unique(owners[is_malformed])))
     warnings = faults.excused(int(owners.max()) + 1, "rollouts have a spoilt length, and are left out")
-    return table.take(np.flatnonzero(~np.isin(owners, owners[is_spoilt]))), notes, warnings
+    return table.take(np.flatnonzero(~np.isin(owners, owners[is_malformed]))), notes, warnings
 
 
-def _is_no_numeral(table: Table, name: str) -> npt.NDArray[np.bool_]:
+def _is_non_numeric(table: Table, name: str) -> npt.NDArray[np.bool_]:
     texts, codes = table.codes(name)
     return np.array([_NUMERAL.fullmatch(text) is None for text in texts])[codes]
 
 
-def _with_sound_rewards(table: Table) -> tuple[Table, list[str]]:
+def _clean_rewards(table: Table) -> tuple[Table, list[str]]:
     """Blank out reward cells that denote a missing value, and other non-numeric ones if there are few."""
     name = table.first_of(*REWARD_COLUMNS)
     if name is None or _reward_error(table, name) is None:
@@ -79,13 +79,15 @@ def _with_sound_rewards(table: Table) -> tuple[Table, list[str]]:
     if (error := _reward_error(table, name)) is None:
         return table, []
     is_word = [bool(text) and not _NUMERAL.fullmatch(text.removeprefix("-")) for text in texts]
-    is_spoilt = np.array(is_word)[codes]
-    if not is_spoilt.any():
+    is_malformed = np.array(is_word)[codes]
+    if not is_malformed.any():
         raise error
     faults = Faults()
-    faults.add(error, int(is_spoilt.sum()))
+    faults.add(error, int(is_malformed.sum()))
     notes = faults.excused(table.num_rows, "rewards are not numbers, and count as missing")
-    return table.with_columns(**{name: np.where(is_spoilt, "", np.array(texts, dtype=object)[codes])}), notes
+    return table.with_columns(
+        **{name: np.where(is_malformed, "", np.array(texts, dtype=object)[codes])}
+    ), notes
 
 
 def _reward_error(table: Table, name: str) -> UserError | None:

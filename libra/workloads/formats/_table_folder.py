@@ -63,7 +63,7 @@ class TableFolder(TableFile):
             left = left and left - tables[-1].num_rows
             if left == 0:
                 break
-        joined = {name: _joined(tables, name) for name in tables[0].columns}
+        joined = {name: _concat_column(tables, name) for name in tables[0].columns}
         steps = [step_of(each.path) for each in tables]
         if "step" in (columns or ()) and not tables[0].has("step") and all(steps):
             joined["step"] = np.repeat(np.array(steps, dtype=np.int64), [each.num_rows for each in tables])
@@ -82,7 +82,7 @@ class TableFolder(TableFile):
         return table.take(rows[np.broadcast_to(row_filter()(cast(Cells, table.columns)), len(rows))])
 
 
-def _joined(tables: Sequence[Table], name: str) -> Any:
+def _concat_column(tables: Sequence[Table], name: str) -> Any:
     """Concatenate a column across tables as strings, since its type may differ between files."""
     return pa.concat_arrays([cast(Cells, each.columns).strings(name).cast(pa.string()) for each in tables])
 

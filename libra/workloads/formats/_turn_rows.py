@@ -19,7 +19,7 @@ _TURN: Final = re.compile(r"(turn|round)(id|idx|index|no|num|number)?")
 _EPISODE: Final = re.compile(
     r"(episode|traj|trajectory|rollout|session|conversation|dialog|dialogue)(id|idx|index)?"
 )
-_FEWEST_PAIRS: Final = 4
+_MIN_PAIRS: Final = 4
 
 
 def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
@@ -47,12 +47,12 @@ def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) 
         for counter, turns in counters.items():
             # Growth by prompt id and step alone just means that the job's prompts get longer.
             is_read = not (find_name(name, table.unused) or find_name(counter, table.unused))
-            if counter != name and not is_read and _grows(ids, turns, prompts):
-                raise _two_readings(file, mapping, name, counter)
-        if name in episodes and not named and _grows(ids, np.arange(len(ids)), prompts):
-            raise _two_readings(file, mapping, name, None)
+            if counter != name and not is_read and _prompts_grow(ids, turns, prompts):
+                raise _ambiguous_rows_error(file, mapping, name, counter)
+        if name in episodes and not named and _prompts_grow(ids, np.arange(len(ids)), prompts):
+            raise _ambiguous_rows_error(file, mapping, name, None)
     if named:
-        raise _two_readings(file, mapping, episodes[0] if episodes else "COLUMN", named)
+        raise _ambiguous_rows_error(file, mapping, episodes[0] if episodes else "COLUMN", named)
 
 
 def _counter(table: Table, name: str) -> Ints | None:
@@ -64,17 +64,19 @@ def _counter(table: Table, name: str) -> Ints | None:
     return None
 
 
-def _grows(ids: Ints, turns: Ints, prompts: Ints) -> bool:
+def _prompts_grow(ids: Ints, turns: Ints, prompts: Ints) -> bool:
     """Return whether rows with the same id have distinct turn numbers and nearly always growing prompts."""
     order = np.lexsort((turns, ids))
     is_same = np.diff(ids[order]) == 0
-    if is_same.sum() < max(_FEWEST_PAIRS, len(ids) / 10) or (np.diff(turns[order])[is_same] == 0).any():
+    if is_same.sum() < max(_MIN_PAIRS, len(ids) / 10) or (np.diff(turns[order])[is_same] == 0).any():
         return False
     # With only one id, the table is merely sorted by length.
     return not is_same.all() and bool(np.mean(np.diff(prompts[order])[is_same] > 0) > 0.95)
 
 
-def _two_readings(file: TableFile, mapping: Mapping[str, str], ids: str, counter: str | None) -> UserError:
+def _ambiguous_rows_error(
+    file: TableFile, mapping: Mapping[str, str], ids: str, counter: str | None
+) -> UserError:
     what = f"each row may be a whole rollout, or a turn of the one that {ids} names"
     if counter is None:
         return UserError(

@@ -53,7 +53,7 @@ FORMAT_NAMES: Final = (
 )
 
 _TURN_KEYS: Final = ("trajectory_id", "turn")
-_KNOWN: Final = (
+_KNOWN_COLUMNS: Final = (
     *COLUMNS["turns"],
     *COLUMNS["requests"],
     *(name for names in _rollout_table.SYNONYMS.values() for name in names),
@@ -90,7 +90,7 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
         raise UserError(f"{path}: this folder has no .traj, {CONTAINERS} file; name a trace")
     if slime.is_torch_file(files[0]):
         return read_logs(path, COMPLETIONS, options)
-    known = (*_KNOWN, *options.columns.values())
+    known = (*_KNOWN_COLUMNS, *options.columns.values())
     file = TableFile(files[0], known)
     names = (*file.names, *options.columns)
     has_counts = all(find_name(name, names) for name in TOKEN_COLUMNS)
@@ -223,13 +223,13 @@ def _read_rollouts(file: TableFile, options: ReadOptions) -> Trace:
     _rollout_table.require_meaning(file, table, mapping)
     if not table.has("trajectory_id"):
         refuse_turn_rows(file, table, mapping)
-    table, spoilt, warnings = without_spoilt(table)
+    table, invalid_notes, warnings = without_spoilt(table)
     table, notes = _rollout_table.as_turns(file, table, mapping)
     if renamed := [
         f"{theirs} as {ours}" for ours, theirs in synonyms.items() if folded(theirs) != folded(ours)
     ]:
         notes.insert(0, f"columns read: {', '.join(renamed)}")
-    trace = _turn_trace(table, options, [*notes, *spoilt], warnings)
+    trace = _turn_trace(table, options, [*notes, *invalid_notes], warnings)
     return replace(trace, format=_rollout_table.ROLLOUT_TABLE)
 
 

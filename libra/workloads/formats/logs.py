@@ -62,11 +62,11 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
     ):
         return form
     if "input" in options.columns or "output" in options.columns:
-        return COMPLETIONS if _has_replies(file.first, options) else VERL
+        return COMPLETIONS if _completion_is_messages(file.first, options) else VERL
     if message_list(file.first, options) or is_message(file.first):
         return MESSAGES
     found = {name for name in ("input", "output", "score", "step") if find_name(name, file.names)}
-    if _has_replies(file.first, options):
+    if _completion_is_messages(file.first, options):
         return COMPLETIONS
     if {"input", "output"} < found:
         return VERL
@@ -77,7 +77,7 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
     return COMPLETIONS if has_texts and is_answered and not has_lengths else None
 
 
-def _has_replies(record: Any, options: ReadOptions) -> bool:
+def _completion_is_messages(record: Any, options: ReadOptions) -> bool:
     """Return whether the record's completion is a list of messages."""
     names = [options.columns["output"]] if "output" in options.columns else COMPLETION_FIELDS["output"]
     with suppress(BadMessage):
@@ -98,10 +98,10 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
     allowed = [name for name in FIELDS if name not in unread]
     check_mapping(options.columns, [*allowed, *SPEAKERS[1:]] if has_pairs else allowed, f"a {form}")
     files = log_files(path)
-    return kept_trace(path, files, options, lambda: _parsed(path, files, form, options))
+    return kept_trace(path, files, options, lambda: _parse_logs(path, files, form, options))
 
 
-def _parsed(path: Path, files: Sequence[Path], form: str, options: ReadOptions) -> Trace:
+def _parse_logs(path: Path, files: Sequence[Path], form: str, options: ReadOptions) -> Trace:
     collector = Collector(form, options)
     with closing(_records(path, files, form, options, collector.unread)) as records:
         for record in records:
@@ -133,7 +133,9 @@ def _records(
             for name, messages in sessions.items():
                 yield Record(str(path), name or stem, {"messages": messages})
         elif form not in (VERL, COMPLETIONS, *DUMPS) and is_message(file.first):
-            yield from _joined([value for _, value in file.values()], str(path), stem, options)
+            yield from _group_into_conversations(
+                [value for _, value in file.values()], str(path), stem, options
+            )
         else:
             # Do not read a step from a single file's name (the number may be a date) or from numbered agent
             # logs (each is a conversation).
@@ -147,9 +149,9 @@ def _rows(
     file: TableFile, stem: str, step: str, form: str, options: ReadOptions, unread: Faults
 ) -> Generator[Record]:
     path = file.path
-    with closing(_readable(file, unread)) as values:
+    with closing(_readable_records(file, unread)) as values:
         rows = ((number, value, None) for number, value in values)
-        if form == MESSAGES and _repeats_history(file.first, options):
+        if form == MESSAGES and _has_row_per_request(file.first, options):
             listed_rows = ((number, value, message_list(value, options)) for number, value in values)
             rows = _agent_logs.joined_sessions(listed_rows)
         for number, value, messages in rows:
@@ -162,7 +164,7 @@ def _rows(
                 yield Record(f"{place}, item {index + 1}", f"{label}.{index}", row, None, step)
 
 
-def _readable(file: TableFile, unread: Faults) -> Generator[tuple[int, Any]]:
+def _readable_records(file: TableFile, unread: Faults) -> Generator[tuple[int, Any]]:
     with closing(file.records()) as records:
         for number, value in records:
             if isinstance(value, Unreadable):
@@ -171,14 +173,16 @@ def _readable(file: TableFile, unread: Faults) -> Generator[tuple[int, Any]]:
                 yield number, value
 
 
-def _repeats_history(record: Any, options: ReadOptions) -> bool:
+def _has_row_per_request(record: Any, options: ReadOptions) -> bool:
     """Return whether the record suggests that its log has one row per request, not per conversation."""
     return bool(
         _agent_logs.session_of(record) or _agent_logs.reply_of(record, message_list(record, options) or [])
     )
 
 
-def _joined(messages: Sequence[Any], place: str, label: str, options: ReadOptions) -> Generator[Record]:
+def _group_into_conversations(
+    messages: Sequence[Any], place: str, label: str, options: ReadOptions
+) -> Generator[Record]:
     """Group individual messages into conversations by id, or into one conversation if there are no ids."""
     mapped = options.columns.get("trajectory_id")
     keys = [mapped] if mapped else ["trajectory_id", "conversation_id", "session_id"]

@@ -179,7 +179,7 @@ def _message(value: dict[str, Any]) -> Message:
     time_s = _time_s(value.get("timestamp", value_at(value, "extra.timestamp")))
     if role not in _ASSISTANT:
         results = [part for part in parts if value_at(part, "type") == "tool_result"]
-        stated = [said for each in (value, *results) if (said := stated_failure(each)) is not None]
+        stated = [flag for each in (value, *results) if (flag := stated_failure(each)) is not None]
         failed = any(stated) if stated else any(failure_in(_part_text(each)) for each in results or [text])
         if role in _USER and not results:
             return Message("user", text, failed=failed, time_s=time_s)
@@ -258,7 +258,7 @@ def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[
     turns: list[Turn] = []
     for at, end in zip(starts, [*starts[1:], len(messages)], strict=False):
         message, replies = messages[at], messages[at + 1 : end]
-        tool = message.tool or _answered_by(message, replies)
+        tool = message.tool or _infer_tool_name(message, replies)
         latency_s = None
         if replies and message.time_s is not None and replies[-1].time_s is not None:
             latency_s = replies[-1].time_s - message.time_s  # `Collector` reports negative latencies.
@@ -271,7 +271,7 @@ def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[
     return turns
 
 
-def _answered_by(message: Message, replies: Sequence[Message]) -> str:
+def _infer_tool_name(message: Message, replies: Sequence[Message]) -> str:
     """Infer the tool name from the replies to an assistant message that does not specify a tool."""
     if not replies:
         return ""

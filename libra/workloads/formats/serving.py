@@ -43,10 +43,10 @@ def _columns(time: str, prompt: str, output: str, **more: str) -> dict[str, str]
     return {"t": time, "prompt_tokens": prompt, "output_tokens": output, **more}
 
 
-_HASHED: Final = _columns("timestamp", "input_length", "output_length", hash_ids="hash_ids")
+_COLUMNS_WITH_HASHES: Final = _columns("timestamp", "input_length", "output_length", hash_ids="hash_ids")
 BAILIAN: Final = ServingFormat(
     "Bailian",
-    _HASHED | {"request_id": "chat_id", "parent_id": "parent_chat_id", "recorded_turn": "turn"},
+    _COLUMNS_WITH_HASHES | {"request_id": "chat_id", "parent_id": "parent_chat_id", "recorded_turn": "turn"},
     optional=("hash_ids", "recorded_turn"),
     block_tokens=16,
 )
@@ -56,7 +56,7 @@ SERVING_FORMATS: Final = (
     ServingFormat(
         "BurstGPT", _columns("Timestamp", "Request tokens", "Response tokens"), marks_failures=True
     ),
-    ServingFormat("Mooncake", _HASHED, time_unit="ms"),
+    ServingFormat("Mooncake", _COLUMNS_WITH_HASHES, time_unit="ms"),
     ServingFormat(
         "Vidur", _columns("arrived_at", "num_prefill_tokens", "num_decode_tokens"), optional=("t",)
     ),

@@ -17,7 +17,7 @@ from sim.advice._studies import FrameworkStudy, LibraStudy, Study
 
 MOST_FACTOR: Final = 2.0
 """The largest factor by which calibration may scale a stage's predicted time."""
-_LEAST_FACTOR: Final = 0.05
+_MIN_FACTOR: Final = 0.05
 _NUM_ROUNDS: Final = 3
 _TRAINING: Final = {"log-probs": ("log-probs", "reference"), "critic": ("critic",), "update": ("update",)}
 """The training stages that each row of the diagnosis table combines."""
@@ -70,7 +70,7 @@ def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None =
         rows.append(_Row("other", timer.unexplained_s - sum(each.unexplained_s for each in rows), 0.0, 0.0))
     else:
         timer.unexplained_s = sum(each.unexplained_s for each in rows)
-    return _described(log, timer, rows, before, after)
+    return _calibration_summary(log, timer, rows, before, after)
 
 
 def _explained(logged_s: float | None, expected_s: float) -> float:
@@ -134,7 +134,7 @@ def _within_step(
     others_s = sum(each.logged_s or each.fitted_s for each in (*training, *rollout)) - untimed_s
     factor = 1.0
     if untimed_s and log.step_s:
-        factor = min(1.0, max(2 * _LEAST_FACTOR, (log.step_s - others_s) / untimed_s))
+        factor = min(1.0, max(2 * _MIN_FACTOR, (log.step_s - others_s) / untimed_s))
     if not log.training_s:
         training = [replace(each, fitted_s=factor * each.fitted_s) for each in training]
     return training, factor * expected_s if decoding_s is None else decoding_s
@@ -184,7 +184,7 @@ def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes)
 
 
 def _checked(factor: float, name: str, log: Log) -> float:
-    if factor < _LEAST_FACTOR:
+    if factor < _MIN_FACTOR:
         raise UserError(
             f"its {name} takes {factor:.3g} times as long as simulated, so it is hardly of this job",
             place=log.path,
@@ -193,7 +193,7 @@ def _checked(factor: float, name: str, log: Log) -> float:
     return factor
 
 
-def _described(
+def _calibration_summary(
     log: Log, timer: StepTimer, rows: list[_Row], before: StepTimes, after: StepTimes
 ) -> dict[str, Any]:
     """Build the calibration summary that is stored in `Advice.calibration`."""

@@ -56,12 +56,12 @@ def scorer_of(scorer: Scorer | None, job: Job, policy: PricedModel) -> PricedMod
     if path in ("", job.model):
         return PricedModel(policy.config)
     if is_file(Path(path) / "config.json"):
-        return PricedModel(_readable(str(Path(path).resolve())))
+        return PricedModel(_validated_config(str(Path(path).resolve())))
     if known := _by_name(reversed(path.split("/"))):
         return PricedModel(known)
-    stand_in = _by_size(path, job)
-    note = f"{_last_part(path)} is unknown here, and {stand_in or 'the policy'} stands in for it"
-    return PricedModel(stand_in or policy.config, note, is_guess=True)
+    substitute = _by_size(path, job)
+    note = f"{_last_part(path)} is unknown here, and {substitute or 'the policy'} stands in for it"
+    return PricedModel(substitute or policy.config, note, is_guess=True)
 
 
 def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) -> PricedModel:
@@ -72,7 +72,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
     """
     path = job.model
     if path and is_file(Path(path) / "config.json"):
-        return PricedModel(_readable(str(Path(path).resolve())))
+        return PricedModel(_validated_config(str(Path(path).resolve())))
     by_name = _by_name(reversed(path.split("/")))
     known = by_name or _by_name(name.rpartition("/")[2] for name in source.sourced_names)
     if logged and not (
@@ -80,7 +80,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
     ):
         with suppress(UserError):
             keys = {**logged, "name": _last_part(path) or "the log's model"}
-            return PricedModel(_readable(keys), f"{keys['name']} has the shape that the log gives")
+            return PricedModel(_validated_config(keys), f"{keys['name']} has the shape that the log gives")
     if known and _has_shape(find_model(known), job.shape):
         is_exact = known == catalogue_name_of_hub_id(path.rstrip("/"))
         note = f"{_last_part(path) or 'the model'} has the shape of {known}"
@@ -89,11 +89,12 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
         return _by_shape(job.shape, _last_part(path))
     if is_hub_id(path, Path()):
         with suppress(UserError):
-            return PricedModel(_readable(locate_model(path, Path())))
-    if stand_in := _by_size(path, job):
+            return PricedModel(_validated_config(locate_model(path, Path())))
+    if substitute := _by_size(path, job):
         return PricedModel(
-            stand_in,
-            f"{_last_part(path)} is unknown here, and {stand_in} stands in for it; give its config.json with --model",
+            substitute,
+            f"{_last_part(path)} is unknown here, and {substitute} stands in for it; give its config.json "
+            "with --model",
             is_guess=True,
         )
     key = source.framework.MODEL_KEY
@@ -106,17 +107,15 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
         )
     if known := _by_name([source.path.stem]):
         return PricedModel(known, f"the model is {known}, as the file's name says (--model)")
-    if stand_in := _by_size(source.path.stem, job):
-        note = (
-            f"the model is not known, and {stand_in} stands in for the size in the file's name; give --model"
-        )
-        return PricedModel(stand_in, note, is_guess=True)
+    if substitute := _by_size(source.path.stem, job):
+        note = f"the model is not known, and {substitute} stands in for the size in the file's name; give --model"
+        return PricedModel(substitute, note, is_guess=True)
     raise source.settings.error(
         key, (f"{path[:80]!r} names no known model; give its name or config.json with ", MODEL)
     )
 
 
-def _readable(config: str | dict[str, Any]) -> str | dict[str, Any]:
+def _validated_config(config: str | dict[str, Any]) -> str | dict[str, Any]:
     """Validate a model config, marking it approximate if its architecture is unsupported.
 
     Results then warn about the approximation.
@@ -134,7 +133,7 @@ def _last_part(path: str) -> str:
     return path.rstrip("/").rpartition("/")[2][:60]
 
 
-def _tokens(name: str) -> str:
+def _normalized_name(name: str) -> str:
     """Normalize a model name, so that `Qwen2_5-7b` and `qwen2.5-7B-Instruct` share a prefix."""
     name = re.sub(r"(?<=[a-z]\d)_(?=\d[-_])", ".", re.sub(r"(?<=\db)(?=a\d+b)", "-", name.lower()))
     name = re.sub(r"\b(llama|glm|gemma)-(?=\d)", r"\1", re.sub(r"[^a-z\d.]+|\.(?!\d)", "-", name))
@@ -147,20 +146,22 @@ def _by_name(parts: Iterable[str]) -> str:
     The longest matching name or alias wins.
     """
     names = {
-        _tokens(alias): name
+        _normalized_name(alias): name
         for name, entry in catalogue("models").items()
         for alias in (name, *entry.get("aliases", ()))
     }
     for part in parts:
-        if found := max((each for each in names if each in _tokens(part)), key=len, default=""):
-            return _in_precision(names[found], _tokens(part))
+        if found := max((each for each in names if each in _normalized_name(part)), key=len, default=""):
+            return _with_precision_suffix(names[found], _normalized_name(part))
     return ""
 
 
-def _in_precision(name: str, tokens: str) -> str:
+def _with_precision_suffix(name: str, tokens: str) -> str:
     """Append `-INT4` or `-FP8` to a model's name if the checkpoint's name, `tokens`, implies it."""
     model, released = find_model(name), catalogue("models")[name].get("released_in_int4", ())
-    if model.num_experts and ("-int4-" in tokens or any(tokens.endswith(_tokens(each)) for each in released)):
+    if model.num_experts and (
+        "-int4-" in tokens or any(tokens.endswith(_normalized_name(each)) for each in released)
+    ):
         return f"{name}-INT4"
     return f"{name}-FP8" if "-fp8-" in tokens and model.weight_dtype == "bf16" else name
 

@@ -27,14 +27,14 @@ from sim.advice._steps import StepTimer
 SAFE_MEMORY_SHARE: Final = 0.9
 """The fraction of GPU memory that a trainer may use, unless the user's own trainer fits and uses more."""
 DEGREES: Final = (1, 2, 4, 8, 16, 32, 64)
-_NEAR: Final = 1.015
+_TIE_FACTOR: Final = 1.015
 """Trainers within this factor of the fastest count as tied, and the one with the fewest changes wins."""
-_WORTH_BUDGETS: Final = 1.2
+_BUDGET_SEARCH_FACTOR: Final = 1.2
 """Larger token budgets are tried for layouts within this factor of the fastest that needs no extra memory."""
-_SAME_WEIGHT: Final = 1.05
+_LOSS_WEIGHT_TOLERANCE: Final = 1.05
 """The loss counts as unchanged if the token weight of the longest responses changes by at most this factor."""
 _NEED_PACKING: Final = frozenset({jobs.DYNAMIC, jobs.DYNAMIC_PASSES, jobs.FUSED})
-_SAVERS: Final = ((), (jobs.OFFLOADED,), (jobs.FUSED,), (jobs.OFFLOADED, jobs.FUSED))
+_MEMORY_SAVING_SWITCHES: Final = ((), (jobs.OFFLOADED,), (jobs.FUSED,), (jobs.OFFLOADED, jobs.FUSED))
 Switches = frozenset[str]
 Timed = dict[Trainer, float]
 
@@ -175,7 +175,11 @@ class Trainers:
     def _keeps_loss(self, trainer: Trainer, num_gpus: int) -> bool:
         if not any(self._job.reweighting) or self.given_weight is None:
             return True
-        return 1 / _SAME_WEIGHT <= self.weight(trainer, num_gpus) / self.given_weight <= _SAME_WEIGHT
+        return (
+            1 / _LOSS_WEIGHT_TOLERANCE
+            <= self.weight(trainer, num_gpus) / self.given_weight
+            <= _LOSS_WEIGHT_TOLERANCE
+        )
 
     def seconds(
         self, trainer: Trainer, num_gpus: int, colocate: bool, any_loss: bool = False
@@ -225,9 +229,9 @@ class Trainers:
         """
         place, timed, fastest = (num_gpus, colocate, any_loss), Timed(), None
         free = self._offered & {jobs.UNPADDED, jobs.DYNAMIC_PASSES}
-        for saver in dict.fromkeys(self._offered & set(each) for each in _SAVERS):
+        for saver in dict.fromkeys(self._offered & set(each) for each in _MEMORY_SAVING_SWITCHES):
             for batching in dict.fromkeys((free | self._offered & {jobs.DYNAMIC}, free, frozenset[str]())):
-                timed |= self._timed(place, saver | batching)
+                timed |= self._time_candidates(place, saver | batching)
                 lean = (each for each in timed if not self.takes_more_memory(each, num_gpus))
                 if any(self._is_accepted(each, num_gpus) for each in lean):
                     break  # The remaining batching options are slower.
@@ -237,7 +241,7 @@ class Trainers:
             return None
         for name in sorted(self._offered):
             like = self._fastest(timed, num_gpus) or fastest
-            timed |= self._timed(place, like.switches ^ {name}, like)
+            timed |= self._time_candidates(place, like.switches ^ {name}, like)
         fastest = self._fastest(timed, num_gpus) or fastest
         if not (self.fits and self.takes_more_memory(fastest, num_gpus)):
             return fastest
@@ -246,7 +250,9 @@ class Trainers:
         lean = {each: timed[each] for each in near if not self.takes_more_memory(each, num_gpus)}
         return self._fastest(lean, num_gpus) or fastest
 
-    def _timed(self, place: tuple[int, bool, bool], switches: Switches, like: Trainer | None = None) -> Timed:
+    def _time_candidates(
+        self, place: tuple[int, bool, bool], switches: Switches, like: Trainer | None = None
+    ) -> Timed:
         """Predict the step time of each candidate layout at its smallest micro-batch token budget.
 
         Layouts close to the fastest are also timed at every larger budget.
@@ -270,7 +276,7 @@ class Trainers:
         lean = next((each for each in usable if self._is_accepted(each, num_gpus)), None)
         given = replace(self._job.deployment.trainer, tokens_per_gpu=0)
         for first in ranked:
-            is_near = lean is None or timed[first] <= _WORTH_BUDGETS * timed[lean]
+            is_near = lean is None or timed[first] <= _BUDGET_SEARCH_FACTOR * timed[lean]
             for each in layouts[first][1:] if is_near or replace(first, tokens_per_gpu=0) == given else ():
                 if (seconds := self.seconds(each, *place)) is None:
                     break  # A larger budget needs even more memory.
@@ -281,7 +287,9 @@ class Trainers:
         """Return the fastest trainer that the framework accepts, breaking near ties by fewest changes."""
         given, ranked = astuple(self._job.deployment.trainer)[:-1], sorted(timed, key=timed.__getitem__)
         first = next((each for each in ranked if self._is_accepted(each, num_gpus)), None)
-        near = [each for each in ranked if first and timed[first] <= timed[each] <= _NEAR * timed[first]]
+        near = [
+            each for each in ranked if first and timed[first] <= timed[each] <= _TIE_FACTOR * timed[first]
+        ]
         near.sort(key=lambda each: len(each.switches) + sum(map(operator.ne, astuple(each), given)))
         return next((each for each in near if self._is_accepted(each, num_gpus)), None)
 

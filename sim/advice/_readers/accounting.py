@@ -63,46 +63,53 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
         UserError: If an unknown key, a missing file or the program itself could override such a default.
     """
     unknown = suspects(read, framework)
-    doubts: dict[str, str] = {}
+    unsafe_defaults: dict[str, str] = {}
     warnings: list[str] = []
     for key, hint in framework.DIALECT.sizes.items():
-        rival = next((each for each in unknown if re.search(hint, each) and not _is_slip(each, key)), "")
+        suspect_key = next(
+            (each for each in unknown if re.search(hint, each) and not _is_typo(each, key)), ""
+        )
         # Group-relative algorithms need several samples per prompt, so a fork must be generating them another
         # way.
         compares = re.search("g[rs]po|rloo|dapo", job.algorithm) is not None
         is_lone = compares and hint == SAMPLES and job.n_samples == 1
-        if is_lone and not rival and not any(_is_slip(each, key) for each in read.entries if each != key):
+        if (
+            is_lone
+            and not suspect_key
+            and not any(_is_typo(each, key) for each in read.entries if each != key)
+        ):
             warnings.append(
                 f"{read.place(key)}: {job.algorithm} compares the samples of a prompt, and one is priced; if the "
                 f"program takes more, give --set {key.lstrip('-')}=VALUE"
             )
-        if read.peek(key) and (not (is_lone and rival) or read.place(key) == "--set"):
-            if rival := rival if hint == SAMPLES else _namesake(read, unknown, key):
+        if read.peek(key) and (not (is_lone and suspect_key) or read.place(key) == "--set"):
+            if suspect_key := suspect_key if hint == SAMPLES else _same_named_key(read, unknown, key):
                 warnings.append(
-                    f"{read.place(rival)}: {rival} is not understood, and the job is priced with "
+                    f"{read.place(suspect_key)}: {suspect_key} is not understood, and the job is priced with "
                     f"{key}={read.peek(key)}; if it changes that, give the real value with --set"
                 )
-        elif rival:
-            doubts[key] = f"{rival} ({read.place(rival)}) is not understood"
+        elif suspect_key:
+            unsafe_defaults[key] = f"{suspect_key} ({read.place(suspect_key)}) is not understood"
         elif unread and key in read.asked:
-            doubts[key] = unread[0]
+            unsafe_defaults[key] = unread[0]
         elif key in read and key in read.defaults and key != framework.MODEL_KEY:
-            doubts[key] = f"the program fills in the null at {read.place(key)}"
+            unsafe_defaults[key] = f"the program fills in the null at {read.place(key)}"
     if switches := [key for key in unknown if read.peek(key).lower() == "true" and read.words(key)]:
         warnings.append(
             f"{read.place(switches[0])}: {switches[0]} switches on code that is not known; if that adds samples or "
             "passes, the job takes longer than shown"
         )
-    if doubts:
+    if unsafe_defaults:
         raise UserError(
-            f"{read.source}: {' and '.join(dict.fromkeys(doubts.values()))}, and could set what would otherwise be "
+            f"{read.source}: {' and '.join(dict.fromkeys(unsafe_defaults.values()))}, and could set what "
+            "would otherwise be "
             "a default",
-            fix=("give ", setting(doubts)),
+            fix=("give ", setting(unsafe_defaults)),
         )
     return warnings
 
 
-def _namesake(read: Settings, unknown: Sequence[str], key: str) -> str:
+def _same_named_key(read: Settings, unknown: Sequence[str], key: str) -> str:
     """Return an unknown argument that has the same last component as `key` but another value, or "".
 
     Single-word components are too vague to match.
@@ -119,11 +126,11 @@ def misspellings(read: Settings) -> list[str]:
         f"{read.place(key)}: {key} is not read, so {meant} is {default}; did you mean that key?"
         for meant, default in read.defaults.items()
         for key in unread
-        if meant not in read and _is_slip(key, meant)
+        if meant not in read and _is_typo(key, meant)
     ]
 
 
-def _is_slip(key: str, meant: str) -> bool:
+def _is_typo(key: str, meant: str) -> bool:
     """Return whether two keys differ by one letter or one transposition.
 
     Different kinds of parallelism, such as dp and ep, do not count.

@@ -20,7 +20,7 @@ _NEXT_MESSAGE: Final = re.compile(r"(?<=.)(?=\([\w.: ]{0,80}pid=\d)")
 _VALUE: Final = re.compile(r"""['"\[\]{}(,:]|(-?\d[\d.e+-]*|None|True|False|null|true|false)[\]},]*\s*$""")
 _CONTINUED: Final = re.compile(rf"\s+(?:{_VALUE.pattern})")
 _STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
-_MOST_CHARACTERS: Final = 1_000_000
+_MAX_CHARACTERS: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,23 +68,23 @@ class DumpFinder:
 
     def _take(self, line: str, number: int) -> None:
         match = _START.fullmatch(line) if "{" in line else None
-        if match and not (self._lines and self._size < _MOST_CHARACTERS and (match[1] or "") != self._prefix):
+        if match and not (self._lines and self._size < _MAX_CHARACTERS and (match[1] or "") != self._prefix):
             self._prefix, self._first, self._is_model = match[1] or "", number, bool(match[2])
             self._lines, self._depth, self._size = [], 0, 0
             self._add(match[3])
         elif self._lines and line.startswith(self._prefix):
             self._size += len(line)
-            if self._size > _MOST_CHARACTERS:
+            if self._size > _MAX_CHARACTERS:
                 self._lines = []
             elif _CONTINUED.match(text := line[len(self._prefix) :]):
                 self._add(text)
             elif _VALUE.match(text):  # Ray split the line in two, or the dump ends here.
-                self._depth -= _opened(start := self._lines.pop())
+                self._depth -= _brace_balance(start := self._lines.pop())
                 self._add(start + text)
 
     def _add(self, text: str) -> None:
         self._lines.append(text.rstrip())
-        self._depth += _opened(text)
+        self._depth += _brace_balance(text)
         if self._depth > 0:
             return
         lines, self._lines = self._lines, []
@@ -105,7 +105,7 @@ class DumpFinder:
             self.dump, self.model = Dump(self._path, framework, entries), None
 
 
-def _opened(text: str) -> int:
+def _brace_balance(text: str) -> int:
     """Return the number of opening minus closing braces outside string literals."""
     bare = _STRING.sub("", text)
     return bare.count("{") - bare.count("}")

@@ -54,7 +54,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
     unknown = suspects(both, framework)
     on, off = _switches(both, framework)
     limits = [key for key in unknown if _is_limit(key) and both.peek(key) != "1"]
-    signs = list(_signs(read, framework, program, loop))
+    signs = list(_tool_use_signs(read, framework, program, loop))
     if off and not (on or signs):
         fork.warnings += [
             f"{read.place(key)}: {key} is taken to have no effect, since {off[0]} is false; if a trajectory takes "
@@ -71,7 +71,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
         if job.turns.most in (1, UNLIMITED_TURNS):
             _add_turns(fork, both, limits, read, has_tools=bool(signs or on) or job.turns.most != 1)
         fork.doubts = [*(f"{both.place(key)}: {key} is not understood" for key in limits), *signs]
-    fork.warnings += _samples(both, framework, job, loop, unknown)
+    fork.warnings += _sample_count_warnings(both, framework, job, loop, unknown)
     if job.turns.most != 1 and loop.generations:  # The workers see only their own config section.
         fork.warnings += [
             f"{read.place(key)}: the training loop at {loop.generations[0]} does not read {key}; if that is for "
@@ -130,7 +130,9 @@ def _add_turns(fork: Fork, both: Settings, limits: list[str], read: Settings, *,
                 return
 
 
-def _samples(both: Settings, framework: Framework, job: Job, loop: Loop, unknown: list[str]) -> list[str]:
+def _sample_count_warnings(
+    both: Settings, framework: Framework, job: Job, loop: Loop, unknown: list[str]
+) -> list[str]:
     """Return warnings about unknown config keys that may multiply the samples per prompt.
 
     Raises:
@@ -151,7 +153,7 @@ def _samples(both: Settings, framework: Framework, job: Job, loop: Loop, unknown
     ]
 
 
-def _signs(read: Settings, framework: Framework, program: Path | None, loop: Loop) -> Iterator[str]:
+def _tool_use_signs(read: Settings, framework: Framework, program: Path | None, loop: Loop) -> Iterator[str]:
     """Yield a message for each sign that the job uses tools, other than unknown keys."""
     title = framework.DIALECT.title
     for key, values in framework.DIALECT.choices.items():

@@ -26,23 +26,23 @@ if TYPE_CHECKING:
     from libra._frameworks.hosted import HostedJob
 
 _METRICS: Final = [each.DIALECT.metrics for each in FRAMEWORKS]
-_FIGURES: Final = {
+_METRIC_NAMES: Final = {
     figure: tuple(name for each in _METRICS for name in each.names.get(figure, ()))
     for metrics in _METRICS
     for figure in metrics.names
 }
 _TRAINING: Final = [stages for each in _METRICS for stages in each.training]
-_NAMES: Final = frozenset(name for names in (*_FIGURES.values(), *_TRAINING) for name in names)
+_NAMES: Final = frozenset(name for names in (*_METRIC_NAMES.values(), *_TRAINING) for name in names)
 _PREFIXES: Final = ("", "data/", *(prefix for each in _METRICS for prefix in each.prefixes))
 _LINES: Final = [(re.compile(each.DIALECT.metrics.line), each.DIALECT) for each in FRAMEWORKS]
-_SIGNS: Final = [sign for each in _METRICS for sign in each.signs]
+_LINE_MARKERS: Final = [sign for each in _METRICS for sign in each.signs]
 _COLOUR: Final = re.compile(r"\x1b\[[\d;]*m")
 _TABLES: Final = (".csv", ".tsv", ".jsonl", ".json", ".parquet")
 _STEP_COLUMNS: Final = ("step", "_step", "global_step", "training/global_step")
 _LONGEST_LINE: Final = 100_000
-_MOST_STEPS: Final = 20_000
+_MAX_STEPS: Final = 20_000
 _LARGE_TABLE_BYTES: Final = 20_000_000
-_MOST: Final = 1e8
+_MAX_METRIC_VALUE: Final = 1e8
 Step = dict[str, float]
 
 
@@ -137,7 +137,7 @@ class _Steps:
             self._steps.pop(self._last, None)
         self._steps.setdefault(number, {}).update(values)
         self._last = number
-        if len(self._steps) > _MOST_STEPS:
+        if len(self._steps) > _MAX_STEPS:
             self._stride *= 2
             self._steps = dict(list(self._steps.items())[::-2][::-1])
 
@@ -186,12 +186,12 @@ def summary(
     model: dict[str, Any] | None = None,
 ) -> Log:
     """Aggregate per-step metrics into a `Log`, raising `UserError` for implausible values."""
-    known = (*_FIGURES, "training_s", "gpus", "trajectories")
+    known = (*_METRIC_NAMES, "training_s", "gpus", "trajectories")
     names = (name for name in Log.__dataclass_fields__ if name in known)
     columns = {name: values for name in names if (values := [step[name] for step in steps if name in step])}
     figures: dict[str, Any] = {name: median(values) for name, values in columns.items()}
     for name, value in figures.items():
-        if not 0 <= value <= (1 if name == "truncated_share" else _MOST):
+        if not 0 <= value <= (1 if name == "truncated_share" else _MAX_METRIC_VALUE):
             raise UserError(f"{path}: the logged {name} is {value:g}, which no run has; check the file")
     if "peak_gib" in columns:
         figures["peak_gib"] = max(columns["peak_gib"])
@@ -206,7 +206,7 @@ def summary(
 def _figures(step: Mapping[str, float]) -> Step:
     found = {
         figure: next(step[name] for name in names if name in step)
-        for figure, names in _FIGURES.items()
+        for figure, names in _METRIC_NAMES.items()
         if any(name in step for name in names)
     }
     if stages := next((names for names in _TRAINING if names[0] in step), None):
@@ -251,7 +251,7 @@ def _read_lines(file: TextIO, finder: DumpFinder, steps: _Steps) -> list[str]:
         line = _COLOUR.sub("", raw) if "\x1b" in raw else raw
         if finder.is_open or "{" in line or line.startswith("+") or "entrypoint" in line:
             finder.take(line, number)
-        if not any(sign in line for sign in _SIGNS):
+        if not any(sign in line for sign in _LINE_MARKERS):
             continue
         found = ((match, own) for start, own in _LINES if (match := start.search(line)))
         match, dialect = next(found, (None, None))
@@ -266,7 +266,7 @@ def _read_lines(file: TextIO, finder: DumpFinder, steps: _Steps) -> list[str]:
     return []
 
 
-@lru_cache(_MOST_STEPS)
+@lru_cache(_MAX_STEPS)
 def _known_name(label: str) -> str:
     """Return the metric name for a column label, or "" if it is unknown.
 

@@ -51,9 +51,11 @@ def logged_job(
         for name in [each for each in sets if each not in facts]:
             fewer = {key: value for key, value in sets.items() if key != name}
             sets = fewer if opened(fewer) else sets
-        logged = next((each for each in (opened(sets), source) if each and not _misfit(each, log)), None)
+        logged = next(
+            (each for each in (opened(sets), source) if each and not _mismatch_reason(each, log)), None
+        )
         if logged is None:
-            return _unmatched(source, log, _misfit(source, log))
+            return _unmatched(source, log, _mismatch_reason(source, log))
     return logged if _differs(source, logged.settings, log) else source
 
 
@@ -61,7 +63,7 @@ def _unmatched(source: Source, log: Log, why: str) -> None:
     source.warnings.append(f"{log.path} {why}, so it calibrates nothing; give the script that wrote it")
 
 
-def _misfit(source: Source, log: Log) -> str:
+def _mismatch_reason(source: Source, log: Log) -> str:
     """Return why the job cannot have produced the log, or "" if it could have."""
     job = source.framework.read(source.settings.changed({}))
     if log.profile not in ("", source.framework.DIALECT.profile):
@@ -78,10 +80,10 @@ def _misfit(source: Source, log: Log) -> str:
         return f"has responses of {longest:,.0f} tokens, and the job a limit of {job.max_new_tokens:,}"
     # If unset, try TRL's default and an interval of 1.
     given = source.settings.changed({}).peek("--logging_steps")
-    return _other_batch(job, log, given or "1") and _other_batch(job, log, given or "10")
+    return _batch_mismatch(job, log, given or "1") and _batch_mismatch(job, log, given or "10")
 
 
-def _other_batch(job: Job, log: Log, interval: str) -> str:
+def _batch_mismatch(job: Job, log: Log, interval: str) -> str:
     """Return a message if TRL's logged token counts contradict the job's batch size, or else "".
 
     Args:
@@ -100,19 +102,19 @@ def _other_batch(job: Job, log: Log, interval: str) -> str:
 def _differs(source: Source, logged: Settings, log: Log) -> bool:
     """Warn about each changed setting that affects step time, and return whether there are any."""
     source.framework.read(own := source.settings.changed({}))
-    job, found = _step_of(source, own), list[str]()
+    job, found = _comparable_job(source, own), list[str]()
     for key, text in own.differences(logged).items():
         if log.dump and key not in own:  # The log supplies the defaults, which would hide a removed setting.
             usual = replace(own.release, base={k: each for k, each in own.release.base.items() if k != key})
-            if key in own.asked and job != _step_of(source, replace(own, release=usual)):
+            if key in own.asked and job != _comparable_job(source, replace(own, release=usual)):
                 source.warnings.append(f"{key} is not set here, so it is {text} as in {log.path} (--set)")
-        elif ("." in key or not log.dump) and job != _step_of(source, own.changed({key: text})):
+        elif ("." in key or not log.dump) and job != _comparable_job(source, own.changed({key: text})):
             found.append(f"{key} is {_shown(own, key)} here, and was {_shown(logged, key)} in {log.path}")
     source.warnings += found
     return bool(found)
 
 
-def _step_of(source: Source, settings: Settings) -> object:
+def _comparable_job(source: Source, settings: Settings) -> object:
     job = priced_job(source.framework, settings)
     return job and replace(job, total_steps=0, assumptions=(), fixed=frozenset())
 

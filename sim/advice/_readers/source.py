@@ -51,7 +51,7 @@ from sim.advice._readers.trainers import parse_python
 _SWITCHES: Final = {"true": "", "false": None}
 _OUTSIDE_CONFIG: Final = ("--zero_stage", "--use_peft", "--lora_", "--vllm_server_gpus")
 _EXPANSIONS: Final = r"(?s)\$(\w+|[{(].*[})])|`.*`"
-_MOST_GUESSES: Final = 24
+_MAX_GUESSES: Final = 24
 _CHECKOUT: Final = ("verl", "trainer", "config", "ppo_trainer.yaml")
 Version = tuple[int, int]
 
@@ -237,7 +237,7 @@ def _open_yaml(path: Path, sets: Mapping[str, str]) -> Source | None:
         raise UserError(f"{path}: has the keys of none of {TITLES}; give an RL job's file")
     settings.entries = _as_arguments(settings.entries, framework)
     source = Source(path, framework, settings, settings, files)
-    _note_absent(source, absent)
+    _record_missing_bases(source, absent)
     text = " ".join(entry.value.text for entry in settings.entries.values())
     source.variables = {name: value for name, value in sets.items() if f"oc.env:{name}" in text}
     for name, value in source.variables.items():
@@ -250,7 +250,7 @@ def _as_arguments(entries: dict[str, Entry], framework: Framework) -> dict[str, 
     return {f"--{key}": each for key, each in entries.items()} if framework.DIALECT.flags else entries
 
 
-def _note_absent(source: Source, absent: Sequence[tuple[str, str]]) -> None:
+def _record_missing_bases(source: Source, absent: Sequence[tuple[str, str]]) -> None:
     """Record the missing base configs, raising `UserError` if one is required.
 
     The framework's own base configs are optional, because their defaults are built in. They and Hydra config
@@ -281,7 +281,7 @@ def _open_script(text: str, path: Path, sets: Mapping[str, str]) -> Source:
         return follow(text, path, variables, lambda words: is_launch(tuple(w.text for w in words)), flipped)
 
     reading, flipped = read(), ()
-    for place in list(reading.guesses)[:_MOST_GUESSES]:
+    for place in list(reading.guesses)[:_MAX_GUESSES]:
         if not reading.launches and (other := read(place)).launches:
             reading, flipped = other, (place,)
             reading.notes.append(f"`{reading.guesses[place]}` ({place}) is true")
@@ -293,7 +293,7 @@ def _open_script(text: str, path: Path, sets: Mapping[str, str]) -> Source:
         )
     source = _from_launch(path, text, reading)
     source.variables = {name: value for name, value in variables.items() if name in reading.names_read}
-    for place, condition in list(reading.guesses.items())[:_MOST_GUESSES]:
+    for place, condition in list(reading.guesses.items())[:_MAX_GUESSES]:
         with suppress(UserError):
             others = [read(place, *flipped)]
             if inner := others[0].guesses.keys() - reading.guesses.keys():
@@ -406,7 +406,7 @@ def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Pa
             absent: list[tuple[str, str]] = []
             base = read_yaml(path, lambda name, place: absent.append((name, place)), source.files)
             settings.entries = _as_arguments(base.entries, source.framework) | settings.entries
-            _note_absent(source, absent)
+            _record_missing_bases(source, absent)
     elif dialect.inherits:
         if name:
             raise named.error(key, f"there is no file {name}; put it there, or give that file instead")
@@ -421,7 +421,7 @@ def _put_config_file(source: Source, named: Settings, folders: list[Path]) -> Pa
 def shown(source: Source, changes: Changes) -> list[str]:
     """Format config changes in the framework's own syntax: arguments to set, then those to remove."""
     if source.python is not None:
-        own = _own_arguments(source, changes)
+        own = _program_config_changes(source, changes)
         return [
             f"{key[2:]}={literal(text)}" if key in own else f"{key} {text}" for key, text in changes.items()
         ]
@@ -433,7 +433,7 @@ def shown(source: Source, changes: Changes) -> list[str]:
     return given + [f"remove {key}" for key, value in changes.items() if value is None and key != "defaults"]
 
 
-def _own_arguments(source: Source, changes: Changes) -> Changes:
+def _program_config_changes(source: Source, changes: Changes) -> Changes:
     """Return the changes that belong in a TRL program's config, not its launcher, server or model."""
     others = (*source.framework.DIALECT.launcher_flags, TRAINER_KEY, trl.MODEL_KEY, *_OUTSIDE_CONFIG)
     return {key: text for key, text in changes.items() if not key.startswith(others)}
@@ -459,7 +459,7 @@ def rewritten(source: Source, changes: Changes, folder: Path) -> str | None:
     if source.is_log:
         return None
     if source.python is not None:
-        return source.python.rewritten(_own_arguments(source, changes))
+        return source.python.rewritten(_program_config_changes(source, changes))
     if any(source.written.place(key).startswith(f"{source.program}:") for key in changes):
         return None
     if source.launch is None:

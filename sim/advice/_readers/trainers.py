@@ -16,8 +16,8 @@ from libra._frameworks.files import is_file, read_text, roots_of
 from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
 
-_OTHER_WORK: Final = r"(^|_)(val|eval|test|save|load|dump)"
-_MOST_FILES: Final = 10
+_NON_TRAINING_METHODS: Final = r"(^|_)(val|eval|test|save|load|dump)"
+_MAX_FILES: Final = 10
 _STEP_LOOPS: Final = 2
 """The number of loops around a train step: one over epochs and one over batches."""
 
@@ -90,7 +90,7 @@ def _training_nodes(program: Path | None) -> Iterator[tuple[str, ast.AST, list[a
         yield f"{path}:{getattr(node, 'lineno', 0)}", node, outer
         queue += [(path, each, [*outer, node]) for each in ast.iter_child_nodes(node)]
         name = node.attr if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self" else ""
-        if name and name in methods and not re.search(_OTHER_WORK, name):
+        if name and name in methods and not re.search(_NON_TRAINING_METHODS, name):
             queue.append((*methods.pop(name), outer))
 
 
@@ -101,7 +101,7 @@ def trainer_files(program: Path | None) -> list[Path]:
     for path in paths:
         for node in ast.walk(parse_python(path)):
             if isinstance(node, ast.ImportFrom) and (file := _imported(node, path, wanted)):
-                paths += [file] * (file not in paths and len(paths) < _MOST_FILES)
+                paths += [file] * (file not in paths and len(paths) < _MAX_FILES)
     return paths
 
 

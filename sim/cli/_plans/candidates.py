@@ -14,9 +14,9 @@ from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import Prediction
 
 DEFAULT_PLANS: Final = 3
-_MOST_TURNS: Final = 400_000
+_TURN_BUDGET: Final = 400_000
 """The default budget of agent turns across all simulations of one `plan` command."""
-_HOPELESS: Final = 1.3
+_MAX_SLOWDOWN_RATIO: Final = 1.3
 """The ratio to the best predicted step time above which a plan is not simulated.
 
 The analytical model's error is smaller than this.
@@ -28,7 +28,7 @@ def affordable_plans(problem: Problem, sizes: TrajectorySizes, *, colocates: boo
 
     With `colocates`, the budget must also cover the same number of colocated plans.
     """
-    num_plans = int(_MOST_TURNS / turns_of_a_plan(problem, sizes)) - 1
+    num_plans = int(_TURN_BUDGET / turns_of_a_plan(problem, sizes)) - 1
     return max(0, min(DEFAULT_PLANS, num_plans // 2 if colocates else num_plans))
 
 
@@ -54,7 +54,7 @@ def colocated_candidates(problem: Problem, sizes: TrajectorySizes, count: int) -
 
 def promising(timed: Iterable[tuple[Plan, float]], best_s: float) -> list[Plan]:
     """Return the plans whose predicted step time is close enough to `best_s` to be worth simulating."""
-    return [plan for plan, step_s in timed if step_s <= _HOPELESS * best_s]
+    return [plan for plan, step_s in timed if step_s <= _MAX_SLOWDOWN_RATIO * best_s]
 
 
 def _kind(plan: Plan) -> tuple[int, bool]:

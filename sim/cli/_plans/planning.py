@@ -91,8 +91,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def plan(args: argparse.Namespace) -> int:
     """Find and print the best allocation of the job's GPUs between training and rollout."""
-    held = notes_for(args)
-    job = _load(args, held)
+    deferred_notes = notes_for(args)
+    job = _load(args, deferred_notes)
     document, resolved = job.document, job.resolved
     if args.show_config:
         return show_config(resolved)
@@ -113,17 +113,17 @@ def plan(args: argparse.Namespace) -> int:
         given = replace(given, kept_share=kept_share(resolved, _recorded(args.history)))
     problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
-        held.add([f"note: {experiment.global_resource_planner.ignored}"])
+        deferred_notes.add([f"note: {experiment.global_resource_planner.ignored}"])
     if args.simulate is None:
         args = _with_default_simulations(args, resolved, problem, sizes)
     decide = _plan_colocated if experiment.colocate else _plan_split
     best, content = decide(args, resolved, problem, sizes, current, given)
     if note := host_memory_note(problem, best.plan, is_colocated=bool(best.further.get("colocate"))):
         print(note)
-    planned = _planned(resolved, problem, best)
+    planned = _with_plan_applied(resolved, problem, best)
     findings = findings_of(planned, source)
-    held.add(f"note: workload: {note}" for note in notes)
-    held.print()
+    deferred_notes.add(f"note: workload: {note}" for note in notes)
+    deferred_notes.print()
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
     error = error_of(experiment, problem.replicas)
     print(*findings.lines(planned), sep="\n", file=sys.stderr)
@@ -180,7 +180,7 @@ def _cluster(problem: Problem) -> dict[str, Any]:
     return {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
 
 
-def _planned(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
+def _with_plan_applied(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
     """Return the job with the best plan applied, or unchanged if that config is invalid.
 
     The settings for lending GPUs to the trainer can conflict with the plan, for example.
@@ -221,9 +221,9 @@ def _plan_split(
         and current.num_gpus <= problem.num_gpus
         and _fits_in_memory(problem, current)
     )
-    rival = current if fits and _has_layouts_of(current, problem) else None
-    solution = solve(problem, sizes, rival, num_best=max(1, args.simulate))
-    if fits and rival is None:
+    baseline = current if fits and _has_layouts_of(current, problem) else None
+    solution = solve(problem, sizes, baseline, num_best=max(1, args.simulate))
+    if fits and baseline is None:
         solution = replace(solution, current=StepModel(given, sizes).predict(current))
     solve_cpu_s = time.process_time() - began_s
     best = Option("best", solution.plan, solution.prediction, {})
@@ -240,7 +240,7 @@ def _plan_split(
         if _may_colocate(resolved):
             best = fastest_simulated(args.simulate, resolved, problem, sizes, [best], content)
             print(f"fastest: {best.name}")
-    _print_shared(problem, sizes, best)
+    _print_faster_colocated_plan(problem, sizes, best)
     return best, content | _option_content(best, problem)
 
 
@@ -260,9 +260,9 @@ def _plan_colocated(
     began_s = time.process_time()
     fits = current.rollout_gpus <= problem.num_gpus and _fits_in_memory(problem, current)
     name = "configured" if _is_configured(resolved) else "colocated"
-    rival = current if fits and _has_layouts_of(current, problem) else None
-    options = colocated_options(problem, sizes, rival, name)
-    if fits and rival is None:
+    baseline = current if fits and _has_layouts_of(current, problem) else None
+    options = colocated_options(problem, sizes, baseline, name)
+    if fits and baseline is None:
         options.append(Option(name, current, SharedModel(given, sizes).predict(current), {"colocate": True}))
     solution = best_split(problem, sizes, max(1, args.simulate))
     content: dict[str, Any] = {"solve_cpu_s": time.process_time() - began_s}
@@ -285,7 +285,7 @@ def _plan_colocated(
     else:
         best = min(options, key=lambda each: each.prediction.step_s)
     print(f"fastest: {best.name}")
-    _print_shared(problem, sizes, best)
+    _print_faster_colocated_plan(problem, sizes, best)
     content["options"] = [{"name": each.name, **_option_content(each, problem)} for each in options]
     configured = (_prediction_content(each.prediction) for each in options if each.name == "configured")
     return best, content | _option_content(best, problem) | {"configured": next(configured, None)}
@@ -396,7 +396,7 @@ def _print_details(problem: Problem, solution: Solution, explain: bool, cpu_s: f
     print(f"{solution.num_plans:,} plans looked at in {cpu_s:.2f} CPU s; {proved}", file=sys.stderr)
 
 
-def _print_shared(problem: Problem, sizes: TrajectorySizes, best: Option) -> None:
+def _print_faster_colocated_plan(problem: Problem, sizes: TrajectorySizes, best: Option) -> None:
     """Print the best colocated plan if it is predicted to be faster than `best`."""
     streams = problem.trainer.mini_batches == 1
     found = best_shared(replace(problem, stream_training=streams), sizes)

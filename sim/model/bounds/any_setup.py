@@ -73,7 +73,9 @@ def setup_bounds(
         raise ValueError(
             "the bounds assume one token per step, and train every token; turn both mechanisms off"
         )
-    work, is_equal = _first(workload, experiment.total_steps * experiment.batch_size, tool_timeout_s)
+    work, is_equal = _read_first_trajectories(
+        workload, experiment.total_steps * experiment.batch_size, tool_timeout_s
+    )
     is_skipped = is_equal & experiment.cost.train.skip_equal_rewards
     tokens = np.where(is_skipped, 0.0, work.longest_tokens)
     started = replace(work, begin_s=np.zeros_like(work.begin_s))
@@ -115,9 +117,9 @@ def _bounds_s(
     rollout_s = by_batch(pieces.values(pools, gpu_shares).sum(axis=0)).sum(axis=(1, 2))
     work_s = float((equal_s + rollout_s).sum())
 
-    outside_s = by_batch(work.begin_s + work.tool_s) + _least_train_s(trainers, group_tokens)[:, :, None]
+    outside_s = by_batch(work.begin_s + work.tool_s) + _min_train_s(trainers, group_tokens)[:, :, None]
     joint_s, batches_s = max(_chain_s(tail_s, staleness), work_s), np.maximum(tail_s, train_s + rollout_s)
-    for weight, values, extra in _joint_prices(pieces, pools, gpu_shares):
+    for weight, values, extra in _joint_costs(pieces, pools, gpu_shares):
         all_s = (1 - weight) * train_s + by_batch(values).sum(axis=(1, 2))
         # If other trajectories start from this one's context, they may compute it in steps off its path.
         path_s = (weight * outside_s + by_batch(np.where(work.is_source, 0.0, extra))).max(axis=(1, 2))
@@ -128,7 +130,9 @@ def _bounds_s(
     return _chain_s(tail_s, staleness), work_s, joint_s
 
 
-def _first(workload: WorkloadSource, count: int, tool_timeout_s: float) -> tuple[Work, NDArray[np.bool_]]:
+def _read_first_trajectories(
+    workload: WorkloadSource, count: int, tool_timeout_s: float
+) -> tuple[Work, NDArray[np.bool_]]:
     """Read at least `count` trajectories, and return their work and a mask of those in equal-reward groups."""
     columns, num_read = WorkColumns(tool_timeout_s), 0
     is_equal: list[NDArray[np.bool_]] = []
@@ -160,7 +164,7 @@ def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) ->
     latest_first = np.argsort(-groups_s, axis=1)
     later_tokens = np.take_along_axis(tokens, latest_first, axis=1).cumsum(axis=1)
     ends_s = np.take_along_axis(groups_s, latest_first, axis=1)
-    return (ends_s + _least_train_s(trainers, later_tokens)).max(axis=1)
+    return (ends_s + _min_train_s(trainers, later_tokens)).max(axis=1)
 
 
 def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int) -> Floats:
@@ -173,7 +177,7 @@ def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int)
     return np.array([min(gpu_s(each, count) for each in trainers) for count in tokens.tolist()])
 
 
-def _least_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
+def _min_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
     """Return the minimum time to train on each token count and update the weights, ignoring attention."""
     parts = [_step_parts_s(each, 0.0) for each in trainers]
     return np.minimum.reduce([update_s * (tokens > 0) + token_s * tokens for update_s, token_s in parts])
@@ -186,7 +190,7 @@ def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, fl
     return update_s, (step.total_s - update_s) / _MANY_TOKENS
 
 
-def _joint_prices(
+def _joint_costs(
     pieces: makespan.Pieces, pools: Sequence[makespan.Pool], gpu_shares: Floats
 ) -> Iterator[tuple[float, Floats, Floats]]:
     """Yield the per-trajectory costs for the joint makespan bound, at each point of its parameter grid.

@@ -87,12 +87,12 @@ def most_at_once(
     Args:
         present: Each replica with its (start, stop) intervals in seconds. A crash does not end an interval.
     """
-    alike: dict[tuple[int, int], list[tuple[ReplicaPlan, Sequence[tuple[float, float]]]]] = {}
+    by_kind: dict[tuple[int, int], list[tuple[ReplicaPlan, Sequence[tuple[float, float]]]]] = {}
     for plan, times in present:
         if times:
-            alike.setdefault((id(plan.spec), id(plan.cost)), []).append((plan, times))
+            by_kind.setdefault((id(plan.spec), id(plan.cost)), []).append((plan, times))
     found: list[ReplicaPlan] = []
-    for same in alike.values():
+    for same in by_kind.values():
         changes = sorted(
             [(at, step) for _, times in same for came, left in times for at, step in ((came, 1), (left, -1))]
         )
@@ -116,10 +116,10 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     pieces = Pieces(served, plans[0].spec)
     pools = pools_of(plans, pieces.amount)
     alone_s = np.sort(alone(served, pieces, pools))
-    lost_alone_s = done.num_resumed * _dearest_step_s(served, pools)
+    lost_alone_s = done.num_resumed * _max_token_s(served, pools)
     longest_s = max(0.0, float(alone_s[count - 1]) - lost_alone_s)
-    weights, values, lost_s = _capacity_values(pieces, pools, count)
-    own_s = _own_samples_s(served, pieces, pools, weights, lost_s, done) * ROUNDING
+    weights, values, lost_s = _search_pool_weights(pieces, pools, count)
+    own_s = _schedule_bound_s(served, pieces, pools, weights, lost_s, done) * ROUNDING
     lost_s *= done.num_resumed
     # Include trajectories that can only be dropped, because they may prefill their group's prompt.
     first_s = float(work.begin_s.min())
@@ -137,7 +137,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     return dict(zip(names, [float(np.maximum(own_s, cheapest_s)), cheapest_s, *parts], strict=True))
 
 
-def _own_samples_s(
+def _schedule_bound_s(
     work: Work, pieces: "Pieces", pools: Sequence[Pool], weights: Floats, decode_s: float, done: Done
 ) -> float:
     """Return the makespan lower bound for the run's actual training batches, or NaN if they are unknown.
@@ -149,7 +149,7 @@ def _own_samples_s(
     if samples is None:
         return nan
     rows = work.rows_of(samples.trajectory_id)
-    lost_alone_s = samples.num_resumed * _dearest_step_s(work, pools)
+    lost_alone_s = samples.num_resumed * _max_token_s(work, pools)
 
     def needs(alone_s: Floats, work_s: Floats) -> Needs:
         lost_work_s = samples.num_resumed * decode_s
@@ -220,7 +220,7 @@ class Pieces:
         """
 
         def decode_s(context: npt.NDArray[Any]) -> Floats:
-            return _least(
+            return _elementwise_min(
                 weight
                 * (
                     pool.prices.per_decode_s
@@ -231,7 +231,7 @@ class Pieces:
             )
 
         def prefill_s(position: npt.NDArray[Any]) -> Floats:
-            return _least(
+            return _elementwise_min(
                 weight * (pool.prices.per_prefill_s + pool.prices.per_attention_s * (position + 0.5))
                 for pool, weight in zip(pools, weights, strict=True)
             )
@@ -243,7 +243,7 @@ class Pieces:
         return np.stack([own, self.group * self.group_share * ends]) / 2
 
 
-def _least(columns: Iterable[Floats]) -> Floats:
+def _elementwise_min(columns: Iterable[Floats]) -> Floats:
     return np.minimum.reduce(list(columns))
 
 
@@ -265,7 +265,7 @@ def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
     ]
 
 
-def _capacity_values(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple[Floats, Floats, float]:
+def _search_pool_weights(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple[Floats, Floats, float]:
     """Search for the weights of the replica pools that give the tightest work-over-capacity bound.
 
     If sum(weight * replicas) = 1, the trajectories' costs sum to a makespan bound: an engine second on a pool
@@ -279,7 +279,7 @@ def _capacity_values(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple
     weights = np.array([1.0 / max(pool.prices.work_s(pieces.amount), 1e-12) for pool in pools])
     weights /= (weights * num).sum()
     best = pieces.values(pools, weights)
-    best_s = _cheapest(best.sum(axis=0), count)
+    best_s = _sum_of_smallest(best.sum(axis=0), count)
     for _ in range(2 if len(pools) > 1 else 0):
         for i in range(len(pools)):
             for factor in FACTORS:
@@ -287,19 +287,19 @@ def _capacity_values(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple
                 tried[i] *= factor
                 tried /= (tried * num).sum()
                 values = pieces.values(pools, tried)
-                total_s = _cheapest(values.sum(axis=0), count)
+                total_s = _sum_of_smallest(values.sum(axis=0), count)
                 if total_s > best_s:
                     best, best_s, weights = values, total_s, tried
     longest = float(pieces.last_context.max())
-    dearest_s = max(
+    max_decode_s = max(
         weight
         * (pool.prices.per_decode_s + (pool.prices.per_unshared_s + pool.prices.per_context_s) * longest)
         for pool, weight in zip(pools, weights, strict=True)
     )
-    return weights, best, float(dearest_s)
+    return weights, best, float(max_decode_s)
 
 
-def _cheapest(values: Floats, count: int) -> float:
+def _sum_of_smallest(values: Floats, count: int) -> float:
     return float(values.sum() if count == len(values) else np.partition(values, count - 1)[:count].sum())
 
 
@@ -311,11 +311,11 @@ def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> flo
     computed earlier by another.
     """
     tail_s = float(work.last_tool_s.min())
-    bounds = [first_s + _cheapest(values.sum(axis=0), count) + tail_s]
+    bounds = [first_s + _sum_of_smallest(values.sum(axis=0), count) + tail_s]
     if not work.is_source.any():
         order = np.argsort(work.begin_s, kind="stable")
         for cut in np.unique(np.linspace(0, count - 1, MAX_CUTS).astype(np.int64)).tolist():
-            later_s = _cheapest(values[0][order[cut:]], count - cut)
+            later_s = _sum_of_smallest(values[0][order[cut:]], count - cut)
             bounds.append(float(work.begin_s[order[cut]]) + later_s + tail_s)
     return max(bounds)
 
@@ -330,7 +330,7 @@ def alone(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     context_s = min(pool.prices.per_context_s for pool in pools)
     mean_context = (pieces.first_context + pieces.last_context) / 2
     turns = _first_token_s(work, pieces, pools)
-    turns += pieces.decodes * (_least_step_s([pool.cost for pool in pools]) + context_s * mean_context)
+    turns += pieces.decodes * (_min_decode_step_s([pool.cost for pool in pools]) + context_s * mean_context)
     return work.begin_s + work.tool_s + np.bincount(work.owner, turns, work.num_trajectories)
 
 
@@ -352,7 +352,7 @@ def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     return turns + min(cost.admission for cost in costs) / TICKS_PER_S
 
 
-def _least_step_s(costs: Sequence[CostTable]) -> float:
+def _min_decode_step_s(costs: Sequence[CostTable]) -> float:
     """Return the minimum seconds of an engine step that decodes a token, excluding the context term.
 
     The step either only decodes or also contains the shortest possible prefill.
@@ -364,7 +364,7 @@ def _least_step_s(costs: Sequence[CostTable]) -> float:
     return min(found)
 
 
-def _dearest_step_s(work: Work, pools: Sequence[Pool]) -> float:
+def _max_token_s(work: Work, pools: Sequence[Pool]) -> float:
     """Return the most seconds that the single-trajectory bound (`alone`) charges for one decoded token."""
     context_s = min(pool.prices.per_context_s for pool in pools)
-    return _least_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())
+    return _min_decode_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

@@ -129,8 +129,8 @@ class _MixedSteps:
             per_decode_s: The charge per decoded token (p).
             held_s: The charge per step for a full KV cache (q * KV).
         """
-        rest = self.seconds - per_decode_s * self.batch - held_s * (self.batch > 0)
-        return float((rest / self.tokens).min())
+        remaining_s = self.seconds - per_decode_s * self.batch - held_s * (self.batch > 0)
+        return float((remaining_s / self.tokens).min())
 
 
 def prefill_bases(cost: CostTable, tokens: npt.NDArray[np.int64]) -> Floats:

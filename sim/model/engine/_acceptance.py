@@ -96,11 +96,11 @@ def own_drafts(rollout: Rollout, config: SpeculationConfig) -> tuple[_Ints, _Int
         Each draft's source position (or -1), and its number of correct leading tokens.
     """
     tokens = np.asarray(rollout.tokens, np.int64)
-    sources = _sources(tokens, config)
+    sources = _draft_sources(tokens, config)
     return sources, _correct_tokens(tokens, sources, config)
 
 
-def _sources(tokens: _Ints, config: SpeculationConfig) -> _Ints:
+def _draft_sources(tokens: _Ints, config: SpeculationConfig) -> _Ints:
     """Return the position from which each position's n-gram draft is copied, or -1 if nothing matches.
 
     The longest matching n-gram wins. `ngram` uses its earliest occurrence, and `ngram_gpu` its latest.

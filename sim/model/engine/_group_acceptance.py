@@ -23,7 +23,7 @@ _POOL_TOKENS: Final = 2**20
 """The replay clears its pool of draft sources after this many tokens. A real engine's index keeps most
 entries for longer.
 """
-_MIXER: Final = np.uint64(0x9E3779B97F4A7C15)
+_HASH_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
 class _Outputs(NamedTuple):
@@ -52,18 +52,18 @@ def replay_groups(rollouts: Sequence[Rollout], config: SpeculationConfig) -> Cou
     counts = Counts.empty(config)
     waves: list[list[Rollout]] = []
     num_tokens = 0
-    for wave in _waves(rollouts):
+    for wave in _concurrent_batches(rollouts):
         waves.append(wave)
         num_tokens += sum(end - start for rollout in wave for start, end in rollout.turns)
         if num_tokens >= _POOL_TOKENS:
-            _replay_waves(waves, config, counts)
+            _replay_batches(waves, config, counts)
             waves, num_tokens = [], 0
     if waves:
-        _replay_waves(waves, config, counts)
+        _replay_batches(waves, config, counts)
     return counts
 
 
-def _waves(rollouts: Sequence[Rollout]) -> Iterator[list[Rollout]]:
+def _concurrent_batches(rollouts: Sequence[Rollout]) -> Iterator[list[Rollout]]:
     """Yield batches of rollouts that are generated concurrently, in step order."""
     sampled = (rollout for rollout in rollouts if any(end > start for start, end in rollout.turns))
     for _, of_step in groupby(sorted(sampled, key=lambda each: each.step), lambda each: each.step):
@@ -75,17 +75,17 @@ def _waves(rollouts: Sequence[Rollout]) -> Iterator[list[Rollout]]:
             yield [rollout for group in groups[first : first + _CONCURRENT_GROUPS] for rollout in group]
 
 
-def _replay_waves(waves: list[list[Rollout]], config: SpeculationConfig, counts: Counts) -> None:
+def _replay_batches(waves: list[list[Rollout]], config: SpeculationConfig, counts: Counts) -> None:
     rollouts = [rollout for wave in waves for rollout in wave]
     lengths = [len(rollout.tokens) for rollout in rollouts]
     tokens = np.concatenate([np.asarray(rollout.tokens, np.int64) for rollout in rollouts])
     sources, correct = map(np.concatenate, zip(*(own_drafts(each, config) for each in rollouts), strict=True))
     outputs = _outputs(waves)
     own = sources[outputs.position]
-    matched = np.where(own >= 0, _matched(tokens, outputs, outputs.first + own, outputs.first), 0)
+    matched = np.where(own >= 0, _match_lengths(tokens, outputs, outputs.first + own, outputs.first), 0)
     best = np.full(len(own), -1)
     for size, entries in _candidates(tokens, outputs):
-        more = _matched(tokens, outputs, outputs.position[entries], outputs.first[entries])
+        more = _match_lengths(tokens, outputs, outputs.position[entries], outputs.first[entries])
         wins = (entries >= 0) & (more >= size) & (more > matched)
         best[wins], matched[wins] = entries[wins], more[wins]
     positions, entries = outputs.position[best >= 0], best[best >= 0]
@@ -132,10 +132,10 @@ def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]
     for n in range(1, WINDOW_TOKENS + 1):
         mixed = (
             hashes[n - 1] + tokens[np.maximum(outputs.position - n, outputs.first)].astype(np.uint64)
-        ) * _MIXER
+        ) * _HASH_MULTIPLIER
         hashes[n] = mixed ^ (mixed >> np.uint64(29))
     horizon = int(outputs.delivered_at.max()) + 1
-    for prompt in (outputs.prompt.astype(np.uint64) * _MIXER, np.uint64(0)):
+    for prompt in (outputs.prompt.astype(np.uint64) * _HASH_MULTIPLIER, np.uint64(0)):
         for size in NGRAM_SIZES:
             keys = np.unique(hashes[size] + prompt, return_inverse=True)[1]
             stored = keys * horizon + outputs.delivered_at
@@ -144,7 +144,7 @@ def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]
             yield size, np.where((latest >= 0) & (keys[order[latest]] == keys), order[latest], -1)
 
 
-def _matched(tokens: _Ints, outputs: _Outputs, sources: _Ints, firsts: _Ints) -> _Ints:
+def _match_lengths(tokens: _Ints, outputs: _Outputs, sources: _Ints, firsts: _Ints) -> _Ints:
     """Return how many tokens before each sampled token match those before its draft source.
 
     Args:

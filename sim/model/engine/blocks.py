@@ -115,7 +115,7 @@ class BlockPool:
         if end == chain.top:
             chain.top = top = max(references) if references else 0
             if chain.writer is None:
-                self._unreferenced(chain, top, end)
+                self._mark_unreferenced(chain, top, end)
 
     def claim(self, chain: Chain, start: int, writer: Any) -> None:
         """Make `writer` the request that appends to `chain`, and discard the cached blocks from `start` on.
@@ -143,9 +143,9 @@ class BlockPool:
         """Release the blocks of the request that was appending to `chain`, which has filled [0, end)."""
         chain.writer = None
         chain.resident = end
-        self._unreferenced(chain, chain.top, end)
+        self._mark_unreferenced(chain, chain.top, end)
 
-    def _unreferenced(self, chain: Chain, low: int, high: int) -> None:
+    def _mark_unreferenced(self, chain: Chain, low: int, high: int) -> None:
         if chain.generation != self.generation:
             self.free += high - low
             chain.resident = low

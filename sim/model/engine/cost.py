@@ -132,8 +132,19 @@ class CostTable:
             )
         single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
         drafts = (*self.accepted, *self.drafted, *self.drafting) if self.speculates else ()
-        again = (resubmission, self.resubmission_token, resubmission_wait, rank_token)
-        if min(*single, *again, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
+        resubmission_terms = (resubmission, self.resubmission_token, resubmission_wait, rank_token)
+        if (
+            min(
+                *single,
+                *resubmission_terms,
+                *drafts,
+                *self.prefill_base,
+                *self.decode_host,
+                *per_context,
+                *base,
+            )
+            < 0
+        ):
             raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
 
     @classmethod

@@ -302,7 +302,7 @@ class ReferenceEngine(EngineShell):
             first = max(start, num_hits)
             block = table.get(chain, first - start)
             # Any cache hit that `seq` itself references lies before `first`.
-            if self._is_written(chain) or (block is not None and block.references):
+            if self._has_writer(chain) or (block is not None and block.references):
                 seq.private_from = first
                 return
             table.forget_from(chain, first - start)
@@ -310,7 +310,7 @@ class ReferenceEngine(EngineShell):
                 self._writers[chain] = seq
                 seq.private_from = self._spec.num_blocks + 1
 
-    def _is_written(self, chain: int) -> bool:
+    def _has_writer(self, chain: int) -> bool:
         """Return whether a running request is still appending KV blocks to `chain`.
 
         The chain is either the last of that request's path, or an earlier one that its prefill has not yet
@@ -392,7 +392,7 @@ class ReferenceEngine(EngineShell):
 
     def settle(self) -> None:
         """Update `counters` to the current tick. Completed steps have already been counted."""
-        self._settle_rest()
+        self._settle_idle_time()
 
     def _running(self) -> list[ReferenceSequence]:
         prefilling = [seq for seq, _ in self._prefilling]
@@ -406,10 +406,10 @@ class ReferenceEngine(EngineShell):
     def _arrived(self, seq: Any) -> None:
         pass  # Every boundary checks the queue.
 
-    def _arrived_unseen(self, seq: Any) -> None:
+    def _on_delayed_arrival(self, seq: Any) -> None:
         pass  # Every boundary checks the arrivals.
 
-    def _need_boundary(self) -> None:
+    def _request_boundary(self) -> None:
         pass  # This engine processes the boundary after every step.
 
     # Step completion (rule E1).
@@ -547,7 +547,7 @@ class ReferenceEngine(EngineShell):
         block_size = self._spec.block_size
         offset = computed % block_size
         if not offset:
-            if not self._table.free and not self._make_room(seq, 1):
+            if not self._table.free and not self._preempt_for_blocks(seq, 1):
                 return
             seq.blocks.append(self._table.take_one())
         if offset == block_size - 1:
@@ -560,13 +560,13 @@ class ReferenceEngine(EngineShell):
         """Allocate blocks for `tokens` more prefill tokens. Return False if that preempted `seq` itself."""
         needed = -(-(seq.computed + tokens) // self._spec.block_size) - len(seq.blocks)
         if needed > 0:
-            if not self._make_room(seq, needed):
+            if not self._preempt_for_blocks(seq, needed):
                 return False
             self._table.take(needed, seq.blocks)
         self._register_full(seq, tokens)
         return True
 
-    def _make_room(self, seq: ReferenceSequence, needed: int) -> bool:
+    def _preempt_for_blocks(self, seq: ReferenceSequence, needed: int) -> bool:
         """Preempt requests until `needed` blocks are available. Return False if `seq` itself was preempted."""
         while needed > self._table.num_available:
             victim = self._victim()
@@ -603,9 +603,11 @@ class ReferenceEngine(EngineShell):
                 tokens += chunk
                 attention_x2 += chunk * (2 * seq.computed + chunk)
             gpu = self._cost.mixed(batch, context, tokens, attention_x2)
-            gpu += self._crowded(batch, tokens, attention_x2, len(self._prefilling))
+            gpu += self._rank_imbalance_t(batch, tokens, attention_x2, len(self._prefilling))
             tokens += self._cost.drafted[batch]
-            duration = self._with_host(gpu, batch + tokens, batch + len(self._prefilling), self._prefilling)
+            duration = self._duration_with_launch(
+                gpu, batch + tokens, batch + len(self._prefilling), self._prefilling
+            )
             self.counters.prefill_t += self._cost.beyond_decode(duration, batch, context)
         elif batch:
             duration = self._cost.base[batch] + self._cost.per_context[batch] * context
@@ -624,7 +626,7 @@ class ReferenceEngine(EngineShell):
             self._preempt(seq)
         self._decoding = []
 
-    def _forget_cache(self) -> None:
+    def _clear_cache(self) -> None:
         self._table.forget_all()
         self._writers.clear()
 
@@ -637,7 +639,7 @@ class ReferenceEngine(EngineShell):
             self._leave(seq)
         self._decoding = []
         self._partial = None
-        self._forget_cache()  # The interrupted step's blocks contain no valid KV.
+        self._clear_cache()  # The interrupted step's blocks contain no valid KV.
         return running
 
     def check(self) -> None:

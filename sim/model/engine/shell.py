@@ -112,7 +112,7 @@ class EngineShell(ABC):
         self._num_pauses = 0
         self._loads: deque[tuple[int, int, Callable[[int], None]]] = deque()
         self._loading = False
-        self._cost = self._covering(cost)
+        self._cost = self._validated_cost(cost)
         self._on_end = on_end
         self._queue = make_queue(spec.queue_order)
         self._waiting = self._queue.items
@@ -144,7 +144,7 @@ class EngineShell(ABC):
         """Schedule the next step (rules E4 to E6), and return whether one started."""
 
     @abstractmethod
-    def _need_boundary(self) -> None:
+    def _request_boundary(self) -> None:
         """Make sure that the scheduler runs when the current step ends."""
 
     @abstractmethod
@@ -152,7 +152,7 @@ class EngineShell(ABC):
         """Preempt every running request, newest first. No step may be in flight."""
 
     @abstractmethod
-    def _forget_cache(self) -> None:
+    def _clear_cache(self) -> None:
         """Clear the prefix cache."""
 
     # Time accounting.
@@ -172,7 +172,7 @@ class EngineShell(ABC):
         self._state = state
         self._since = now
 
-    def _settle_rest(self) -> None:
+    def _settle_idle_time(self) -> None:
         if self._state in (IDLE, HELD):
             self._enter(self._state)
 
@@ -193,13 +193,13 @@ class EngineShell(ABC):
             return
         self.counters.num_wakes += 1
         if self._arriving:
-            self._see(self._clock.now)
+            self._queue_visible(self._clock.now)
         if self._schedule():
             self._enter(BUSY)
         elif self._arriving:
             self._await_arrival()
 
-    def _see(self, until: int) -> None:
+    def _queue_visible(self, until: int) -> None:
         """Move the requests that have reached the scheduler by tick `until` into the waiting queue."""
         arriving = self._arriving
         while arriving and arriving[0].visible_t <= until:
@@ -211,7 +211,7 @@ class EngineShell(ABC):
         """Wake the idle engine when the next submitted request reaches the scheduler."""
         self._kick(max(0, self._arriving[0].visible_t - self._clock.now))
 
-    def _held(self) -> bool:
+    def _begin_pause_or_load(self) -> bool:
         """Begin a pending weight load or pause, and return whether there was one (rule E3)."""
         if self._loads:
             self._begin_load()
@@ -221,7 +221,7 @@ class EngineShell(ABC):
             return True
         return False
 
-    def _leave_hold(self) -> None:
+    def _unpause(self) -> None:
         self._enter(IDLE)
         if self.num_running or self._waiting or self._arriving:
             self._kick()
@@ -236,7 +236,7 @@ class EngineShell(ABC):
         if self._state == IDLE:
             self._enter(HELD)
         elif self._state == BUSY:
-            self._need_boundary()
+            self._request_boundary()
 
     def resume(self) -> None:
         """Undo one `pause`."""
@@ -244,7 +244,7 @@ class EngineShell(ABC):
             raise ValueError("resume without a pause")
         self._num_pauses -= 1
         if self._state == HELD and not self._num_pauses and not self._loading and not self._in_boundary:
-            self._leave_hold()
+            self._unpause()
 
     def load_weights(self, version: int, duration_t: int, on_loaded: Callable[[int], None]) -> None:
         """Pause for `duration_t` ticks after the current step, then serve weight version `version`.
@@ -257,7 +257,7 @@ class EngineShell(ABC):
         if self._in_boundary or self._loading:
             return
         if self._state == BUSY:
-            self._need_boundary()
+            self._request_boundary()
         elif self._state != STOPPED:
             self._begin_load()
 
@@ -274,7 +274,7 @@ class EngineShell(ABC):
             self.weight_version = version
             if not self._spec.keep_cache_on_load:
                 self._preempt_all()
-                self._forget_cache()
+                self._clear_cache()
             on_loaded(start_t)
             if self._state == STOPPED:
                 return
@@ -282,7 +282,7 @@ class EngineShell(ABC):
             if self._loads:
                 self._begin_load()
             elif not self._num_pauses:
-                self._leave_hold()
+                self._unpause()
 
         self._clock.wake([loaded], ARRIVAL, duration_t)
 
@@ -299,7 +299,7 @@ class EngineShell(ABC):
         """Handle a request that was queued while a step is in flight."""
 
     @abstractmethod
-    def _arrived_unseen(self, seq: Any) -> None:
+    def _on_delayed_arrival(self, seq: Any) -> None:
         """Handle a request that was submitted during a step, but that the scheduler will only see later."""
 
     @abstractmethod
@@ -339,7 +339,7 @@ class EngineShell(ABC):
         request.arrival_index = self._num_arrivals
         self._num_arrivals += 1
         request.submitted_t = self._env._now
-        failure = self._refusal(request)
+        failure = self._rejection_reason(request)
         if failure is not None:
             self._end(request, failure)
             return
@@ -351,7 +351,7 @@ class EngineShell(ABC):
             per_token, wait = cost.resubmission_token, cost.resubmission_wait
             self._resubmitted += cost.resubmission
         if cost.admission or cost.lag or cost.admission_seq or per_token or wait or self._arriving:
-            self._submit_unseen(seq, per_token, wait)
+            self._submit_delayed(seq, per_token, wait)
             return
         self._queue.push(seq)
         if self._in_boundary:
@@ -362,7 +362,7 @@ class EngineShell(ABC):
         elif state == IDLE:
             self._kick()
 
-    def _submit_unseen(self, seq: Any, per_token: int, wait: int) -> None:
+    def _submit_delayed(self, seq: Any, per_token: int, wait: int) -> None:
         """Submit a request that reaches the scheduler after a delay, in submission order (rule E5)."""
         cost = self._cost
         visible_t = self._clock.now + wait + cost.admission + cost.admission_seq * self.num_running
@@ -379,14 +379,14 @@ class EngineShell(ABC):
         if self._in_boundary:
             return
         if self._state == BUSY:
-            self._arrived_unseen(seq)
+            self._on_delayed_arrival(seq)
         elif self._state == IDLE:
             self._await_arrival()
 
     def _push(self, seq: Any) -> None:
         self._queue.push(seq)
 
-    def _refusal(self, request: Request) -> FailureKind | None:
+    def _rejection_reason(self, request: Request) -> FailureKind | None:
         prompt, output = request.prompt_tokens, request.output_tokens
         if prompt < 1 or output < 1:
             raise ValueError(f"request {request.request_id}: prompt and output need at least one token each")
@@ -415,7 +415,7 @@ class EngineShell(ABC):
             was_head = self._waiting[0] is seq
             self._queue.remove(seq)
             if was_head and self._state == BUSY and not self._in_boundary:
-                self._need_boundary()  # The next request may fit although this one did not.
+                self._request_boundary()  # The next request may fit although this one did not.
             self._end(request, FailureKind.ABORTED)
             self._check_drained()
         elif self._state != BUSY:
@@ -426,7 +426,7 @@ class EngineShell(ABC):
             seq.aborted = True
             self._aborted.append(seq)
             if not self._in_boundary:
-                self._need_boundary()
+                self._request_boundary()
 
     def _end(self, request: Request, kind: FailureKind | None) -> None:
         request.state = None
@@ -477,22 +477,22 @@ class EngineShell(ABC):
         self._in_boundary = False
         if self._arriving:
             until = self._step_began_t if self._cost.lag else self._clock.now
-            self._see(until if until > self._launched_t else self._launched_t)
-        if self._state == STOPPED or ((self._loads or self._num_pauses) and self._held()):
+            self._queue_visible(until if until > self._launched_t else self._launched_t)
+        if self._state == STOPPED or ((self._loads or self._num_pauses) and self._begin_pause_or_load()):
             return
         if not self._schedule():
             self._enter(IDLE)
             if self._arriving:
                 self._await_arrival()
 
-    def _crowded(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
+    def _rank_imbalance_t(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
         """Return the ticks that the most loaded attention rank adds to a step with prefill (rule E10)."""
         is_budget_spent = batch + tokens >= self._spec.max_num_batched_tokens
         num_prompts = max(self._wave, num_chunks + len(self._waiting) if is_budget_spent else num_chunks)
         self._wave = num_prompts if is_budget_spent else 0
         return self._cost.crowded(num_prompts, tokens, attention_x2)
 
-    def _with_host(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
+    def _duration_with_launch(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
         """Return the ticks of a prefill step that starts now, including CPU launch overhead (rule E6).
 
         The host's spare time in this step becomes its head start on the next.
@@ -562,11 +562,11 @@ class EngineShell(ABC):
 
     def set_cost(self, cost: CostTable) -> None:
         """Replace the step-time model from the next step on."""
-        self._cost = self._covering(cost)
+        self._cost = self._validated_cost(cost)
         if self._state == BUSY and not self._in_boundary:
-            self._need_boundary()
+            self._request_boundary()
 
-    def _covering(self, cost: CostTable) -> CostTable:
+    def _validated_cost(self, cost: CostTable) -> CostTable:
         """Return `cost` after checking that it has an entry for every batch size."""
         wanted = self._spec.max_num_seqs + 1
         if min(len(cost.base), len(cost.per_context)) < wanted:

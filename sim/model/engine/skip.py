@@ -204,7 +204,7 @@ class SkipEngine(EngineShell):
 
     # Scheduling when KV blocks run out (rule E4).
 
-    def _schedule_tight(self) -> bool:
+    def _schedule_with_preemption(self) -> bool:
         """Schedule the running sequences in order, preempting for KV blocks. Return whether any was preempted."""
         pool = self._pool
         now_phase = self._iteration % self._block_size
@@ -427,7 +427,7 @@ class SkipEngine(EngineShell):
         for seq in reversed(list(self._running.values())):
             self._preempt(seq, 0)
 
-    def _forget_cache(self) -> None:
+    def _clear_cache(self) -> None:
         self._pool.forget_all()
 
     # Ending the current segment, on time or early. Nothing here changes the batch.
@@ -438,12 +438,12 @@ class SkipEngine(EngineShell):
         A request behind the head of the queue needs no wake-up, because the head stays blocked.
         """
         if self._steps > 1 and self._waiting[0] is seq and self._num_decoding < self._most_decoding:
-            self._need_boundary()
+            self._request_boundary()
 
-    def _arrived_unseen(self, seq: Any) -> None:
+    def _on_delayed_arrival(self, seq: Any) -> None:
         """Wake the scheduler at the first step boundary that could admit `seq`, unless other requests are ahead."""
         if self._steps > 1 and self._arriving[0] is seq and self._arrival_matters():
-            self._cut(max(self._steps_until_seen(self._since), self._ended_steps() + 1))
+            self._shorten_segment(max(self._steps_until_seen(self._since), self._ended_steps() + 1))
 
     def _steps_until_seen(self, begin_t: int) -> int:
         """Return the number of steps from tick `begin_t` until the scheduler sees the next submitted request."""
@@ -454,12 +454,12 @@ class SkipEngine(EngineShell):
         steps = self._steps_within(span - 1) + 1 if span > 0 else 0
         return steps + 1 if self._cost.lag or not steps else steps
 
-    def _need_boundary(self) -> None:
+    def _request_boundary(self) -> None:
         """Wake the scheduler when the current step ends, instead of skipping further steps."""
         if self._steps > 1:
-            self._cut(self._ended_steps() + 1)
+            self._shorten_segment(self._ended_steps() + 1)
 
-    def _cut(self, steps: int) -> None:
+    def _shorten_segment(self, steps: int) -> None:
         """Shorten the current run of decode steps to at most `steps`, and reschedule its wake-up."""
         if steps < self._steps:
             self._steps = steps
@@ -494,7 +494,7 @@ class SkipEngine(EngineShell):
             steps -= 1
         return steps
 
-    def _with_accepted(self, steps: int) -> int:
+    def _tokens_with_drafts(self, steps: int) -> int:
         """Return the tokens per sequence that the next `steps` steps yield, including accepted drafts.
 
         The fractional remainder is stored in `_carry`.
@@ -547,7 +547,7 @@ class SkipEngine(EngineShell):
         if self._state == BUSY and self._steps > 1 and not self._in_boundary:
             steps = self._ended_steps()
             if steps:
-                tokens = self._with_accepted(steps) if self._accepted else steps
+                tokens = self._tokens_with_drafts(steps) if self._accepted else steps
                 growth = self._growth_after(tokens)
                 self._advance(steps, tokens)
                 self._pool.take(growth)
@@ -569,8 +569,8 @@ class SkipEngine(EngineShell):
         pool = self._pool
         path = leading(path, end)
         hits, num_hits, unreferenced = self._resident(path, end)
-        room = pool.free + pool.evictable - unreferenced
-        if num_hits < first or num_hits >= end or room <= 0:
+        available = pool.free + pool.evictable - unreferenced
+        if num_hits < first or num_hits >= end or available <= 0:
             return
         block_size = self._block_size
         seq = SkipSequence(Request(-1, end * block_size, 1, path))
@@ -578,13 +578,13 @@ class SkipEngine(EngineShell):
         self._claim(seq, hits, num_hits)
         if seq.private_from is not None:
             end = min(end, seq.private_from)
-        room = pool.free + pool.evictable  # This excludes the hits and includes discarded blocks.
-        end = min(end, num_hits + room)
+        available = pool.free + pool.evictable  # This excludes the hits and includes discarded blocks.
+        end = min(end, num_hits + available)
         pool.take(end - num_hits)
         seq.computed = end * block_size
         self._release(seq, 0)
         if self._waiting and self._state == BUSY and not self._in_boundary:
-            self._need_boundary()
+            self._request_boundary()
 
     def _resident(self, path: Path, num_blocks: int) -> tuple[Hits, int, int]:
         """Look up a context in the prefix cache like `_lookup`, but while no step is being scheduled.
@@ -645,7 +645,7 @@ class SkipEngine(EngineShell):
     def settle(self) -> None:
         """Update `counters` to the current tick, including all steps that have ended."""
         self._catch_up()
-        self._settle_rest()
+        self._settle_idle_time()
 
     def used_blocks(self) -> int:
         """Return the number of KV blocks that running requests currently reference."""
@@ -658,7 +658,7 @@ class SkipEngine(EngineShell):
         tokens = steps = self._steps
         if steps > 1:
             if self._accepted:  # The last step's accepted drafts are added later, by `_accept_token`.
-                tokens = self._with_accepted(steps - 1) + 1
+                tokens = self._tokens_with_drafts(steps - 1) + 1
             self._pool.take(self._growth_after(tokens - 1))
         # This inlines `_advance` for the whole segment, so no state is kept for remaining steps.
         alpha, beta, batch = self._alpha, self._beta, self._num_decoding
@@ -768,7 +768,7 @@ class SkipEngine(EngineShell):
                 if needed <= pool.free + pool.evictable:
                     pool.take(needed)
                 else:
-                    preempted = self._schedule_tight()
+                    preempted = self._schedule_with_preemption()
         else:
             chunk = min(partial.known - partial.computed, budget)
             chunk_blocks = self._blocks_of_chunk(partial, chunk)
@@ -778,7 +778,7 @@ class SkipEngine(EngineShell):
                 self._schedule_chunk(partial, chunk)
                 budget -= chunk
             else:
-                preempted = self._schedule_tight()
+                preempted = self._schedule_with_preemption()
         blocked = False
         if self._waiting and not preempted:
             blocked = self._admit(budget)
@@ -846,9 +846,9 @@ class SkipEngine(EngineShell):
         batch = self._num_decoding
         gpu = self._cost.mixed(batch, self._context + batch, tokens, attention_x2)
         if self._cost.ranks > 1:
-            gpu += self._crowded(batch, tokens, attention_x2, num_prefills)
+            gpu += self._rank_imbalance_t(batch, tokens, attention_x2, num_prefills)
         tokens += self._cost.drafted[batch]
-        duration = self._with_host(gpu, batch + tokens, batch + num_prefills, self._prefilling)
+        duration = self._duration_with_launch(gpu, batch + tokens, batch + num_prefills, self._prefilling)
         self.counters.prefill_t += self._cost.beyond_decode(duration, batch, self._context + batch)
         self._partial = None
         for seq, chunk in self._prefilling:

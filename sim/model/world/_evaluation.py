@@ -132,7 +132,7 @@ class SimEvaluator:
         self._score_group = score_group
         self._clock, self._plan = clock, plan
         self._episodes: dict[int, Episode] = {}
-        self._environment = make_environment(self._episodes, self._heard)
+        self._environment = make_environment(self._episodes, self._on_environment_event)
         self._replica_of: dict[int, ReplicaId] = {}
         self._ids = itertools.count(_FIRST_CHAIN)
         self._current: _Evaluation | None = None
@@ -159,7 +159,7 @@ class SimEvaluator:
         if self._current is None:
             then()
             return
-        self._wanted()
+        self._mark_blocking()
         self._current.afterwards.append(then)
 
     def join(self, replica_id: ReplicaId, version: int) -> None:
@@ -167,8 +167,8 @@ class SimEvaluator:
         if self._current is None:
             self._current = _Evaluation(version, self._clock.now, deque(self._plan.samples))
         self._current.playing[replica_id] = {}
-        self.engines.hold(replica_id, self._wanted, partial(self._on_down, replica_id))
-        self._fill()
+        self.engines.hold(replica_id, self._mark_blocking, partial(self._on_down, replica_id))
+        self._assign_episodes()
 
     def _on_loaded(self, replica_id: ReplicaId, version: int) -> None:
         current, interval = self._current, self._plan.interval_steps
@@ -179,17 +179,17 @@ class SimEvaluator:
         if joins:
             self.join(replica_id, version)
 
-    def _wanted(self) -> None:
+    def _mark_blocking(self) -> None:
         if self._current is not None and self._current.wanted_t is None:
             self._current.wanted_t = self._clock.now
 
-    def _fill(self) -> None:
+    def _assign_episodes(self) -> None:
         """Assign episodes to each engine up to its limit, and finish the evaluation when none remain."""
         current = self._current
         assert current is not None
         for replica_id, playing in current.playing.items():
             while current.waiting and len(playing) < self._plan.concurrency:
-                self._begin(current, replica_id, current.waiting.popleft())
+                self._assign_episode(current, replica_id, current.waiting.popleft())
         max_open = self._plan.max_open or inf
         while current.unopened and len(self._replica_of) - len(current.unopened) < max_open:
             # Defer the start, or an episode that ends immediately would re-enter this method.
@@ -201,14 +201,14 @@ class SimEvaluator:
         elif not current.num_unscored:  # As in the executor, all groups are scored after the last episode.
             current.num_unscored = len({each.task for each in self._plan.samples})
             for _ in range(current.num_unscored):
-                self._score_group(partial(self._scored, current))
+                self._score_group(partial(self._on_group_scored, current))
 
-    def _scored(self, evaluation: _Evaluation, waited_s: float) -> None:
+    def _on_group_scored(self, evaluation: _Evaluation, waited_s: float) -> None:
         evaluation.num_unscored -= 1
         if not evaluation.num_unscored and evaluation is self._current:
             self._end(evaluation)
 
-    def _begin(self, current: _Evaluation, replica_id: ReplicaId, sample: _Sample) -> None:
+    def _assign_episode(self, current: _Evaluation, replica_id: ReplicaId, sample: _Sample) -> None:
         number = TrajectoryId(next(self._ids))
         chain = current.task_chains.setdefault(sample.task, next(self._ids))
         block_size = self.engines.replicas[replica_id].plan.spec.block_size
@@ -231,14 +231,14 @@ class SimEvaluator:
         if number in self._replica_of:
             self._environment.start(NO_ACTION, StartTrajectory(number, "evaluation"))
 
-    def _heard(self, event: ev.Event) -> None:
+    def _on_environment_event(self, event: ev.Event) -> None:
         """Handle an event from the evaluation's environment."""
         if isinstance(event, ev.TrajectoryStarted):
             self._generate(event.trajectory_id, 0)
         elif isinstance(event, ev.ToolReturned):
             self._generate(event.trajectory_id, event.turn + 1)
         elif isinstance(event, ev.TrajectoryFinished):
-            self._played(event.trajectory_id)
+            self._finish_episode(event.trajectory_id)
 
     def _generate(self, number: TrajectoryId, turn: int) -> None:
         if number not in self._replica_of:  # Its engine went down while its sandbox started.
@@ -252,14 +252,14 @@ class SimEvaluator:
                 self._environment.after_turn(episode, turn)
             else:  # The turn is too long for the engine, so the episode is skipped.
                 self._close(number)
-                self._played(number)
+                self._finish_episode(number)
 
         self.engines.serve_aside(self._replica_of[number], episode, turn, ended)
 
-    def _played(self, number: int) -> None:
+    def _finish_episode(self, number: int) -> None:
         assert self._current is not None
         del self._current.playing[self._replica_of.pop(number)][number]
-        self._fill()
+        self._assign_episodes()
 
     def _close(self, number: int) -> None:
         self._environment.drop(
@@ -275,7 +275,7 @@ class SimEvaluator:
             self._close(number)
             current.waiting.append(sample)
         current.unopened = deque(each for each in current.unopened if each in self._replica_of)
-        self._fill()
+        self._assign_episodes()
 
     def _end(self, current: _Evaluation) -> None:
         now_t, self._current = self._clock.now, None

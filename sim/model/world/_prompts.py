@@ -25,7 +25,7 @@ class GroupPrompts:
         """Record the shared prompt lengths and rewards of a chunk. `SimSource` may call this for each chunk."""
         common: dict[int, Prefix] = {}
         for group_id, prefix in zip(chunk.group_id.tolist(), chunk.prefix, strict=True):
-            common[group_id] = _common(common.get(group_id, prefix), prefix)
+            common[group_id] = _common_prefix(common.get(group_id, prefix), prefix)
         self._tokens |= {group_id: sum(tokens for _, tokens in prefix) for group_id, prefix in common.items()}
         if self._rewards is not None:
             self._rewards.update(zip(chunk.trajectory_id.tolist(), chunk.reward.tolist(), strict=True))
@@ -47,7 +47,7 @@ class GroupPrompts:
         return rewards is not None and are_equal([rewards[each.trajectory_id] for each in group.members()])
 
 
-def _common(first: Prefix, second: Prefix) -> Prefix:
+def _common_prefix(first: Prefix, second: Prefix) -> Prefix:
     common: list[tuple[int, int]] = []
     for (chain, tokens), (other, other_tokens) in zip(first, second, strict=False):
         if chain != other:

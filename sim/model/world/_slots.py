@@ -15,11 +15,11 @@ Ended: TypeAlias = Callable[[float], None]
 @dataclass(slots=True)
 class _Pool:
     num_free: int
-    waiting: "deque[_Use]" = field(default_factory=lambda: deque[_Use]())
+    waiting: "deque[_Job]" = field(default_factory=lambda: deque[_Job]())
 
 
 @dataclass(slots=True)
-class _Use:
+class _Job:
     """A job that needs one slot from each of `pools`, acquired in order. It has `num_taken` so far."""
 
     pools: list[_Pool]
@@ -61,17 +61,17 @@ class SlotQueues:
         count = 1 if slots.calls_per_node is None else num_nodes
         self._nodes = [_Node(_pool(slots.calls_per_node), _pool(starts)) for _ in range(count)]
         self._node_of: dict[int, _Node] = {}  # By group id.
-        self._uses: dict[int, _Use] = {}  # Each trajectory's latest tool call or reward.
+        self._uses: dict[int, _Job] = {}  # Each trajectory's latest tool call or reward.
         self._next_call_t = 0
 
     def start(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
         """Queue a sandbox start. Dropping the trajectory does not interrupt it."""
-        self._advance(self._use([self._place(trajectory_id, group_id).starts], duration_t, ended))
+        self._advance(self._new_job([self._place(trajectory_id, group_id).starts], duration_t, ended))
 
     def call(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
         """Queue a tool call, subject to the concurrency and rate limits."""
         # Take the node's slot first, so that a call waiting on a busy node occupies no job-wide slot.
-        use = self._use([self._place(trajectory_id, group_id).calls, self._calls], duration_t, ended)
+        use = self._new_job([self._place(trajectory_id, group_id).calls, self._calls], duration_t, ended)
         self._uses[trajectory_id] = use
         if self._slots.calls_per_s is None:
             self._advance(use)
@@ -85,12 +85,12 @@ class SlotQueues:
         if self._slots.rewards_are_calls:
             self.call(trajectory_id, group_id, duration_t, ended)
             return
-        use = self._uses[trajectory_id] = self._use([self._rewards], duration_t, ended)
+        use = self._uses[trajectory_id] = self._new_job([self._rewards], duration_t, ended)
         self._advance(use)
 
     def group_reward(self, duration_t: int, ended: Ended) -> None:
         """Queue the computation of a whole group's reward, which takes one slot."""
-        self._advance(self._use([self._rewards], duration_t, ended))
+        self._advance(self._new_job([self._rewards], duration_t, ended))
 
     def leave(self, trajectory_id: int, group_id: int) -> None:
         """Remove a finished or dropped episode, cancelling any call in flight and freeing its slot immediately."""
@@ -117,10 +117,10 @@ class SlotQueues:
         node.groups.setdefault(group_id, set()).add(trajectory_id)
         return node
 
-    def _use(self, pools: list[_Pool | None], duration_t: int, ended: Ended) -> _Use:
-        return _Use([each for each in pools if each is not None], duration_t, self._clock.now, ended)
+    def _new_job(self, pools: list[_Pool | None], duration_t: int, ended: Ended) -> _Job:
+        return _Job([each for each in pools if each is not None], duration_t, self._clock.now, ended)
 
-    def _advance(self, use: _Use) -> None:
+    def _advance(self, use: _Job) -> None:
         """Acquire the job's remaining slots in order, and start it once it has them all."""
         if use.is_over:
             return
@@ -133,12 +133,12 @@ class SlotQueues:
         waited_s = to_seconds(self._clock.now - use.asked_t)
         self._clock.call_later(use.duration_t, lambda: self._finish(use, waited_s))
 
-    def _finish(self, use: _Use, waited_s: float) -> None:
+    def _finish(self, use: _Job, waited_s: float) -> None:
         if not use.is_over:
             self._release(use)
             use.ended(waited_s)
 
-    def _release(self, use: _Use) -> None:
+    def _release(self, use: _Job) -> None:
         use.is_over = True
         # Release in reverse, so that jobs waiting on the last pool stay ahead of the node's next call.
         for pool in reversed(use.pools[: use.num_taken]):

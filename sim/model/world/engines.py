@@ -125,7 +125,7 @@ class SimEngines:
         source, target = self.replicas[action.source], self.replicas[action.target]
         for replica in (source, target):
             if replica.engine is None:
-                self._cannot(replica, action_id)
+                self._fail_on_down_replica(replica, action_id)
                 return
         migrations.start(action_id, action, self._episodes[action.trajectory_id].path, source, target)
 
@@ -134,9 +134,9 @@ class SimEngines:
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
-            self._cannot(replica, action_id)
+            self._fail_on_down_replica(replica, action_id)
             return
-        if self._waits_for_hold(replica, action_id, partial(self.load_weights, action_id, action)):
+        if self._defer_if_held(replica, action_id, partial(self.load_weights, action_id, action)):
             return
         pending = self._pending[action.replica_id]
         pending.add(action_id)
@@ -174,7 +174,7 @@ class SimEngines:
     def start(self, action_id: ActionId, action: act.StartReplica) -> None:
         """Start a replica, which comes up with the latest published weights."""
         try:
-            replica = self.replicas.get(action.replica_id) or self._made(action)
+            replica = self.replicas.get(action.replica_id) or self._create_replica(action)
             replica.check_start(action)
         except UserError as error:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
@@ -187,7 +187,7 @@ class SimEngines:
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
-            self._cannot(replica, action_id)
+            self._fail_on_down_replica(replica, action_id)
             return
         pending = self._pending[action.replica_id]
         pending.add(action_id)
@@ -208,10 +208,10 @@ class SimEngines:
             return
         engine = replica.engine
         if engine is None:
-            self._cannot(replica, action_id)
+            self._fail_on_down_replica(replica, action_id)
             return
         replica.engine = None
-        self._put_down(replica, engine)
+        self._shut_down(replica, engine)
         self._emit(ev.ReplicaStopped(action_id, action.replica_id))
 
     def put_to_sleep(self, action_id: ActionId, action: act.SleepReplica) -> None:
@@ -219,15 +219,15 @@ class SimEngines:
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:
-            self._cannot(replica, action_id)
+            self._fail_on_down_replica(replica, action_id)
             return
-        if self._waits_for_hold(replica, action_id, partial(self.put_to_sleep, action_id, action)):
+        if self._defer_if_held(replica, action_id, partial(self.put_to_sleep, action_id, action)):
             for request in list(self._requests.values()):
                 if request.replica_id == action.replica_id:
                     engine.abort(request)
             return
         replica.engine = None
-        self._put_down(replica, engine)
+        self._shut_down(replica, engine)
         asleep = ev.ReplicaStopped(action_id, action.replica_id)
         self._clock.call_later(replica.plan.sleep_t, lambda: self._emit(asleep))
 
@@ -273,7 +273,7 @@ class SimEngines:
         request.ended = ended
         replica.engine.submit(request)
 
-    def _waits_for_hold(self, replica: Replica, action_id: ActionId, perform: Callable[[], None]) -> bool:
+    def _defer_if_held(self, replica: Replica, action_id: ActionId, perform: Callable[[], None]) -> bool:
         if replica.hold is None:
             return False
         self._pending[replica.plan.replica_id].add(action_id)  # The action fails if the replica goes down.
@@ -292,7 +292,7 @@ class SimEngines:
         engine, replica.engine = replica.engine, None
         assert engine is not None
         self._emit(ev.ReplicaStopped(NO_ACTION, replica_id))
-        self._put_down(replica, engine)
+        self._shut_down(replica, engine)
 
     def lose(self, replica_id: ReplicaId, notice_t: int) -> bool:
         """Crash a replica, and report it `notice_t` ticks later. Return False if it was already down."""
@@ -304,12 +304,12 @@ class SimEngines:
         unnoticed = replica.unnoticed = Unnoticed()
         unnoticed.actions += self._take_down(replica, engine, FailureKind.REPLICA_LOST)
         if notice_t:
-            self._clock.call_later(notice_t, lambda: self._notice(replica, unnoticed))
+            self._clock.call_later(notice_t, lambda: self._report_loss(replica, unnoticed))
         else:
-            self._notice(replica, unnoticed)
+            self._report_loss(replica, unnoticed)
         return True
 
-    def _notice(self, replica: Replica, unnoticed: Unnoticed) -> None:
+    def _report_loss(self, replica: Replica, unnoticed: Unnoticed) -> None:
         """Report a replica's crash, once the simulated health check detects it."""
         replica.unnoticed = None  # Clear this first, because a policy may respond by restarting the replica.
         unnoticed.notice(replica.plan.replica_id, self._clock.now, self._emit)
@@ -339,7 +339,7 @@ class SimEngines:
 
     # Helpers.
 
-    def _made(self, action: act.StartReplica) -> Replica:
+    def _create_replica(self, action: act.StartReplica) -> Replica:
         """Create and register a replica with a new id, or raise `UserError` if that is not possible."""
         if self._cluster is None:
             raise UserError("no such replica in this cluster")
@@ -366,14 +366,14 @@ class SimEngines:
         replica.came(to_seconds(self._clock.now))
         self._emit(plan.ready(action_id, version))
 
-    def _cannot(self, replica: Replica, action_id: ActionId) -> None:
+    def _fail_on_down_replica(self, replica: Replica, action_id: ActionId) -> None:
         """Fail an action on a replica that is down, waiting until its crash is detected if necessary."""
         if replica.unnoticed is not None:
             replica.unnoticed.actions.append(action_id)
         else:
             self._emit(ev.ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down"))
 
-    def _put_down(self, replica: Replica, engine: Engine) -> None:
+    def _shut_down(self, replica: Replica, engine: Engine) -> None:
         """Shut down a replica's engine, and abort all its turns and pending actions."""
         replica.left(to_seconds(self._clock.now))
         for pending_id in self._take_down(replica, engine, FailureKind.ABORTED):

@@ -37,7 +37,7 @@ class SimEnvironment:
         self._episodes = episodes
         self._timeout_s = tool_timeout_s
         self._emit = emit
-        self._returns: Callbacks = [self._returned]
+        self._returns: Callbacks = [self._on_tool_return]
         self._ready_t: dict[int, int] = {}  # When each prewarmed, unused environment is ready.
         self.num_finished = 0
 
@@ -102,18 +102,18 @@ class SimEnvironment:
             latency_s = self._timeout_s
         if self._queues is not None and latency_s > 0 and not episode.dropped:
             run = self._queues.reward if turn + 1 == episode.num_turns else self._queues.call
-            ended = partial(self._answer, episode, turn)
+            ended = partial(self._emit_result, episode, turn)
             run(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
             return
         # This is the simulator's hot path, so it uses one SimPy event per turn and no closure.
         self._clock.wake(self._returns, ARRIVAL, round(latency_s * TICKS_PER_S), (episode, turn))
 
-    def _returned(self, returns: Event) -> None:
+    def _on_tool_return(self, returns: Event) -> None:
         what: tuple[Episode, int] = returns._value
         episode, turn = what
-        self._answer(episode, turn, 0.0)
+        self._emit_result(episode, turn, 0.0)
 
-    def _answer(self, episode: Episode, turn: int, waited_s: float) -> None:
+    def _emit_result(self, episode: Episode, turn: int, waited_s: float) -> None:
         if episode.dropped:
             return
         columns, row = episode.columns, episode.row + turn

@@ -55,23 +55,25 @@ class ReplicaFaults:
             ids = list(self._engines.replicas)
             count = straggler.num_slow(len(ids))
             for i in stream(self._seed, "faults.straggler").permutation(len(ids))[:count].tolist():
-                self._arm_slow(ids[i], straggler.start_s, slow=True)
+                self._schedule_slowdown(ids[i], straggler.start_s, slow=True)
                 if straggler.end_s > straggler.start_s:
-                    self._arm_slow(ids[i], straggler.end_s, slow=False)
+                    self._schedule_slowdown(ids[i], straggler.end_s, slow=False)
 
     def _plan_losses(self, replica_id: ReplicaId) -> None:
         loss = self._config.replica_loss
         rng = stream(self._seed, "faults.replica_loss", replica_id)
-        self._arm_loss(replica_id, rng, loss.mean_time_between_losses_s, to_ticks(loss.detection_delay_s))
+        self._schedule_loss(
+            replica_id, rng, loss.mean_time_between_losses_s, to_ticks(loss.detection_delay_s)
+        )
 
-    def _arm_loss(
+    def _schedule_loss(
         self, replica_id: ReplicaId, rng: np.random.Generator, mean_s: float, notice_t: int
     ) -> None:
         def strike() -> None:
             self._engines.lose(replica_id, notice_t)
-            self._arm_loss(replica_id, rng, mean_s, notice_t)
+            self._schedule_loss(replica_id, rng, mean_s, notice_t)
 
         self._clock.call_later(max(1, to_ticks(rng.exponential(mean_s))), strike)
 
-    def _arm_slow(self, replica_id: ReplicaId, at_s: float, *, slow: bool) -> None:
+    def _schedule_slowdown(self, replica_id: ReplicaId, at_s: float, *, slow: bool) -> None:
         self._clock.call_later(to_ticks(at_s), lambda: self._engines.set_slow(replica_id, slow))

@@ -74,7 +74,7 @@ class EpisodeReplay:
         self.foresight = EpisodeForesight(self._episodes, tool_timeout_s)
         self._block_size, self._tool_faults = block_size, tool_faults
         self._resampler = Resampler(workload)
-        self._coming = self._opened(workload)
+        self._coming = self._iter_episodes(workload)
         self._requeued: dict[int, Opened] = {}
 
     def before(self, step: Step) -> None:
@@ -107,7 +107,7 @@ class EpisodeReplay:
                 for each in open_chunk(chunk, self._block_size, self._tool_faults)[0]:
                     self._requeued[each[1].trajectory_id] = each
 
-    def _opened(self, workload: WorkloadSource) -> Iterator[Opened]:
+    def _iter_episodes(self, workload: WorkloadSource) -> Iterator[Opened]:
         while (chunk := workload.next_chunk()) is not None:
             self._resampler.keep(chunk)
             yield from open_chunk(chunk, self._block_size, self._tool_faults)[0]

@@ -49,7 +49,7 @@ class ReplicaPlan:
         )
 
 
-_SharedPrice: TypeAlias = Callable[[Sequence[Group], int, bool, bool], float]
+_SharedPromptTime: TypeAlias = Callable[[Sequence[Group], int, bool, bool], float]
 """A function from (groups, DP ranks or 0 for all, is streamed, is the step's last part) to training seconds."""
 
 
@@ -68,7 +68,7 @@ class TrainerPlan:
     step_s: Callable[[int, int], float]
     publish_s: float
     part_s: Callable[[Sequence[int], int, bool], float] | None = None
-    shared_s: _SharedPrice | None = None
+    shared_s: _SharedPromptTime | None = None
 
     def streamed_part_s(self, trajectory_tokens: Sequence[int], num_ranks: int = 0, *, last: bool) -> float:
         """Return the seconds of one part of a streamed train step. The last part includes the optimizer update."""

@@ -93,7 +93,9 @@ class SimTrainer:
         def done() -> None:
             self._computing = False
             self._accumulated_s += to_seconds(self._clock.now - start_t)
-            self._ended(ev.GradientsAccumulated(action_id, to_seconds(start_t), to_seconds(self._clock.now)))
+            self._finish_operation(
+                ev.GradientsAccumulated(action_id, to_seconds(start_t), to_seconds(self._clock.now))
+            )
 
         self._num_running += 1
         if action.group_ids:
@@ -132,10 +134,10 @@ class SimTrainer:
                 report()
                 return
             self.hold_end(report)
-            self._send_if_free()
+            self._broadcast_if_idle()
 
         def report() -> None:
-            self._ended(
+            self._finish_operation(
                 ev.TrainStepFinished(
                     action_id,
                     WeightVersion(self._version),
@@ -173,7 +175,7 @@ class SimTrainer:
 
         def done() -> None:
             self.published_version = action.version
-            self._ended(
+            self._finish_operation(
                 ev.WeightsPublished(
                     action_id, action.version, to_seconds(start_t), to_seconds(self._clock.now)
                 )
@@ -191,37 +193,37 @@ class SimTrainer:
         """
         self._receivers.append(begin)
         # Deferred, so that replicas that request weights at the same time share the broadcast.
-        self._clock.call_later(0, self._send_if_free)
+        self._clock.call_later(0, self._broadcast_if_idle)
 
-    def _send_if_free(self) -> None:
+    def _broadcast_if_idle(self) -> None:
         if self._receivers and not (self._computing or self._sending or self._changing):
             receivers, self._receivers = self._receivers, []
             self._sending = len(receivers)
             for begin in receivers:
-                begin(self._sent)
+                begin(self._on_replica_loaded)
 
-    def _sent(self) -> None:
+    def _on_replica_loaded(self) -> None:
         self._sending -= 1
         if not self._sending:
             # Deferred, so that with serial reloads the next replica can request its weights first.
             self._clock.call_later(0, self._resume)
 
     def _resume(self) -> None:
-        self._send_if_free()
+        self._broadcast_if_idle()
         waiting, self._after_broadcast = self._after_broadcast, []
         for begin in waiting:
             begin()
-        self._change_if_free()
+        self._resize_if_idle()
 
-    def _ended(self, event: ev.Event) -> None:
+    def _finish_operation(self, event: ev.Event) -> None:
         """Emit an operation's completion event, then start any waiting broadcast or resize.
 
         The event's handlers may request more work synchronously.
         """
         self._num_running -= 1
         self._emit(event)
-        self._send_if_free()
-        self._change_if_free()
+        self._broadcast_if_idle()
+        self._resize_if_idle()
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
         """Simulate a change of the trainer's layout between steps. Training continues while new ranks boot."""
@@ -239,19 +241,19 @@ class SimTrainer:
             return
 
         def prepared() -> None:
-            self._change = lambda: self._stand_still(action_id, action, plan, time.stall_s)
-            self._change_if_free()
+            self._change = lambda: self._pause_for_resize(action_id, action, plan, time.stall_s)
+            self._resize_if_idle()
 
         self._clock.call_later(to_ticks(time.boot_s), prepared)
 
-    def _change_if_free(self) -> None:
+    def _resize_if_idle(self) -> None:
         change = self._change
         if change is not None and not (self._num_running or self._sending or self._receivers):
             self._change = None
             self._changing = True
             change()
 
-    def _stand_still(
+    def _pause_for_resize(
         self, action_id: ActionId, action: ResizeTrainer, plan: TrainerPlan, stall_s: float
     ) -> None:
         start_t = self._clock.now
@@ -262,7 +264,7 @@ class SimTrainer:
                 self._num_lost = len(self._accumulated)
                 self._kept_groups.clear()
             self._changing, self._has_loans = False, bool(action.lent)
-            self._send_if_free()
+            self._broadcast_if_idle()
             held, self._held = self._held, []
             for begin in held:
                 begin()

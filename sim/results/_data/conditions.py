@@ -50,10 +50,10 @@ def setup_line(runs: Sequence[Run]) -> str:
     described = [setup_parts(run) for run in runs if "hardware_config" in run.config]
     if not described:
         return ""
-    gpus, model, workload = (_either(column) for column in zip(*described, strict=True))
+    gpus, model, workload = (_join_with_or(column) for column in zip(*described, strict=True))
     training = [run for run in runs if setting(run, "train_gpus")]
     steps, batch = (
-        _either(str(setting(run, key)) for run in training) for key in ("total_steps", "batch_size")
+        _join_with_or(str(setting(run, key)) for run in training) for key in ("total_steps", "batch_size")
     )
     length = f"{steps} steps of {batch} trajectories" if training else "rollouts only"
     return f"{gpus}; {model}; workload {workload}; {length}"
@@ -101,7 +101,7 @@ def basis_line(runs: Sequence[Run]) -> str:
     return f"{setup}; {costs}" if (setup := setup_line(runs)) else ""
 
 
-def _either(values: Iterable[str]) -> str:
+def _join_with_or(values: Iterable[str]) -> str:
     return " or ".join(dict.fromkeys(values))
 
 
@@ -198,15 +198,15 @@ def _describe(
     factors: Sequence[str],
     profiles: Sequence[str],
 ) -> str:
-    degrees: dict[str, list[str]] = {}
+    tp_sizes: dict[str, list[str]] = {}
     for tp, method in sorted(set(methods)):
-        degrees.setdefault(_METHODS.get(method, method), []).append(str(tp))
+        tp_sizes.setdefault(_METHODS.get(method, method), []).append(str(tp))
     engines = [
-        f"{text} at TP {', '.join(tps)}" if len(degrees) > 1 else text for text, tps in degrees.items()
+        f"{text} at TP {', '.join(tps)}" if len(tp_sizes) > 1 else text for text, tps in tp_sizes.items()
     ]
     rest = "; training and weight sync are analytic" if training else ""
     if set(profiles) - {"generic"} or (training and profiles):
-        rest += f"; the profile is {_either(profiles)}"
+        rest += f"; the profile is {_join_with_or(profiles)}"
     if factors:
         engines = [
             text.replace(", not calibrated", "") if _ENGINE_FACTORS in factors else text for text in engines

@@ -36,7 +36,7 @@ _TRAINER: Final = (
     "trainer.micro_batch_tokens",
 )
 """Trainer keys that follow from the GPU placement, so are reported only if the placement is the same."""
-_MOST_SETTINGS: Final = 6
+_MAX_SETTINGS_SHOWN: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +69,8 @@ class JobDifference:
         return bool(self.policies or self.settings)
 
     def __str__(self) -> str:
-        parts = [*self.policies, *self.settings[:_MOST_SETTINGS]]
-        if num_more := len(self.settings[_MOST_SETTINGS:]):
+        parts = [*self.policies, *self.settings[:_MAX_SETTINGS_SHOWN]]
+        if num_more := len(self.settings[_MAX_SETTINGS_SHOWN:]):
             parts.append(f"{num_more} more of its settings")
         return f"only in {parts[0]}" if len(parts) == 1 else f"in {listed(parts)}"
 
@@ -92,7 +92,7 @@ def job_difference(base: Config, own: Config) -> JobDifference:
         placement, base_placement = placement_of(own), placement_of(base)
         settings.append(f"the placement ({placement} against {base_placement})")
         keys = [key for key in keys if key not in (*_PLACEMENT, *_TRAINER)]
-    settings += [f"{key} ({_shown(after[key])} against {_shown(before[key])})" for key in keys]
+    settings += [f"{key} ({_format_value(after[key])} against {_format_value(before[key])})" for key in keys]
     return JobDifference(tuple(filter(None, policies)), tuple(settings), placement, base_placement)
 
 
@@ -135,9 +135,11 @@ def _policy_difference(role: Role, base: Config, own: Config) -> str:
         return f"the {_ROLES[role]}"
     settings = [key for key in keys if key != kind]
     if not own_roles(own):  # The name of a user's variant already includes its values.
-        settings = [f"{key} ({_shown(after[key])} against {_shown(before[key])})" for key in settings]
+        settings = [
+            f"{key} ({_format_value(after[key])} against {_format_value(before[key])})" for key in settings
+        ]
     return f"the {_ROLES[role]}'s {listed(settings)}" if settings else ""
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     return value if value and isinstance(value, str) else json.dumps(value, ensure_ascii=False)

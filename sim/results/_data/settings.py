@@ -12,7 +12,7 @@ from libra.policies.registry import Role
 from sim.results._data.job_differences import Config, own_roles
 from sim.results._data.sweep_files import CellKey
 
-_TAKEN: Final = "_value"
+_COLLISION_SUFFIX: Final = "_value"
 """The suffix for a column whose name collides with an axis or a metric."""
 _NO_NUMBER: Final = ("None", "none")
 
@@ -60,7 +60,9 @@ def setting_columns(
     settings = [Setting(key, _role_of(key), each) for key, each in kept.items()]
     counts = Counter(each.name for each in settings)
     names = (each.name if counts[each.name] == 1 else each.key for each in settings)
-    return {name + _TAKEN * (name in taken): each for name, each in zip(names, settings, strict=True)}
+    return {
+        name + _COLLISION_SUFFIX * (name in taken): each for name, each in zip(names, settings, strict=True)
+    }
 
 
 def _numbers(config: Config) -> Iterator[tuple[str, float]]:

@@ -120,7 +120,7 @@ def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], 
         if not any((path / name).exists() for name in ("manifest.json", "summary.json")):
             continue  # The directory contains only user files, which --fresh kept.
         run = open_run(path)
-        run.record.may_move_to(partial(_places_of, directory, path.name))
+        run.record.may_move_to(partial(_possible_locations, directory, path.name))
         cell = run.manifest.get("cell")
         if not isinstance(cell, dict):
             raise UserError(f"{path / 'manifest.json'}: names no cell of a sweep; remove {path}")
@@ -130,7 +130,7 @@ def finished_cells(directory: Path, file: SweepFile, open_run: Callable[[Path], 
     return {key: found[key] for key in grid if key in found}
 
 
-def _places_of(directory: Path, name: str) -> list[Path]:
+def _possible_locations(directory: Path, name: str) -> list[Path]:
     """Return the paths to which a run's directory may move when its sweep is changed."""
     return [folder / name for folder in (directory / CELLS, *(directory / EARLIER).glob("*"))]
 

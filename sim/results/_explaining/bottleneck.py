@@ -64,7 +64,7 @@ class Bottleneck:
     untried: str = "not simulated"
 
     def __str__(self) -> str:
-        sets = " and ".join(f"{key}={_shown(value)}" for key, value in self.settings.items())
+        sets = " and ".join(f"{key}={_format_value(value)}" for key, value in self.settings.items())
         if sets:
             return f"{self.cause}; try {sets} ({self.simulated and 'simulated: '}{self.simulated or self.untried})"
         tried = f"{self.simulated}; " if self.simulated else ""
@@ -78,7 +78,7 @@ _Cause: TypeAlias = tuple[float, Bottleneck]
 _SEARCH: Final = "`libra search` tries other setups"
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value)
 
 
@@ -90,7 +90,7 @@ def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None
     if _ROLLOUT not in run.config:
         return None
     known = defaultdict(lambda: nan, metrics)
-    causes = [*_overheads(known, run), *_stage(known, run), *_evaluation(known, run)]
+    causes = [*_overheads(known, run), *_stage_bottlenecks(known, run), *_evaluation(known, run)]
     return max(causes, key=lambda each: each[0])[1] if causes else None
 
 
@@ -98,21 +98,21 @@ def _percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
+def _stage_bottlenecks(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     """Yield training or rollout as a bottleneck candidate, whichever delays the other."""
     if not setting(run, "train_gpus"):
         lost = max(0.0, metrics["gpu_rollout_wait_share"], metrics["gpu_recompute_share"])
         yield lost, _rollout(metrics, run, "Rollout is slow")
         return
     assigned = 1 - max(0.0, metrics["gpu_idle_share"])
-    busy, waiting = metrics["train_busy_share"], _of_step(metrics, "step_rollout_wait_s")
+    busy, waiting = metrics["train_busy_share"], _step_fraction(metrics, "step_rollout_wait_s")
     # Weights in transit delay the next rollouts, but that wait is attributed to weight sync.
-    waited = waiting - max(0.0, _sync_share(metrics) - _of_step(metrics, "step_publish_s"))
+    waited = waiting - max(0.0, _sync_share(metrics) - _step_fraction(metrics, "step_publish_s"))
     # Under colocation, an evaluation delays the replicas' sleep. Otherwise it delays the end of a train step.
     if setting(run, "colocate"):
-        waited -= _held_share(metrics)
+        waited -= _evaluation_wait_share(metrics)
     else:
-        busy -= _held_share(metrics)
+        busy -= _evaluation_wait_share(metrics)
     takes_turns = setting(run, "colocate") or not stored_batches_ahead(run.config)
     if busy >= (min(waited, BUSY_SHARE) if takes_turns else BUSY_SHARE):
         yield assigned * busy, _trainer(busy, run)
@@ -121,13 +121,13 @@ def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
         yield assigned * waited, _rollout(metrics, run, f"{lead} {_percent(waiting)} of the time")
 
 
-def _held_share(metrics: Mapping[str, float]) -> float:
+def _evaluation_wait_share(metrics: Mapping[str, float]) -> float:
     held_s = metrics["evaluation_hold_s"]
     return held_s / metrics["makespan_s"] if held_s > 0 else 0.0
 
 
 def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
-    if (held := _held_share(metrics)) < LARGE_SHARE:
+    if (held := _evaluation_wait_share(metrics)) < LARGE_SHARE:
         return
     cause = f"The run waits for evaluations {_percent(held)} of the time"
     interval = setting(run, "workload.evaluation.interval_steps") or setting(run, EVALUATION_INTERVAL, 0)
@@ -137,14 +137,14 @@ def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     yield share, Bottleneck("evaluation", cause, settings, "a lower executor.evaluation.max_tasks")
 
 
-def _of_step(metrics: Mapping[str, float], name: str) -> float:
+def _step_fraction(metrics: Mapping[str, float], name: str) -> float:
     return metrics[name] / metrics["step_s"] if metrics["step_s"] else nan
 
 
 def _sync_share(metrics: Mapping[str, float]) -> float:
     """Return the fraction of a step during which weight sync runs and the trainer is idle."""
-    idle = _of_step(metrics, "step_publish_s") + _of_step(metrics, "step_rollout_wait_s")
-    return min(_of_step(metrics, "sync_s"), idle)
+    idle = _step_fraction(metrics, "step_publish_s") + _step_fraction(metrics, "step_rollout_wait_s")
+    return min(_step_fraction(metrics, "sync_s"), idle)
 
 
 def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
@@ -159,7 +159,9 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     )
     less_often = ({"sync_interval": interval},) if may_wait else ()
     share = max(sync + moving, _sync_share(metrics) * (1 - unassigned))
-    is_slow_disk = setting(run, "cost.sync.mode") == "disk" and _of_step(metrics, "sync_s") >= _DISK_SHARE
+    is_slow_disk = (
+        setting(run, "cost.sync.mode") == "disk" and _step_fraction(metrics, "sync_s") >= _DISK_SHARE
+    )
     if is_slow_disk and not moving > sync:
         key = REAL_SYNC_MODE if setting(run, "trainer.implementation") == "libra" else "cost.sync.mode"
         cause = f"Weight sync through the disk takes {metrics['sync_s']:,.1f} s a version"
@@ -214,7 +216,7 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     """Diagnose why rollout is slow. `lead` is the start of the explanatory sentence."""
     if slots := slot_cause(metrics, run):
         return Bottleneck(slots.kind, f"{lead} because {slots.reason}", slots.settings, slots.advice)
-    found, outside = _on_engines(metrics, run, lead), own_time_cause(metrics, run)
+    found, outside = _engine_bottleneck(metrics, run, lead), own_time_cause(metrics, run)
     if outside is None or found.kind not in ("concurrency", "imbalance", "staleness", "tail"):
         return found
     if found.kind == "concurrency":
@@ -226,7 +228,7 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     )
 
 
-def _on_engines(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
+def _engine_bottleneck(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     """Diagnose why rollout is slow, considering only the inference engines and admission control."""
     generation = metrics["gpu_generation_share"] or nan
     recompute, prefill = (metrics[f"gpu_{part}_share"] / generation for part in ("recompute", "prefill"))
@@ -273,16 +275,16 @@ def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck
             "migration", f"{cause} after changes of replica", copies, "a router that migrates less"
         )
     is_default = setting(run, _ADMISSION, DEFAULT_KINDS["admission"]) == DEFAULT_KINDS["admission"]
-    relief: dict[str, Any] = {_CAP: max(1, int(min(setting(run, _CAP, 1), metrics["in_flight_mean"]) / 2))}
+    remedy: dict[str, Any] = {_CAP: max(1, int(min(setting(run, _CAP, 1), metrics["in_flight_mean"]) / 2))}
     if is_default and metrics["num_turns"] >= 2 * metrics["num_finished"]:
-        relief = {_ADMISSION: "kv_aware"}
+        remedy = {_ADMISSION: "kv_aware"}
     keep = {} if setting(run, "colocate") or setting(run, _KEEP) else {_KEEP: True}
     # A weight load preempts each in-flight turn once, so only extra preemptions indicate a full cache.
     by_loads = metrics["num_train_steps"] * metrics["in_flight_mean"] if keep else 0
     if metrics["num_preemptions"] > by_loads or not setting(run, "train_gpus"):
-        return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", relief)
+        return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", remedy)
     cause += " that was evicted or flushed by weight loads"
-    return Bottleneck("recompute", cause, keep, f"a lower {_CAP}", (relief,) if keep else ())
+    return Bottleneck("recompute", cause, keep, f"a lower {_CAP}", (remedy,) if keep else ())
 
 
 def _imbalance(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck | None:

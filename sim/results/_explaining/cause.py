@@ -13,9 +13,9 @@ _WORDS: Final = {
     "unassigned": "unassigned time",
     "transitions": "time in transitions",
 }
-_LEAST_PART: Final = 0.2
+_MIN_PART_FRACTION: Final = 0.2
 """A category of GPU time is mentioned if its change is at least this fraction of the largest change."""
-_LEAST_TOTAL: Final = 0.0005
+_MIN_TOTAL_CHANGE: Final = 0.0005
 
 
 def cause(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> str:
@@ -38,11 +38,11 @@ def cause(pairs: Sequence[tuple[Metrics, Metrics]], metric: str) -> str:
     scale = _work_ratio(bases, arms) if metric.endswith(("_per_s", "_per_h")) else 1.0
     changes = {part: (scale * after[part] - before[part]) / total_s for part in parts}
     total = sum(changes.values())
-    measure = "GPU time per token" if abs(scale - 1) > _LEAST_TOTAL else "GPU time"
-    if abs(total) < _LEAST_TOTAL:
+    measure = "GPU time per token" if abs(scale - 1) > _MIN_TOTAL_CHANGE else "GPU time"
+    if abs(total) < _MIN_TOTAL_CHANGE:
         return f"{_subject(bases, arms)} uses the same {measure}."
-    text = f"{_subject(bases, arms)} uses {100 * abs(total):.1f} % {_amount(total)} {measure}"
-    least = _LEAST_PART * max(map(abs, changes.values()))
+    text = f"{_subject(bases, arms)} uses {100 * abs(total):.1f} % {_more_or_less(total)} {measure}"
+    least = _MIN_PART_FRACTION * max(map(abs, changes.values()))
     named = sorted((part for part in parts if abs(changes[part]) >= least), key=lambda p: -abs(changes[p]))
 
     def listed(sign: float, most: int) -> str:
@@ -78,10 +78,10 @@ def _subject(bases: Sequence[Metrics], arms: Sequence[Metrics]) -> str:
     return f"It{gpus}"
 
 
-def _amount(change: float) -> str:
+def _more_or_less(change: float) -> str:
     return "less" if change < 0 else "more"
 
 
 def _change(part: str, change_s: float, total_s: float) -> str:
     unit, unit_s = unit_for(total_s)
-    return f"{_amount(change_s)} {_WORDS.get(part, part)} ({change_s / unit_s:+,.1f} {unit})"
+    return f"{_more_or_less(change_s)} {_WORDS.get(part, part)} ({change_s / unit_s:+,.1f} {unit})"

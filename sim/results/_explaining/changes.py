@@ -14,7 +14,7 @@ def change_lines(run: Run) -> list[str]:
     Each reallocation also gets a line if twin runs (reruns without it) isolate its gain.
     """
     if twins := run.manifest.get("twins"):
-        return _by_twins(twins, run.summary["makespan_s"])
+        return _twin_run_lines(twins, run.summary["makespan_s"])
     figures = dict(run.summary)
     if figures.get("num_plan_changes", 0) > 0:
         # Releases up to 0.5 stored a gain that omits the pause, so recompute it from the tables.
@@ -26,7 +26,7 @@ def change_lines(run: Run) -> list[str]:
     return [f"changes: {text}"] if (text := describe_changes(figures)) else []
 
 
-def _by_twins(twins: Mapping[str, Any], with_s: float) -> list[str]:
+def _twin_run_lines(twins: Mapping[str, Any], with_s: float) -> list[str]:
     rows: Sequence[Mapping[str, Any]] = twins["changes"]
     subject = counted(*(sum(row[name] for row in rows) for name in ("num_changes", "num_loans")))
     without_s = twins["without_s"]

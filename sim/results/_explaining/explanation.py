@@ -23,7 +23,7 @@ from sim.results.stats import DECIDED, PairedDifference, direction
 if TYPE_CHECKING:  # This import loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
 
-_MOVERS: Final[dict[str, str | None]] = {
+_EXPLANATORY_METRICS: Final[dict[str, str | None]] = {
     **dict.fromkeys(("step_rollout_wait_s", "step_train_s", "step_publish_s", "step_resize_s"), "step_s"),
     "queue_mean_s": "turn_latency_p95_s",
     "turn_latency_p95_s": "turn_latency_p95_s",
@@ -32,8 +32,8 @@ _MOVERS: Final[dict[str, str | None]] = {
     **dict.fromkeys(("gpu_trainer_wait_share", "gpu_rollout_wait_share", "wasted_share")),
 }
 """Metrics that can explain a result, each mapped to the metric that normalizes its change (None for a fraction)."""
-_NUM_MOVERS: Final = 3
-_LEAST_MOVE: Final = 0.01
+_MAX_METRICS_SHOWN: Final = 3
+_MIN_CHANGE: Final = 0.01
 
 
 class Sweep(Protocol):
@@ -119,16 +119,16 @@ def movers(sweep: Sweep, row: PairedDifference) -> str:
         return ""
     position, known = [other.points for other in sweep.differences()].index(row.points), sweep.metrics
     found: list[tuple[float, PairedDifference]] = []
-    for metric, whole in _MOVERS.items():
+    for metric, whole in _EXPLANATORY_METRICS.items():
         if metric == row.metric or metric not in known or (whole and whole not in known):
             continue
         moved = sweep.differences(metric)[position]
         scale = sweep.differences(whole)[position].baseline_mean if whole else 1.0
         size = abs(moved.difference) / scale if scale else nan
-        if moved.verdict in DECIDED and size >= _LEAST_MOVE:
+        if moved.verdict in DECIDED and size >= _MIN_CHANGE:
             found.append((size, moved))
     found.sort(key=lambda pair: -pair[0])
-    return "; ".join(_from_to(moved) for _, moved in found[:_NUM_MOVERS])
+    return "; ".join(_from_to(moved) for _, moved in found[:_MAX_METRICS_SHOWN])
 
 
 def _from_to(row: PairedDifference) -> str:

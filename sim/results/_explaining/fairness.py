@@ -11,8 +11,8 @@ from sim.results._judged_sweep import JudgedSweep
 from sim.results.labels import named
 from sim.results.stats import PairedDifference
 
-_MOST_LINES: Final = 8
-_MOST_NAMED: Final = 3
+_MAX_LINES: Final = 8
+_MAX_NAMES: Final = 3
 
 
 def difference_of(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> JobDifference | None:
@@ -49,16 +49,16 @@ def difference_lines(sweep: JudgedSweep[RecordedRun]) -> list[str]:
         shown = found.without_base_placement() if is_repeated else found
         lines.append(f"{_subject(arms[baseline, found])} from {baseline} {shown}")
         stated.add((baseline, found.base_placement))
-    if num_more := len(lines[_MOST_LINES:]):
+    if num_more := len(lines[_MAX_LINES:]):
         return [
-            *lines[:_MOST_LINES],
+            *lines[:_MAX_LINES],
             f"{num_more} more arms differ in other ways; sweep.frame has their settings",
         ]
     return lines
 
 
 def _subject(names: list[str]) -> str:
-    if len(names) > _MOST_NAMED:
+    if len(names) > _MAX_NAMES:
         return f"{names[0]} and {len(names) - 1} more differ"
     return f"{listed(names)} differ{'s' * (len(names) == 1)}"
 
@@ -69,7 +69,7 @@ def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iter
     if not (found and found.policies):
         return
     if found.is_mixed:
-        keys = listed(each.partition(" (")[0] for each in found.settings[:_MOST_NAMED])
+        keys = listed(each.partition(" (")[0] for each in found.settings[:_MAX_NAMES])
         yield f"The arms also differ in {keys}, so this is no comparison of policies alone."
     if row.verdict.startswith("better") and (better := better_layout(sweep.runs(row.points[0])[0].record)):
         yield (

@@ -13,7 +13,7 @@ from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.variants import baseline_metrics, shortened, simulated
 from sim.results.labels import number
 
-_LEAST_GAIN: Final = 1.02
+_MIN_SPEEDUP: Final = 1.02
 """The factor by which a setting must shorten the run and raise its throughput."""
 _checked: dict[str, Bottleneck] = {}
 """A cache by run and suggestion, because the table and the report show the same results."""
@@ -31,13 +31,13 @@ def checked(found: Bottleneck, run: Run) -> Bottleneck:
     key = hash_tree([run.manifest, str(run.directory), run.summary, str(found)])
     if key not in _checked:
         try:
-            _checked[key] = _try(found, run)
+            _checked[key] = _simulate_suggestions(found, run)
         except (UserError, OSError):
             return found
     return _checked[key]
 
 
-def _try(found: Bottleneck, run: Run) -> Bottleneck:
+def _simulate_suggestions(found: Bottleneck, run: Run) -> Bottleneck:
     shorter, part = shortened(run)
     before = baseline_metrics(run, shorter)
     rate = "trained_tokens_per_s" if setting(run, "train_gpus") else "output_tokens_per_s"
@@ -47,8 +47,8 @@ def _try(found: Bottleneck, run: Run) -> Bottleneck:
         except UserError:  # For example, the setting needs too much memory.
             continue
         if (
-            before["makespan_s"] >= _LEAST_GAIN * after["makespan_s"]
-            and after[rate] >= _LEAST_GAIN * before[rate]
+            before["makespan_s"] >= _MIN_SPEEDUP * after["makespan_s"]
+            and after[rate] >= _MIN_SPEEDUP * before[rate]
         ):
             times = f"{number(after['makespan_s'])} s instead of {number(before['makespan_s'])} s"
             return replace(found, settings=settings, alternatives=(), simulated=times + part + caveat)

@@ -17,11 +17,11 @@ from sim.results._data.conditions import setting
 from sim.results._data.job_differences import own_roles
 from sim.results._explaining.variants import baseline_metrics, shortened, simulated, variant
 
-_FAR: Final = 0.1
+_MIN_GAIN: Final = 0.1
 """The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""
 _RATE: Final = "trained_tokens_per_s"
 _QUEUE: Final = "max_queue_length"
-_OPEN_SIZES: Final = {
+_UNCONSTRAINED_SIZES: Final = {
     **dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0),
     "train_cp_size": 1,
 }
@@ -73,7 +73,7 @@ def _try_plan(run: Run) -> BetterLayout | None:
     common |= shortened(run)[0]
     before = baseline_metrics(run, common)
     gain = simulated(run, common | plan)[0][_RATE] / before[_RATE] - 1
-    return BetterLayout(placement_of(variant(run, common | plan).tree()), gain) if gain >= _FAR else None
+    return BetterLayout(placement_of(variant(run, common | plan).tree()), gain) if gain >= _MIN_GAIN else None
 
 
 def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
@@ -91,8 +91,8 @@ def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
         current_s = SharedModel(problem, sizes).predict(current).step_s
     else:
         current_s = predict(problem, current, sizes).step_s
-    problem = replace(problem, trainer=replace(problem.trainer, **_OPEN_SIZES))
-    options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _FAR), {})]
+    problem = replace(problem, trainer=replace(problem.trainer, **_UNCONSTRAINED_SIZES))
+    options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _MIN_GAIN), {})]
     with suppress(UserError):  # No disaggregated layout fits.
         split = solve(problem, sizes)
         options.append((split.prediction.step_s, {"colocate": False, **plan_settings(split.plan)}))

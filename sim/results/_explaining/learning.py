@@ -54,7 +54,10 @@ class Learning:
     def statements(self) -> dict[str, str]:
         """Return descriptions of the first and last rewards and of the run's progress, by label."""
         curve = last_curve(self.evaluations)
-        found = {"training reward": _ends(self.steps), "evaluation reward": _ends(curve)}
+        found = {
+            "training reward": _first_and_last_reward(self.steps),
+            "evaluation reward": _first_and_last_reward(curve),
+        }
         if len(curve) < len(self.evaluations):
             found["evaluation reward"] += OTHER_CURVES
         if self.evaluations and (baseline := self.evaluations[-1].get("baseline_reward")) is not None:
@@ -119,7 +122,7 @@ class Learning:
         return "\n".join([*lines, *wrapped(notes)])
 
 
-def _ends(rows: Sequence[Row]) -> str:
+def _first_and_last_reward(rows: Sequence[Row]) -> str:
     ends = dict.fromkeys(
         f"{REWARD.text(row)} at step {row['version']}"
         + (f" ({failures})" if (failures := failures_of(row)) else "")

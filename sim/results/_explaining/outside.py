@@ -21,7 +21,7 @@ _SLOT_SHARE: Final = 0.25
 """The fraction of the stragglers' time at which queueing for tool or reward calls counts as a bottleneck. The
 threshold is low because one setting removes the wait.
 """
-_MOST_SHARE: Final = 0.5
+_MAJORITY_SHARE: Final = 0.5
 _AHEAD: Final = "start_ahead.enabled"
 
 
@@ -60,8 +60,8 @@ def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     nodes = {"rewards": 1} if is_judge else {"calls": 1, "calls_per_node": num_nodes}
     limits = {name: slots[name] * count for name, count in nodes.items() if slots.get(name)}
     present = min(limits.values(), default=0)
-    needed = _needed(run, calls=not is_judge, rewards=is_judge or is_shared)
-    needed = needed if needed > present else min(2 * present, _most_in_flight(run))
+    needed = _slots_needed(run, calls=not is_judge, rewards=is_judge or is_shared)
+    needed = needed if needed > present else min(2 * present, _max_in_flight(run))
     count = f"one of the {present:,} slots" if present > 1 else "the one slot" if present else "a slot"
     reason = f"{waiting} {count} {'of the judge' if is_judge else 'for tool calls'}; about {needed:,} would end that"
     settings = {
@@ -78,7 +78,7 @@ def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
     Returns None if together they take less than half of the stragglers' time.
     """
     shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
-    if not sum(shares.values()) >= _MOST_SHARE:
+    if not sum(shares.values()) >= _MAJORITY_SHARE:
         return None
     part = max(shares, key=shares.__getitem__)
     spend = f"{_subject(run)} spend {percent(shares[part])} of their time"
@@ -107,8 +107,10 @@ def _slowest_tool(run: Run) -> str:
     """Return the tool in which the stragglers spent the most time, or "" if none is recorded."""
     if not _has_tables(run):
         return ""
-    lives = _rows(run, "trajectories", "train_step", "finished_s", "trajectory_id")
-    last_of_step = {step: number for step, _, number in sorted(row for row in lives if row[0] is not None)}
+    trajectory_rows = _rows(run, "trajectories", "train_step", "finished_s", "trajectory_id")
+    last_of_step = {
+        step: number for step, _, number in sorted(row for row in trajectory_rows if row[0] is not None)
+    }
     late = set(last_of_step.values())
     seconds = defaultdict[str, float](float)
     for number, name, status, latency_s in _rows(
@@ -126,7 +128,7 @@ def _rows(run: Run, table: str, *names: str) -> Iterator[tuple[Any, ...]]:
         yield from zip(*(batch.column(name).to_pylist() for name in names), strict=True)
 
 
-def _most_in_flight(run: Run) -> int:
+def _max_in_flight(run: Run) -> int:
     most: int = setting(run, "max_concurrent_rollouts", 1)
     if not setting(run, "train_gpus"):
         return most
@@ -143,9 +145,9 @@ def _unqueued_rate(metrics: Mapping[str, float], run: Run) -> int:
     return ceil(rate / max(0.01, 1 - metrics["straggler_slot_wait_share"]))
 
 
-def _needed(run: Run, *, calls: bool, rewards: bool) -> int:
+def _slots_needed(run: Run, *, calls: bool, rewards: bool) -> int:
     """Estimate peak concurrent tool or reward calls if all trajectories start together and none waits."""
-    most = _most_in_flight(run)
+    most = _max_in_flight(run)
     # Only a full record has per-call times, and no record has the times of group rewards.
     share = _peak_share(run, calls=calls, rewards=rewards) if _has_tables(run) else 0.0
     if not share:
@@ -159,9 +161,9 @@ def _peak_share(run: Run, *, calls: bool, rewards: bool) -> float:
 
     Trajectories are aligned at their start, and queueing time is excluded.
     """
-    lives: Any = run.trajectories
+    trajectory_table: Any = run.trajectories
     turns: Any = run.turns
-    started_s = lives.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]
+    started_s = trajectory_table.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]
     turns = turns[turns["trajectory_id"].isin(started_s.index) & (turns["status"] == "finished")]
     turns = turns.sort_values(["trajectory_id", "turn"])
     earlier_s = turns.groupby("trajectory_id")["slot_wait_s"].cumsum() - turns["slot_wait_s"]

@@ -47,7 +47,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
             for line in (*work_warnings(list(self._work[key].values())), *own):
                 arms.setdefault(line, []).append(", ".join(map("=".join, zip(self.axes, key, strict=True))))
         lines = [
-            line if len(names) == len(self._arms) else f"{_first_of(names)}: {line}"
+            line if len(names) == len(self._arms) else f"{_abbreviate_names(names)}: {line}"
             for line, names in arms.items()
         ]
         runs = self._records()
@@ -62,7 +62,7 @@ class ExplainedSweep(JudgedSweep[RunT]):
             return []
         line = copies_warning(setting(self._records(copied[0])[0], "workload", {}))
         names = [", ".join(map("=".join, arm.items())) for arm in copied]
-        return [line if len(copied) == len(pairs) else f"{_first_of(names)}: {line}"]
+        return [line if len(copied) == len(pairs) else f"{_abbreviate_names(names)}: {line}"]
 
     def _arm_warnings(self) -> Iterator[str]:
         """Yield warnings for variants that train on different data from their baseline, or match it exactly."""
@@ -109,5 +109,5 @@ def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:
     ]
 
 
-def _first_of(names: Sequence[str]) -> str:
+def _abbreviate_names(names: Sequence[str]) -> str:
     return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")

@@ -24,18 +24,18 @@ from sim.runner.endings import FINISHED
 from sim.runner.provenance import provenance
 from sim.runner.simulation import simulate
 
-_FEWEST_STEPS: Final = 8
-_FEWEST_TRAJECTORIES: Final = 1000
+_MIN_STEPS: Final = 8
+_MIN_TRAJECTORIES: Final = 1000
 
 
 def shortened(run: Run) -> tuple[dict[str, Any], str]:
     """Return config overrides that shorten a long run, and a phrase describing the remaining part."""
     if setting(run, "train_gpus"):
-        steps = max(_FEWEST_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
+        steps = max(_MIN_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
         steps = max(steps, 2 * setting(run, f"{EVALUATION}.interval_steps", 0) + 1)
         is_long = run.summary["num_train_steps"] > 2 * steps
         return ({"total_steps": steps}, f" for {steps} steps") if is_long else ({}, "")
-    count = max(_FEWEST_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
+    count = max(_MIN_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
     block = "workload.simulated" if setting(run, "workload.kind") == "environment" else "workload"
     kind = setting(run, f"{block}.kind")
     if run.summary["num_trajectories"] <= 2 * count or kind == "run":

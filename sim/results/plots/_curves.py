@@ -19,7 +19,7 @@ _WIDTH_IN: Final = 6.0
 _MARKERS: Final = "os^Dv"
 _WIDE_RANGE: Final = 8.0
 """The ratio of largest to smallest value at which the axis becomes logarithmic."""
-_MOST_TICKS: Final = 8
+_MAX_TICKS: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = N
         handles[name] = ax.axhline(level.mean, color=colours[name], linestyle="--", linewidth=1.0)
         if isfinite(level.low):
             ax.axhspan(level.low, level.high, color=colours[name], alpha=0.12, linewidth=0)
-    _mark_places(ax, sorted({place for points in curves.lines.values() for place, _ in points}))
+    _configure_x_axis(ax, sorted({place for points in curves.lines.values() for place, _ in points}))
     ax.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
     ax.set(xlabel=legible(setting), ylabel=quantity)
     has_interval = any(isfinite(each.low) for points in curves.lines.values() for _, each in points)
@@ -64,10 +64,10 @@ def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = N
     return figure
 
 
-def _mark_places(ax: Axes, places: Sequence[float]) -> None:
+def _configure_x_axis(ax: Axes, places: Sequence[float]) -> None:
     if places[0] > 0 and places[-1] >= _WIDE_RANGE * places[0]:
         ax.set_xscale("log")
         ax.minorticks_off()
-    if len(places) <= _MOST_TICKS:
+    if len(places) <= _MAX_TICKS:
         ax.set_xticks(places)
     ax.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))

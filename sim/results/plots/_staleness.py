@@ -35,7 +35,7 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
             rates = rows["trained_tokens_per_s"]
             own.plot(rows[column], rates, marker="o", markersize=4, color=colour, label=f"{ahead:g} ahead")
             if own is axes[0]:
-                _name_limits(own, rows)
+                _label_staleness_bounds(own, rows)
         own.set_xlabel(label)
         own.set_ylim(0, 1.15 * frame["trained_tokens_per_s"].max())
     axes[0].set_ylabel("Trained tokens/s")
@@ -44,7 +44,7 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
     return figure
 
 
-def _name_limits(ax: Axes, rows: Frame) -> None:
+def _label_staleness_bounds(ax: Axes, rows: Frame) -> None:
     """Label points with their staleness bound. Bounds that never bind share a point, labelled once."""
     place = ["staleness_mean", "trained_tokens_per_s"]
     for age, rate, limit in rows.drop_duplicates(subset=place)[[*place, "max_head_offpolicyness"]].to_numpy():

@@ -22,9 +22,9 @@ from libra.record.results._plots.style import (
 
 _WIDTH_IN: Final = 9.5
 _PANEL_IN: Final = (3.5, 2.1)
-_MOST_NAMED: Final = 12
+_MAX_PANELS_PER_SOURCE: Final = 12
 """The maximum number of panels for reward components, and separately for values that reward functions log."""
-_MOST_MARKED: Final = 60
+_MAX_MARKED_POINTS: Final = 60
 _MARKERS: Final = "os^Dv"
 
 _Rows = Sequence[Mapping[str, Any]]
@@ -47,7 +47,7 @@ def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapp
 def plotted_metrics(steps: _Rows, evaluations: _Rows) -> list[Metric]:
     metrics = metrics_of([*steps, *evaluations])
     named = ([each for each in metrics if each.source == source] for source in ("reward_parts", "logged"))
-    surplus = {metric for group in named for metric in group[_MOST_NAMED:]}
+    surplus = {metric for group in named for metric in group[_MAX_PANELS_PER_SOURCE:]}
     return [metric for metric in metrics if metric not in surplus]
 
 
@@ -79,7 +79,7 @@ def _draw(ax: Axes, metric: Metric, steps: _Rows, evaluations: _Rows) -> None:
             continue
         x, y = [row["version"] for row in rows], [nan if value is None else value for value in values]
         # An isolated value has no line, so it needs a marker.
-        is_marked = len(rows) <= _MOST_MARKED or None in values
+        is_marked = len(rows) <= _MAX_MARKED_POINTS or None in values
         ax.plot(x, y, style, color=colour, label=label, linewidth=1.2, markersize=4 * is_marked)
         if metric is REWARD and rows is not steps:
             ax.errorbar(x, y, [row.get("reward_stderr", 0) for row in rows], fmt="none", color=colour)

@@ -12,7 +12,7 @@ from sim.results.report import page
 from sim.results.report._samples import sample_rollouts
 from sim.results.text import markup
 
-_MOST_STEPS: Final = 200
+_MAX_STEPS: Final = 200
 _PANEL_PX: Final = 360
 
 
@@ -33,7 +33,7 @@ def learning_section(learning: Learning, directory: Path) -> str:
     notes += ["Bars are one standard error over the evaluation's tasks."] * bool(evaluations)
     if KL not in metrics and not setting(learning.run, "executor.trainer.grpo.kl_coef"):
         notes.append("KL is measured only if executor.trainer.grpo.kl_coef is above 0.")
-    head, *rows = learning.table(_MOST_STEPS)
+    head, *rows = learning.table(_MAX_STEPS)
     title = "Table of steps" + f" ({len(rows):,} of {len(steps):,})" * (len(rows) < len(steps))
     return page.section(
         "Learning",

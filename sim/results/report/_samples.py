@@ -6,8 +6,8 @@ from html import escape
 from pathlib import Path
 from typing import Any, Final
 
-_MOST_EPISODES: Final = 4
-_MOST_TURNS: Final = 6
+_MAX_EPISODES: Final = 4
+_MAX_TURNS: Final = 6
 
 
 def sample_rollouts(directory: Path) -> str:
@@ -21,7 +21,7 @@ def sample_rollouts(directory: Path) -> str:
     for path in dict.fromkeys(files[:1] + files[-1:]):
         kind, _, number = path.stem.partition("-")
         title = f"{'Evaluation' if kind == 'eval' else 'Training'} samples at step {number.lstrip('0') or 0}"
-        episodes = "".join(map(_episode, path.read_bytes().splitlines()[:_MOST_EPISODES]))
+        episodes = "".join(map(_episode, path.read_bytes().splitlines()[:_MAX_EPISODES]))
         is_open = " open" * (path == files[-1])
         parts.append(f"<details{is_open}><summary>{escape(title)}</summary>{episodes}</details>")
     return "\n".join(parts)
@@ -33,9 +33,9 @@ def _episode(line: bytes) -> str:
         scores = "".join(f", {name} {value:g}" for name, value in row.get("reward_parts", {}).items())
         answer = f"; reference: {row['answer']:.200}" if row.get("answer") else ""
         turns = "".join(
-            f"{escape(turn['input'])}<b>{escape(turn['output'])}</b>" for turn in row["turns"][:_MOST_TURNS]
+            f"{escape(turn['input'])}<b>{escape(turn['output'])}</b>" for turn in row["turns"][:_MAX_TURNS]
         )
-        more = f"\n[{len(row['turns']) - _MOST_TURNS} more turns]" if len(row["turns"]) > _MOST_TURNS else ""
+        more = f"\n[{len(row['turns']) - _MAX_TURNS} more turns]" if len(row["turns"]) > _MAX_TURNS else ""
         ended = f"; ended: {row.get('ending') or 'unknown'}"
         caption = escape(f"Task {row['task']}: reward {row['reward']:g}{scores}{answer}{ended}")
         return f'<p class="note">{caption}</p><pre style="white-space: pre-wrap">{turns}{more}</pre>'

@@ -124,10 +124,12 @@ def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
     for suffix, which, run in cells:
         if len(run.record.pools) > 1:
             caption = "Who has the GPUs, as that changed."
-            yield Picture(f"pools{suffix}", which + caption, _until(run.plot_pools(), window_s), "timelines")
+            yield Picture(
+                f"pools{suffix}", which + caption, _set_time_window(run.plot_pools(), window_s), "timelines"
+            )
 
 
-def _until(figure: Figure, window_s: tuple[float, float] | None) -> Figure:
+def _set_time_window(figure: Figure, window_s: tuple[float, float] | None) -> Figure:
     if window_s is not None:
         for ax in figure.axes:
             ax.set_xlim(*window_s)

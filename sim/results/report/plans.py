@@ -62,7 +62,7 @@ def plan_sections(run: ShownRun) -> Iterator[str]:
             f"{number(100 * lost)} % of the run's GPU time."
         )
     declined = plans[plans["declined"].notna()]
-    notes += [_why_not(plan) for _, plan in declined.iterrows()]
+    notes += [_describe_declined_plan(plan) for _, plan in declined.iterrows()]
     simulated = plans[plans["modelled_plan_s"].notna()]
     if len(simulated):
         notes.append(_gain_of_simulating(simulated))
@@ -73,7 +73,7 @@ def plan_sections(run: ShownRun) -> Iterator[str]:
         yield page.section("Loans", page.scroll(markup(list(_LOAN_HEAD), loans, left=3)))
 
 
-def _why_not(plan: Frame) -> str:
+def _describe_declined_plan(plan: Frame) -> str:
     reason: str = plan["declined"]
     if reason.startswith(ROLLED_BACK):
         return f"Begun at {number(plan['ready_s'])} s, and {reason}."

@@ -34,12 +34,12 @@ def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) ->
     """
     yield page.lead(sweep.setup)
     yield from map(page.lead, sweep.job_summary.splitlines())
-    yield page.lead(_compared(sweep))
+    yield page.lead(_describe_grid(sweep))
     yield page.lead(sweep.costs)
     yield paragraphs(sweep.description.splitlines())
     yield page.warnings(sweep.warnings)
     yield page.section("Differences from the baseline", figures.get("differences", ""), *_verdicts(sweep))
-    yield page.section("Why", *_why(sweep, figures.get("gpu_time", "")))
+    yield page.section("Why", *_explanation_parts(sweep, figures.get("gpu_time", "")))
     yield page.section("Comparison", _comparison(sweep), page.notes(sweep.footnotes()))
     yield page.section("Failed cells", _failed(sweep))
     yield page.section("Timelines of one seed", figures.get("timelines", ""))
@@ -52,8 +52,8 @@ def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) ->
 def _verdicts(sweep: AnySweep) -> Iterator[str]:
     """Yield HTML for the baseline comparisons: the highlighted one, then significant ones in grid order."""
     first = featured(sweep)
-    told = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
-    shown = told[:MAX_SENTENCES]
+    ordered = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
+    shown = ordered[:MAX_SENTENCES]
     moved = [text and f"Moved most: {text}." for text in (movers(sweep, row) for row in shown)]
     parts = ([cause_of(sweep, row), text, row.across_costs] for row, text in zip(shown, moved, strict=True))
     details = [" ".join(filter(None, each)) for each in parts]
@@ -61,11 +61,11 @@ def _verdicts(sweep: AnySweep) -> Iterator[str]:
         details[0] = " ".join([details[0], *reservations(sweep, first)]).strip()
     yield page.items([(sentence(row), row.verdict) for row in shown], details)
     yield from map(page.lead, difference_lines(sweep))
-    if len(told) > MAX_SENTENCES:
-        yield page.notes([f"{len(told) - MAX_SENTENCES} more comparisons are in the table."])
+    if len(ordered) > MAX_SENTENCES:
+        yield page.notes([f"{len(ordered) - MAX_SENTENCES} more comparisons are in the table."])
 
 
-def _why(sweep: AnySweep, figure: str) -> Iterator[str]:
+def _explanation_parts(sweep: AnySweep, figure: str) -> Iterator[str]:
     row = featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
     limits = {f"Bottleneck of {sweep.arm_name(point)}": sweep.bottleneck(point) for point in points}
@@ -76,7 +76,7 @@ def _why(sweep: AnySweep, figure: str) -> Iterator[str]:
         yield page.scroll(markup(rows[0], rows[1:]))
 
 
-def _compared(sweep: AnySweep) -> str:
+def _describe_grid(sweep: AnySweep) -> str:
     sizes = [f"{axis}: {', '.join(points)}" for axis, points in sweep.file.axes.items()]
     seeds = len(sweep.file.seeds)
     text = "; ".join([*sizes, f"{seeds} seed{'s' if seeds > 1 else ''}"])

@@ -64,9 +64,9 @@ class DrawnSource:
         first_group = self._num_groups
         self._num_passes += 1
         self._num_groups += len(groups)
-        chunk = _played(self._sizes, self._starts_s, groups, first_group)
+        chunk = _expand_to_chunk(self._sizes, self._starts_s, groups, first_group)
         if self._has_parts:
-            chunk = _with_parts(chunk, self._sizes, groups.ravel())
+            chunk = _with_start_and_reward_times(chunk, self._sizes, groups.ravel())
         if self._kept_share == 1:
             return chunk
         is_kept = (
@@ -83,7 +83,7 @@ class DrawnSource:
         return rng.permutation(self._by_prompt[places].reshape(num_groups, n_samples))
 
 
-def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group: int) -> Chunk:
+def _expand_to_chunk(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group: int) -> Chunk:
     """Expand history entries into multi-turn trajectories, given indices shaped [groups, samples]."""
     num_groups, n_samples = groups.shape
     rows = groups.ravel()
@@ -130,7 +130,7 @@ def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group:
     )
 
 
-def _with_parts(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
+def _with_start_and_reward_times(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
     """Set each trajectory's startup and reward times, and spread its other waits over its tool calls."""
     num_calls, in_tools_s = sizes.num_turns[rows] - 1, sizes.in_tools_s[rows]
     latency_s = np.repeat(in_tools_s / np.maximum(num_calls, 1), num_calls + 1)

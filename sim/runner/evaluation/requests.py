@@ -43,11 +43,11 @@ from sim.model.config import SimConfig
 from sim.runner._fitted_sizes import plan_warnings
 from sim.runner.evaluation.steps import StepSimulator
 
-_LARGEST: Final = 10**9
+_MAX_TOKENS: Final = 10**9
 """The maximum token count in a request. No trajectory is this long, and sums of such counts stay exact."""
-_MOST_TURNS: Final = 10**7
+_MAX_TURNS: Final = 10**7
 """The maximum total number of turns in a history, since each takes memory."""
-_MOST_STEPS: Final = 10_000
+_MAX_STEPS: Final = 10_000
 """The maximum number of train steps in a request. More would take days to simulate."""
 
 
@@ -74,11 +74,11 @@ class _History:
     def __post_init__(self) -> None:
         for name in ("prompt_tokens", "context_tokens", "output_tokens"):
             largest = max(getattr(self, name), default=0)
-            if largest > _LARGEST:
-                raise ValueError(f"{name} must be at most {_LARGEST:,}, not {largest}")
-        if sum(self.num_turns) > _MOST_TURNS:
+            if largest > _MAX_TOKENS:
+                raise ValueError(f"{name} must be at most {_MAX_TOKENS:,}, not {largest}")
+        if sum(self.num_turns) > _MAX_TURNS:
             raise ValueError(
-                f"num_turns must add up to at most {_MOST_TURNS:,}, not {sum(self.num_turns)}; give a shorter history"
+                f"num_turns must add up to at most {_MAX_TURNS:,}, not {sum(self.num_turns)}; give a shorter history"
             )
 
 
@@ -93,8 +93,8 @@ class _Request:
     """Whether a run has already resolved the experiment config, so that nothing is filled in."""
 
     def __post_init__(self) -> None:
-        if not 1 <= self.num_steps <= _MOST_STEPS:
-            raise ValueError(f"num_steps must be 1 to {_MOST_STEPS:,}, not {self.num_steps}")
+        if not 1 <= self.num_steps <= _MAX_STEPS:
+            raise ValueError(f"num_steps must be 1 to {_MAX_STEPS:,}, not {self.num_steps}")
         if not self.plans:
             raise ValueError("plans must list at least one")
 
@@ -122,17 +122,17 @@ def answer_to(text: str, source: str, folder: Path) -> str:
         raise UserError(
             f"{source}: experiment.train_gpus: 0 trains nothing, so there are no steps to simulate"
         )
-    with _at(source):
+    with _error_location(source):
         sizes = _sizes(request.history)
     plans: list[Plan] = []
     for i, asked in enumerate(request.plans):
-        with _at(source, f"plans.{i}"):
+        with _error_location(source, f"plans.{i}"):
             layout = resolved.experiment.train_layout().with_numbers(asked.train_layout)
             replicas = tuple(sorted(asked.rollout_tp, reverse=True))
             plans.append(Plan(layout, replicas, resolved.experiment.heterogeneous_rollout.attention_dp))
     simulate, step_s = StepSimulator(resolved), list[float | None]()
     for i, plan in enumerate(plans):
-        with _at(source, f"plans.{i}"):
+        with _error_location(source, f"plans.{i}"):
             (seconds,) = simulate([plan], sizes, request.num_steps)
             for line in plan_warnings(resolved, plan, sizes):  # Goes to stderr unless logging is configured.
                 logging.getLogger("libra").warning("warning: plans.%d: %s", i, line)
@@ -151,7 +151,7 @@ def _sizes(history: _History) -> TrajectorySizes:
 
 
 @contextmanager
-def _at(source: str, *entry: str) -> Iterator[None]:
+def _error_location(source: str, *entry: str) -> Iterator[None]:
     """Re-raise any UserError in the block with its location in the request attached."""
     try:
         yield

@@ -21,7 +21,7 @@ from sim.runner.evaluation.drawn import DrawnSource
 FILLING: Final = 1 / 3
 """The fraction of initial steps excluded from the mean as pipeline warm-up."""
 
-_MOST_DRAWN: Final = 16
+_OVERSAMPLING_FACTOR: Final = 16
 """The number of trajectories generated for each one that training needs. If too many are dropped, for example
 because none fits the engines, the steps do not finish.
 """
@@ -74,20 +74,20 @@ class StepSimulator:
     def simulate_plan(
         self, plan: Plan, sizes: TrajectorySizes, num_steps: int, record: Callable[[Step], None]
     ) -> None:
-        resolved = self._under(plan, num_steps)
+        resolved = self._config_for_plan(plan, num_steps)
         experiment = resolved.experiment
         slots = episode_slots(experiment.workload)
         workload = DrawnSource(
             sizes,
             seed=experiment.seed,
             n_samples=experiment.n_samples,
-            least=round(_MOST_DRAWN * num_steps * experiment.batch_size / self._kept_share),
+            least=round(_OVERSAMPLING_FACTOR * num_steps * experiment.batch_size / self._kept_share),
             kept_share=self._kept_share,
             has_parts=slots is not None and slots.may_bind(experiment.max_concurrent_rollouts),
         )
         make_driver(resolved, build_world(resolved, workload=workload), record).run()
 
-    def _under(self, plan: Plan, num_steps: int) -> Resolved:
+    def _config_for_plan(self, plan: Plan, num_steps: int) -> Resolved:
         """Return the experiment config with the plan applied and `total_steps` set to `num_steps`."""
         document = self._resolved.document.copy()
         settings = {**self._settings, **plan_settings(plan), "total_steps": num_steps}

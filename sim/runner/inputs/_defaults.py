@@ -68,7 +68,7 @@ def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
     notes = workload_notes(source)
     if any(getattr(chosen.entry.policy, "prompt_columns", ()) for chosen in resolved.policies.values()):
         notes = [each.replace("columns ignored:", "columns read only as prompt_columns:") for each in notes]
-    return [*understood, *notes, *hosted_notes(resolved), *_cut_notes(resolved, source)]
+    return [*understood, *notes, *hosted_notes(resolved), *_truncation_notes(resolved, source)]
 
 
 def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:
@@ -78,7 +78,7 @@ def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:
     return source, input_notes(resolved, source)
 
 
-def _cut_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
+def _truncation_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
     if (turns := known_turns(source)) is None:
         return []
     output_tokens, latency_s, of = turns

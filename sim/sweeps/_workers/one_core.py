@@ -19,20 +19,22 @@ def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
     If there is such a request, CPU core requests also belong to the training job and are removed. Other
     entries are kept verbatim.
     """
-    has_real_size = any(map(_is_for_real_run, parse_options(options)))
+    has_real_size = any(map(_is_for_training_job, parse_options(options)))
     kept: list[str] = []
     left_out: list[str] = []
     for entry in options:
         parsed = [part for each in parse_options([entry]) for part in _split_off_gpus(each)]
         unwanted = [
-            each for each in parsed if _is_for_real_run(each) or (has_real_size and each.name in CORE_OPTIONS)
+            each
+            for each in parsed
+            if _is_for_training_job(each) or (has_real_size and each.name in CORE_OPTIONS)
         ]
         left_out += map(str, unwanted)
         kept += [str(each) for each in parsed if each not in unwanted] if unwanted else [entry]
     return tuple(kept), left_out
 
 
-def _is_for_real_run(option: SbatchOption) -> bool:
+def _is_for_training_job(option: SbatchOption) -> bool:
     is_all_memory = option.name == "--mem" and bool(re.fullmatch(r"0+[A-Za-z]*", option.value))
     return option.name in (*GPU_OPTIONS, *SHAPE_OPTIONS) or names_gpu(*option) or is_all_memory
 

@@ -47,7 +47,7 @@ def worker_pool(
     context.set_forkserver_preload([] if is_shadowed() else [preload])
     with _start_method_kept(), _main_hidden():
         _start_fork_server()
-    with _start_method_kept(), nullcontext() if import_main else _main_hidden(), _interrupts_noted():
+    with _start_method_kept(), nullcontext() if import_main else _main_hidden(), _interrupts_deferred():
         barrier = context.Barrier(num_workers)
         pool = ProcessPoolExecutor(
             num_workers, mp_context=context, initializer=_start_worker, initargs=(barrier,)
@@ -101,7 +101,7 @@ def _start_fork_server() -> None:
     Ctrl-C kills it immediately, since it has no workers yet.
     """
     try:
-        with _interrupts_noted():
+        with _interrupts_deferred():
             forkserver.ensure_running()
         first = get_context("forkserver").Process()
         first.start()  # This returns once the imports are done.
@@ -113,7 +113,7 @@ def _start_fork_server() -> None:
 
 
 @contextmanager
-def _interrupts_noted() -> Iterator[None]:
+def _interrupts_deferred() -> Iterator[None]:
     """Defer Ctrl-C until the block ends, then raise `KeyboardInterrupt` if one arrived.
 
     Processes started within the block inherit the blocked signal.
@@ -138,11 +138,11 @@ def _start_worker(all_started: Any) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = parent_process()
     if parent is not None:
-        threading.Thread(target=_end_with, args=(parent.sentinel,), daemon=True).start()
+        threading.Thread(target=_exit_with_parent, args=(parent.sentinel,), daemon=True).start()
     all_started.wait(_START_TIMEOUT_S)
 
 
-def _end_with(sentinel: int) -> None:
+def _exit_with_parent(sentinel: int) -> None:
     """Exit this worker when its parent process dies.
 
     A killed parent cannot terminate its workers, which would wait forever and keep their simulations locked.

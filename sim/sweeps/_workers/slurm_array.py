@@ -191,7 +191,7 @@ def _follow(
             yield result
         for name, element in list(awaited.items()):
             state = statuses[element].state
-            if element in ended_s and now_s - ended_s[element] >= _patience_s(element, state):
+            if element in ended_s and now_s - ended_s[element] >= _grace_period_s(element, state):
                 del awaited[name]
                 yield CellResult(name, _loss(element, state))
         if not awaited and len(ended_s) == len(elements):
@@ -293,7 +293,7 @@ def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Ele
     return owners, statuses
 
 
-def _patience_s(element: Element, state: str) -> float:
+def _grace_period_s(element: Element, state: str) -> float:
     """Return how long to wait for an ended array task's result files to appear.
 
     Slurm immediately forgets a task that is cancelled while pending, so a vanished task without a log gets no
@@ -306,8 +306,8 @@ def _patience_s(element: Element, state: str) -> float:
 def _loss(element: Element, state: str) -> str:
     """Explain why an array task left no result for a simulation, quoting its last log line."""
     log = element.log
-    said = "it left no log: it never started, or its node does not see the sweep's directory"
+    detail = "it left no log: it never started, or its node does not see the sweep's directory"
     with suppress(OSError):
         last = log.read_text(encoding="utf-8", errors="replace").strip().rpartition("\n")[2]
-        said = f"{log}: {last or 'empty'}"
-    return f"array element {element.index} ended without it ({state}); {said}"
+        detail = f"{log}: {last or 'empty'}"
+    return f"array element {element.index} ended without it ({state}); {detail}"

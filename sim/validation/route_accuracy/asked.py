@@ -79,12 +79,12 @@ def read_trace(path: Path, prompt_from: str | None) -> Asked:
     if prompt_from is not None:
         notes.clear()
         prompts = _prompts_by_name([name for chunk in chunks for name in chunk.source_id], prompt_from)
-    asked = _asked(chunks, prompts, notes)
+    asked = _collect_trajectories(chunks, prompts, notes)
     if not any(each.returns for each in asked.trajectories):
         raise UserError(f"{path}: no tool return, so there is nothing to ask; give a trace of several turns")
     if all(len(members) == 1 for members in asked.by_prompt().values()):
-        mend = "take prompts from names by --prompt-from" if notes else "give a trace of several a prompt"
-        raise UserError(f"{path}: no two trajectories of a prompt, so nobody has siblings to hear of; {mend}")
+        fix = "take prompts from names by --prompt-from" if notes else "give a trace of several a prompt"
+        raise UserError(f"{path}: no two trajectories of a prompt, so nobody has siblings to hear of; {fix}")
     return asked
 
 
@@ -97,7 +97,9 @@ def make_preset(workload: PresetWorkload, *, seed: int, n_samples: int) -> Asked
         int((chunk.prompt_tokens[end] + chunk.output_tokens[end] >= cap).sum())
         for chunk, end in zip(chunks, ends, strict=True)
     )
-    return _asked(chunks, [prompt for chunk in chunks for prompt in chunk.prompt_id.tolist()], (), num_cut)
+    return _collect_trajectories(
+        chunks, [prompt for chunk in chunks for prompt in chunk.prompt_id.tolist()], (), num_cut
+    )
 
 
 def rows_of(asked: Asked, payload_limits: tuple[float, float]) -> Rows:
@@ -124,7 +126,9 @@ def rows_of(asked: Asked, payload_limits: tuple[float, float]) -> Rows:
     return Rows(*columns[:-1], rest=columns[-1].astype(np.float64))
 
 
-def _asked(chunks: Sequence[Chunk], prompts: Sequence[int], notes: Sequence[str], num_cut: int = 0) -> Asked:
+def _collect_trajectories(
+    chunks: Sequence[Chunk], prompts: Sequence[int], notes: Sequence[str], num_cut: int = 0
+) -> Asked:
     found: list[CompletedTrajectory] = []
     for chunk in chunks:
         firsts = chunk.first_turn.tolist()

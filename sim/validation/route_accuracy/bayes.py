@@ -35,7 +35,7 @@ from libra.workloads.table import Floats, Ints
 FAR: Final = 8.0
 """The number of standard deviations treated as infinity. One draw in 10^15 lies beyond it."""
 NUM_PARTICLES: Final = 4096
-_NUM_SWEEPS_FIRST: Final = 30
+_NUM_BURN_IN_SWEEPS: Final = 30
 """The number of Gibbs burn-in sweeps. The chain mixes within a few."""
 _NUM_SHARED: Final = 128
 """The number of Gibbs samples kept after burn-in, one per sweep."""
@@ -107,7 +107,7 @@ class Sums:
         return math.ceil(5 * max(spread, _SMALLEST_SPREAD) / _STEP)
 
 
-def _rank(distribution: Distribution, value: Floats) -> Floats:
+def _z_score(distribution: Distribution, value: Floats) -> Floats:
     """Return the z-score of each value's quantile in `distribution`, or +/-`FAR` if it is clipped."""
     points = np.array(distribution.points)
     z = np.interp(np.log(np.maximum(value, 1e-9)), points[:, 1], points[:, 0])
@@ -117,8 +117,8 @@ def _rank(distribution: Distribution, value: Floats) -> Floats:
 def _interval(distribution: Distribution, value: Ints) -> tuple[Floats, Floats]:
     """Return the range of z-scores that round to each integer in `value` (at least 1)."""
     exact = value.astype(np.float64)
-    low = np.where(value <= 1, -FAR, _rank(distribution, exact - 0.5))
-    return low, _rank(distribution, exact + 0.5)
+    low = np.where(value <= 1, -FAR, _z_score(distribution, exact - 0.5))
+    return low, _z_score(distribution, exact + 0.5)
 
 
 def particles(
@@ -167,7 +167,7 @@ def _shared_latents(
     spread = math.sqrt(1 - rho) * independent
     ratio = rho / (1 - rho)
     precision = 1 + z.shape[1] * ratio
-    for sweep in range(_NUM_SWEEPS_FIRST + _NUM_SHARED):
+    for sweep in range(_NUM_BURN_IN_SWEEPS + _NUM_SHARED):
         if rho > 0:
             r = math.sqrt(rho)
             z = between(rng, r * u_z + c * (w - r * u_w), spread, n_low, n_high)
@@ -177,7 +177,7 @@ def _shared_latents(
         scale = math.sqrt(rho) / (1 - rho) / precision
         u_z = scale * z.sum(axis=1, keepdims=True) + draw_z / math.sqrt(precision)
         u_w = scale * w.sum(axis=1, keepdims=True) + draw_w / math.sqrt(precision)
-        if sweep >= _NUM_SWEEPS_FIRST:
+        if sweep >= _NUM_BURN_IN_SWEEPS:
             kept_z.append(u_z)
             kept_w.append(u_w)
     return np.concatenate(kept_z, axis=1), np.concatenate(kept_w, axis=1)

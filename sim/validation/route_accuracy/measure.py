@@ -46,7 +46,7 @@ class Table:
 
     def content(self) -> dict[str, Any]:
         """Return the table as JSON-serializable data."""
-        scores = {name: _plain(asdict(each)) for name, each in self.scores.items()}
+        scores = {name: _json_safe(asdict(each)) for name, each in self.scores.items()}
         return {"edges": self.edges, "shares": self.shares, "num_asked": self.num_asked, "scores": scores}
 
 
@@ -79,7 +79,7 @@ class Curve:
 
     def content(self) -> dict[str, Any]:
         """Return the fields as JSON-serializable data."""
-        return _plain(asdict(self))
+        return _json_safe(asdict(self))
 
 
 def table_of(
@@ -145,7 +145,7 @@ def curve_point(
     )
 
 
-def _plain(figures: dict[str, Any]) -> dict[str, Any]:
+def _json_safe(figures: dict[str, Any]) -> dict[str, Any]:
     """Replace non-finite floats, which JSON lacks, with None."""
     return {
         name: None if isinstance(value, float) and not math.isfinite(value) else value

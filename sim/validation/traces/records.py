@@ -70,7 +70,9 @@ def read_turn_trace(path: Path) -> Trace:
     names, turn = table.text("trajectory_id"), table.ints("turn")
     submit = table.floats("submit_s", required=True)
     order, first_turn = _order(table, names, turn, submit)
-    latency = _after(table, "latency_s", table.floats("ttft_s", required=True), "ttft_s")[order]
+    latency = _read_times_not_before(table, "latency_s", table.floats("ttft_s", required=True), "ttft_s")[
+        order
+    ]
     tool = table.floats("tool_latency_s", required=True)[order]
     submit = submit[order]
     wait = np.full(len(order), np.nan)
@@ -119,8 +121,8 @@ def read_request_log(path: Path, gpu: str, model: str, tp: int) -> Trace:
         engines = sorted({_engine_of(table, row) for row in range(table.num_rows)})
         raise UserError(f"{path}: no request of {model} on {gpu} at tp {tp}; it holds {', '.join(engines)}")
     submit = table.floats("queued_s", required=True)
-    first = _after(table, "first_token_s", submit, "queued_s")
-    last = _after(table, "last_token_s", first, "first_token_s")
+    first = _read_times_not_before(table, "first_token_s", submit, "queued_s")
+    last = _read_times_not_before(table, "last_token_s", first, "first_token_s")
     rows = np.flatnonzero(chosen)
     backwards = np.diff(submit[rows]) < 0
     if backwards.any():
@@ -165,7 +167,7 @@ def _order(table: Table, names: Sequence[str], turn: Ints, submit_s: Floats) -> 
     return order, first_turn
 
 
-def _after(table: Table, name: str, earlier: Floats, earlier_name: str) -> Floats:
+def _read_times_not_before(table: Table, name: str, earlier: Floats, earlier_name: str) -> Floats:
     """Read the time column `name`, and raise an error if any value precedes that in `earlier`."""
     values = table.floats(name, required=True)
     wrong = values < earlier - 1e-9

@@ -57,15 +57,15 @@ def score(trace: Trace, played: Played, deadline_s: float | None = None) -> Scor
     """Compute the measured and simulated metrics over all turns that the simulated engine completed."""
     ran = np.isfinite(played.latency_s)
     hits = trace.cached_tokens[ran]
-    measured = _figures(trace, trace.submit_s, trace.ttft_s, trace.latency_s, ran, deadline_s)
-    simulated = _figures(trace, played.submit_s, played.ttft_s, played.latency_s, ran, deadline_s)
+    measured = _metrics(trace, trace.submit_s, trace.ttft_s, trace.latency_s, ran, deadline_s)
+    simulated = _metrics(trace, played.submit_s, played.ttft_s, played.latency_s, ran, deadline_s)
     if (hits >= 0).all():
         measured["prefix_hit_tokens"] = float(hits.sum())
         simulated["prefix_hit_tokens"] = float(played.cached_tokens[ran].sum())
     return Score(measured, simulated)
 
 
-def _figures(
+def _metrics(
     trace: Trace,
     submit_s: Floats,
     ttft_s: Floats,

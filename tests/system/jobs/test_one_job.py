@@ -297,7 +297,7 @@ def test_a_sweep_keeps_its_setup_when_the_planner_would_choose_another(monkeypat
     job = CLUSTER | {"workload": "rollouts.csv", "total_steps": 1}
     first = sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary")
     other = {"train_gpus": 1, "heterogeneous_rollout.instances": [{"tp": 1, "count": 1}]}
-    monkeypatch.setattr(placement, "_planned", lambda document, first: [other])
+    monkeypatch.setattr(placement, "_best_plans", lambda document, first: [other])
     assert sim.check(job).job_summary != first.job_summary
     assert (
         sim.sweep(job, ["least_connections"], seeds=1, out="sweep", record="summary").job_summary

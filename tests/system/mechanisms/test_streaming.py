@@ -183,7 +183,7 @@ def test_an_accumulated_group_cannot_be_dropped(monkeypatch):
         for group_id in view.trainer.accumulated:
             yield DropTrajectory(next(view.groups[group_id].members()).trajectory_id, DropReason.STALE, "")
 
-    monkeypatch.setattr(TrainLoop, "_drop_useless", drop_accumulated)
+    monkeypatch.setattr(TrainLoop, "_drop_unusable_groups", drop_accumulated)
     with pytest.raises(InvariantViolation, match=r"I2: trajectory \d+: training -> dropped"):
         sim.run(SPLIT | STREAM)
 

@@ -18,7 +18,7 @@ from executor.runtime.store.journal import recover
 from executor.runtime.store.run_state import RunState
 from executor.startup.plan import make_plan
 from executor.system.clock import SystemClock
-from executor.tasks.tools.search.fts5 import _ask, open_index
+from executor.tasks.tools.search.fts5 import _run_query, open_index
 from libra.config.document import load_document
 from libra.core.actions import Action
 from libra.core.errors import UserError
@@ -161,7 +161,7 @@ def test_the_load_of_an_older_router_counts():
 
 def test_a_search_index_answers():
     with closing(open_index("index.sqlite")) as index:
-        assert [hit.title for hit in _ask(index, "zodiac", 3, 60.0)] == ["Libra"]
+        assert [hit.title for hit in _run_query(index, "zodiac", 3, 60.0)] == ["Libra"]
 
 
 @pytest.mark.parametrize("path", ["workload", "run"])

@@ -130,7 +130,7 @@ def test_a_colocated_winner_is_not_confirmed_again_under_another_name_for_its_sy
 
 
 def test_merged_turns_that_overstate_the_leader_are_replaced_by_whole_ones(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(_racing, "_MOST_OVERSTATED", 0.5)
+    monkeypatch.setattr(_racing, "_MAX_MERGED_INFLATION", 0.5)
     found = sim.search("coding_agent", set=AGENT, out=tmp_path, choices=False, candidates=1, seeds=1, jobs=1)
     assert "the ranking is repeated with whole turns" in capsys.readouterr().err
     assert found.confirmation["merged_turns"] == 0

@@ -29,7 +29,7 @@ from executor.tasks._agents.protocols.protocol import (
 )
 from executor.tasks._agents.protocols.system_messages import SEPARATOR
 
-_REFUSED: Final = {
+_UNSUPPORTED_FIELDS: Final = {
     "thread": WHOLE_HISTORY,
     "mcp_servers": "connect to them in the agent",
     "container": "only functions that the agent runs itself can be called",
@@ -44,7 +44,7 @@ _TRANSLATED: Final = frozenset(
         "cache_control",
         "context_management",
         "diagnostics",
-        *_REFUSED,
+        *_UNSUPPORTED_FIELDS,
     )
 )
 _ROLES: Final = ("user", "assistant", "system")
@@ -63,7 +63,7 @@ class Messages(Api):
 
     def to_chat(self, body: Json) -> Json:
         """Translate a Messages request to Chat Completions. A final assistant message acts as a prefill."""
-        for name, why in _REFUSED.items():
+        for name, why in _UNSUPPORTED_FIELDS.items():
             if body.get(name):
                 raise unsupported(name, body[name], why)
         if token := field(body, "resumption", dict, default={}).get("token"):
@@ -78,7 +78,7 @@ class Messages(Api):
             messages = [{"role": "system", "content": system}, *messages]
         choice, output = (field(body, name, dict, default={}) for name in ("tool_choice", "output_config"))
         thinking = field(body, "thinking", dict, default={})
-        variables = {"enable_thinking": _thinks(body)} if thinking else {}
+        variables = {"enable_thinking": _thinking_enabled(body)} if thinking else {}
         return {name: value for name, value in body.items() if name not in _TRANSLATED} | {
             "messages": messages,
             "tools": function_tools(body, (None, "custom"), "input_schema"),
@@ -96,7 +96,7 @@ class Messages(Api):
         """Translate a chat completion to a Messages API response."""
         (choice,), usage = completion["choices"], completion["usage"]
         text = choice["message"]["content"] or ""
-        thought, text = split_thought(text) if _thinks(body) else (None, text)
+        thought, text = split_thought(text) if _thinking_enabled(body) else (None, text)
         blocks: list[Json] = []
         if thought is not None:
             blocks.append({"type": "thinking", "thinking": thought, "signature": "unsigned"})
@@ -164,7 +164,7 @@ class Messages(Api):
         return named_events([self.error_body(error)])
 
 
-def _thinks(body: Json) -> bool:
+def _thinking_enabled(body: Json) -> bool:
     return (body.get("thinking") or {}).get("type") not in (None, "disabled")
 
 

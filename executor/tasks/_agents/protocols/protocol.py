@@ -16,7 +16,7 @@ from executor.tasks.environments.base import Message
 
 MODEL: Final = "policy"
 _ROLES: Final = ("system", "developer", "user", "assistant", "tool")
-_NEUTRAL: Final[dict[str, tuple[Any, ...]]] = {
+_NEUTRAL_VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "top_p": (1,),
     "top_k": (0, -1),
     "min_p": (0,),
@@ -28,10 +28,10 @@ _NEUTRAL: Final[dict[str, tuple[Any, ...]]] = {
     "response_format": ({"type": "text"},),
 }
 """The values of each sampling parameter that leave the policy's distribution unchanged."""
-SAMPLING: Final = frozenset((*_NEUTRAL, "temperature", "seed"))
-_IN_AGENT: Final = "shorten the messages in the agent"
+SAMPLING: Final = frozenset((*_NEUTRAL_VALUES, "temperature", "seed"))
+_SHORTEN_HINT: Final = "shorten the messages in the agent"
 WHOLE_HISTORY: Final = "the server holds no such history; send all of it with each request"
-_REFUSED: Final = {
+_UNSUPPORTED_FIELDS: Final = {
     "top_logprobs": "only the log-probabilities of sampled tokens are kept",
     "prompt_logprobs": "only the log-probabilities of sampled tokens are kept",
     "functions": "describe the functions under tools",
@@ -40,14 +40,14 @@ _REFUSED: Final = {
     "mm_processor_kwargs": "only text can be trained on",
     "chat_template": "the template in the model's folder is used; change it there",
     "documents": "pass them in chat_template_kwargs",
-    "truncate_prompt_tokens": _IN_AGENT,
+    "truncate_prompt_tokens": _SHORTEN_HINT,
     "add_special_tokens": "the chat template writes them",
     "echo": "the agent has its own messages",
-    "compaction": _IN_AGENT,
-    "context_management": _IN_AGENT,
+    "compaction": _SHORTEN_HINT,
+    "context_management": _SHORTEN_HINT,
     **dict.fromkeys(("thread", "conversation", "previous_response_id"), WHOLE_HISTORY),
 }
-_HONOURED: Final = frozenset(
+_SUPPORTED_FIELDS: Final = frozenset(
     (
         *(
             "messages",
@@ -64,7 +64,7 @@ _HONOURED: Final = frozenset(
         *("prompt_cache_key", "prompt_cache_retention", "safety_identifier"),
     )
 )
-_ANSWER_ID: Final = re.compile(r'"(?:msg_|resp_|chatcmpl-)[0-9a-f]{24}"')
+_RESPONSE_ID: Final = re.compile(r'"(?:msg_|resp_|chatcmpl-)[0-9a-f]{24}"')
 _ATTRIBUTION: Final = "x-anthropic-billing-header"
 """The prefix of a system block in which Claude Code sends a hash that changes with every request."""
 _MAX_STOPS: Final = 16
@@ -113,17 +113,17 @@ def context_length_exceeded(limit: int, num_tokens: int) -> ApiError:
 
 def invalid(param: str, value: Any, wanted: str) -> ApiError:
     """Return the error for a malformed request field."""
-    return ApiError(f"{param} must be {wanted}, got {_shown(value)}.", code="invalid_value", param=param)
+    return ApiError(f"{param} must be {wanted}, got {_short_repr(value)}.", code="invalid_value", param=param)
 
 
 def unsupported(param: str, value: Any, why: str) -> ApiError:
     """Return the error for an API feature that Libra does not support."""
     return ApiError(
-        f"{param}={_shown(value)} is not supported: {why}.", code="unsupported_value", param=param
+        f"{param}={_short_repr(value)} is not supported: {why}.", code="unsupported_value", param=param
     )
 
 
-def _shown(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     return reprlib.repr(value)[:80]
 
 
@@ -191,7 +191,7 @@ def _template_keys(message: ChatMessage, raw: Mapping[str, Any]) -> dict[str, An
 def decoded(text: str) -> Any:
     """Parse JSON text, or return the text unchanged if it is not valid JSON."""
     with suppress(ValueError):
-        return _parsed(text.encode(errors="backslashreplace"))
+        return _parse_json(text.encode(errors="backslashreplace"))
     return text
 
 
@@ -207,7 +207,7 @@ def split_thought(content: str) -> tuple[str | None, str]:
     return (thought, rest) if closing and "<think>" not in thought else (None, content)
 
 
-def _parsed(data: bytes) -> Any:
+def _parse_json(data: bytes) -> Any:
     """Parse JSON with pydantic's `from_json`, which is fast and limits nesting to 200 levels.
 
     `from_json` rejects lone surrogates although they are valid, so those fall back to `json.loads`.
@@ -222,7 +222,7 @@ def _parsed(data: bytes) -> Any:
 def read_body(data: bytes) -> dict[str, Any]:
     """Parse a request body, raising `ApiError` unless it is a JSON object."""
     try:
-        body = _parsed(data)
+        body = _parse_json(data)
     except ValueError as error:
         what = "nested too deeply" if "recursion limit" in str(error) else "not valid JSON"
         raise ApiError(f"The request's body is {what} ({error}).") from None
@@ -238,12 +238,12 @@ def read_request(data: bytes, earlier: ChatRequest | None = None) -> ChatRequest
 
 def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> ChatRequest:
     """Validate a decoded request body, raising `ApiError` if it is malformed or unsupported."""
-    for name, why in _REFUSED.items():
+    for name, why in _UNSUPPORTED_FIELDS.items():
         if value := body.get(name):
             raise unsupported(name, value, why)
-    for name in body.keys() - _HONOURED - SAMPLING:
+    for name in body.keys() - _SUPPORTED_FIELDS - SAMPLING:
         # Catches fields that newer SDKs use for server-side history.
-        if body[name] and _ANSWER_ID.search(json.dumps(body[name])):
+        if body[name] and _RESPONSE_ID.search(json.dumps(body[name])):
             raise unsupported(name, body[name], f"it names an earlier answer, but {WHOLE_HISTORY}")
     if (n := body.get("n")) is not None and not (type(n) is int and n > 0):
         raise invalid("n", n, "an integer of at least 1")
@@ -257,8 +257,8 @@ def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> Cha
     if variables := body.get("chat_template_kwargs"):
         if not isinstance(variables, dict) or len(json.dumps(variables)) > _MAX_VARIABLES_CHARACTERS:
             raise invalid("chat_template_kwargs", variables, "an object of at most 64 KiB")
-        if not isinstance(thinks := variables.get("enable_thinking", True), bool):
-            raise invalid("chat_template_kwargs.enable_thinking", thinks, "true or false")
+        if not isinstance(enable_thinking := variables.get("enable_thinking", True), bool):
+            raise invalid("chat_template_kwargs.enable_thinking", enable_thinking, "true or false")
     request = read_chat(body, earlier)
     if body.get("add_generation_prompt") == request.continues:
         why = "it must be false with continue_final_message, and true without"
@@ -275,7 +275,7 @@ def check_messages(name: str, values: Any) -> None:
     if not (isinstance(values, list) and values):
         raise invalid(name, values, "a list of at least one message")
     if len(values) > _MAX_MESSAGES:
-        why = f"{name} has {len(values):,} items, and at most {_MAX_MESSAGES:,} are read; {_IN_AGENT}."
+        why = f"{name} has {len(values):,} items, and at most {_MAX_MESSAGES:,} are read; {_SHORTEN_HINT}."
         raise ApiError(why, code="context_length_exceeded", param=name)
 
 
@@ -362,8 +362,8 @@ def _as_text(value: Any) -> str:
 def overridden(body: Mapping[str, Any], temperature: float) -> Iterator[str]:
     """Yield the names of ignored request parameters: sampling overrides and unknown fields."""
     for name, value in body.items():
-        if value is not None and name not in _HONOURED and name not in _REFUSED:
-            neutral = (temperature,) if name == "temperature" else _NEUTRAL.get(name, ())
+        if value is not None and name not in _SUPPORTED_FIELDS and name not in _UNSUPPORTED_FIELDS:
+            neutral = (temperature,) if name == "temperature" else _NEUTRAL_VALUES.get(name, ())
             if value not in neutral:
                 yield name
 

@@ -17,7 +17,7 @@ from executor.tasks._agents.protocols.apis import (
 )
 from executor.tasks._agents.protocols.protocol import ApiError, invalid, split_thought, unsupported
 
-_REFUSED: Final = {
+_UNSUPPORTED_FIELDS: Final = {
     "background": "wait for the response, or stream it",
     "conversation": "send the history as input, or previous_response_id",
     "prompt": "no prompts are stored; send instructions",
@@ -26,7 +26,7 @@ _REFUSED: Final = {
 }
 _TRANSLATED: Final = frozenset(
     ("input", "instructions", "previous_response_id", "max_output_tokens", "reasoning", "text", "include")
-) | {"truncation", "max_tool_calls", "stream_options", "multi_agent", *_REFUSED}
+) | {"truncation", "max_tool_calls", "stream_options", "multi_agent", *_UNSUPPORTED_FIELDS}
 _ECHOED: Final[Json] = {
     **dict.fromkeys(("instructions", "previous_response_id", "max_output_tokens", "metadata")),
     **{"tools": [], "tool_choice": "auto", "parallel_tool_calls": True},
@@ -47,7 +47,7 @@ class Responses(Api):
 
     def to_chat(self, body: Json) -> Json:
         """Translate a Responses API request into a Chat Completions request."""
-        for name, why in _REFUSED.items():
+        for name, why in _UNSUPPORTED_FIELDS.items():
             if body.get(name):
                 raise unsupported(name, body[name], why)
         if field(body, "multi_agent", dict, default={}).get("enabled"):
@@ -102,7 +102,9 @@ class Responses(Api):
                 {"role": "tool", "tool_call_id": field(item, "call_id", str, place), "content": text}
             )
         elif kind == "reasoning":
-            messages.append({"role": "assistant", "content": f"<think>{_thought_in(item, place)}</think>"})
+            messages.append(
+                {"role": "assistant", "content": f"<think>{_reasoning_text(item, place)}</think>"}
+            )
         elif kind == "item_reference":
             self._add(messages, _stored(self._items, field(item, "id", str, place), f"{place}.id"), place)
         else:
@@ -177,7 +179,7 @@ def _stored(known: dict[str, Any], key: str, param: str) -> Any:
     return known[key]
 
 
-def _thought_in(item: Json, place: str) -> str:
+def _reasoning_text(item: Json, place: str) -> str:
     key = "content" if item.get("content") else "summary"
     parts = enumerate(field(item, key, list, place, []))
     texts = [field(as_object(part, at := f"{place}.{key}[{i}]"), "text", str, at) for i, part in parts]

@@ -148,7 +148,7 @@ class Filling:
                 outcome = await self._fill(image, rows)
                 done.append(image)
                 self.say(
-                    f"[{len(done):,}/{len(by_image):,}] {image}: {outcome}; {self._space(len(by_image))}"
+                    f"[{len(done):,}/{len(by_image):,}] {image}: {outcome}; {self._disk_usage_text(len(by_image))}"
                 )
 
         workers = [asyncio.create_task(work()) for _ in range(self.options.jobs)]
@@ -170,7 +170,7 @@ class Filling:
             if Path(path).exists():
                 self._sizes.append(await asyncio.to_thread(size_bytes, Path(path)))
             for row in rows:
-                await self._try(row, path)
+                await self._validate_fix(row, path)
         except EnvironmentFailed as error:
             self.failures[image] = str(error)
             return f"failed: {error}"
@@ -190,7 +190,7 @@ class Filling:
             raise EnvironmentFailed(reason)
         return str(entry)
 
-    async def _try(self, row: DataRow, path: str) -> None:
+    async def _validate_fix(self, row: DataRow, path: str) -> None:
         """Test a row's reference fix in a container and record the result, skipping rows already tested.
 
         The `again` option retries failed rows.
@@ -213,7 +213,7 @@ class Filling:
         if row.fix or problem:
             self.folder.record(row.task, row.place, problem)
 
-    def _space(self, num_images: int) -> str:
+    def _disk_usage_text(self, num_images: int) -> str:
         taken, free = sum(self._sizes), shutil.disk_usage(self.folder.path).free
         expected = taken / len(self._sizes) * num_images if self._sizes else 0.0
         return f"{taken / _GB:,.2f} GB taken of about {expected / _GB:,.2f}, {free / _GB:,.0f} GB free"

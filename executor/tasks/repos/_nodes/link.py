@@ -63,8 +63,10 @@ class Link:
             program = Program(f"places {node.name}", (sys.executable, "-P", "-m", _SERVER), log, variables)
             connection = await call.before(node.run_helper(program))
         if connection is None:
-            said = (last_lines(log) or ["nothing"])[-1]
-            raise EnvironmentFailed(f"its server did not connect to {address}, and said {said} (log: {log})")
+            last_line = (last_lines(log) or ["nothing"])[-1]
+            raise EnvironmentFailed(
+                f"its server did not connect to {address}, and said {last_line} (log: {log})"
+            )
         link = cls(launcher, node, log, connection)
         try:
             by_cores = await link.ask("start", _START_S, **settings)
@@ -88,7 +90,7 @@ class Link:
             EnvironmentFailed: For any other failure.
         """
         if not self.is_alive:
-            raise await self._why_ended()
+            raise await self._disconnect_error()
         number = self.tell(method, **arguments)
         waiting = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
@@ -102,7 +104,7 @@ class Link:
             if self._waiting.pop(number, None) is not None:
                 wire.send(self._writer, {"id": number, "method": "cancel"})
         if answer is None:
-            raise await self._why_ended()
+            raise await self._disconnect_error()
         if "error" in answer:
             raise EnvironmentFailed(f"{self.node.name}: {answer['error']}")
         return answer["result"]
@@ -125,16 +127,16 @@ class Link:
 
     async def _read(self) -> None:
         while (answer := await wire.receive(self._reader)) is not None:
-            self._settle(answer["id"], answer)
+            self._resolve_request(answer["id"], answer)
         for number in list(self._waiting):
-            self._settle(number, None)
+            self._resolve_request(number, None)
 
-    def _settle(self, number: int, answer: dict[str, Any] | None) -> None:
+    def _resolve_request(self, number: int, answer: dict[str, Any] | None) -> None:
         waiting = self._waiting.pop(number, None)
         if waiting is not None and not waiting.done():
             waiting.set_result(answer)
 
-    async def _why_ended(self) -> NodeLost | EnvironmentFailed:
+    async def _disconnect_error(self) -> NodeLost | EnvironmentFailed:
         if self.node in self._launcher.nodes:
             await self._launcher.roll_call()
         if self.node in self._launcher.nodes:

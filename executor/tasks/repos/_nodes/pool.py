@@ -32,10 +32,10 @@ from libra.core.ids import ToolStatus
 
 _FETCH_S: Final = 7200.0
 _OPEN_S: Final = 3600.0
-_BEYOND_ITS_LIMIT_S: Final = 300.0
+_HANG_MARGIN_S: Final = 300.0
 """The time past a command's limit, which the server itself enforces, after which the server counts as hung."""
 _FIRST_RETRY_S: Final = 5.0
-_LONGEST_RETRY_S: Final = 600.0
+_MAX_RETRY_S: Final = 600.0
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -110,9 +110,9 @@ class Pool:
         self._last_opened = repair
         if node not in self.left_out:  # Two nodes that each lack an image must not exclude each other.
             for other, problem in problems.items():
-                self._leave_out(other, problem)
+                self._exclude_node(other, problem)
 
-    def _leave_out(self, node: Node, reason: str) -> None:
+    def _exclude_node(self, node: Node, reason: str) -> None:
         if node not in self.left_out and node in self._launcher.nodes:
             self.left_out[node] = reason
             # Use a fresh context, or the retries' waits would be attributed to the caller's episode.
@@ -136,14 +136,14 @@ class Pool:
         """
         while node in self._launcher.nodes:
             delay_s = self._retry_delays_s.get(node, _FIRST_RETRY_S)
-            self._retry_delays_s[node] = min(2 * delay_s, _LONGEST_RETRY_S)
+            self._retry_delays_s[node] = min(2 * delay_s, _MAX_RETRY_S)
             await asyncio.sleep(delay_s)
-            if await self._works(node):
+            if await self._probe_node(node):
                 _LOG.warning("note: %s runs episodes' commands again", node.name)
                 break
         del self.left_out[node]
 
-    async def _works(self, node: Node) -> bool:
+    async def _probe_node(self, node: Node) -> bool:
         try:
             link = self._links.get(node)
             if link is None or not link.is_alive:
@@ -171,7 +171,7 @@ class Pool:
             try:
                 await self._start(node)
             except (UserError, OSError) as error:
-                self._leave_out(node, str(error))
+                self._exclude_node(node, str(error))
 
         await asyncio.gather(*map(start, nodes))
 
@@ -225,7 +225,7 @@ class RemotePlace:
         self._link, repair = link, self._repair
         link.groups[self._group] += 1
         loop = asyncio.get_running_loop()
-        self._leave = weakref.finalize(self, _leave_soon, loop, link, self._group, self._number)
+        self._leave = weakref.finalize(self, _schedule_close, loop, link, self._group, self._number)
         files = {"repository": wire.plain_files(repair.repository), "tests": wire.plain_files(repair.tests)}
         try:
             # A start has its own deadline, so that a hung start leaves the episode time to try another node.
@@ -254,24 +254,24 @@ class RemotePlace:
         link, clock = self._link, asyncio.get_running_loop().time
         assert link is not None
         called_s = clock()
-        self._raise_if_left_out(link.node)
+        self._raise_if_excluded(link.node)
         try:
             # Take the node's slot first, so that waiting for a busy node ties up no job-wide slot.
             async with link.commands, self._pool.commands:
                 waited_s = clock() - called_s
                 arguments |= {"place": self._number, "time_limit_s": time_limit_s}
-                fields = await link.ask(method, time_limit_s + _BEYOND_ITS_LIMIT_S, **arguments)
+                fields = await link.ask(method, time_limit_s + _HANG_MARGIN_S, **arguments)
         except EnvironmentFailed:
             if link.is_alive:  # Open a spare workspace to find out whether the whole node is broken.
                 with contextlib.closing(self._pool.place(self._repair, Group(link))) as spare:
                     await spare.open()
-            self._raise_if_left_out(link.node)
+            self._raise_if_excluded(link.node)
             raise
-        self._raise_if_left_out(link.node)
+        self._raise_if_excluded(link.node)
         status, latency_s = ToolStatus(fields["status"]), clock() - called_s
         return ToolResult(status, fields["payload"], latency_s, fields["exit_code"], waited_s)
 
-    def _raise_if_left_out(self, node: Node) -> None:
+    def _raise_if_excluded(self, node: Node) -> None:
         """Raise NodeLost if the node has been excluded, because its results cannot be trusted.
 
         Whatever stops containers from starting, such as a full disk, may also make a correct fix fail.
@@ -280,7 +280,7 @@ class RemotePlace:
             raise NodeLost(f"node {node.name} was left out with the episode's repository: {reason}")
 
 
-def _leave_soon(loop: asyncio.AbstractEventLoop, link: Link, group: Group, place: int) -> None:
+def _schedule_close(loop: asyncio.AbstractEventLoop, link: Link, group: Group, place: int) -> None:
     def leave() -> None:
         link.groups[group] -= 1
         if not link.groups[group]:

@@ -38,7 +38,7 @@ class _Server:
     async def serve(self, reader: asyncio.StreamReader) -> None:
         try:
             while (request := await wire.receive(reader)) is not None:
-                self._take(request)
+                self._dispatch(request)
         finally:
             for task in self._answering.values():
                 task.cancel()
@@ -46,18 +46,18 @@ class _Server:
             if self._site is not None:
                 await self._site.close()
 
-    def _take(self, request: dict[str, Any]) -> None:
+    def _dispatch(self, request: dict[str, Any]) -> None:
         number, method = request.pop("id"), request.pop("method")
         if method == "cancel":
             if number in self._answering:
                 self._answering[number].cancel()
             return
-        task = self._answering[number] = asyncio.create_task(self._answer(number, method, request))
+        task = self._answering[number] = asyncio.create_task(self._respond(number, method, request))
         task.add_done_callback(lambda _: self._answering.pop(number))
         if "place" in request and method != "close":
             self._last_use[request["place"]] = task
 
-    async def _answer(self, number: int, method: str, arguments: Mapping[str, Any]) -> None:
+    async def _respond(self, number: int, method: str, arguments: Mapping[str, Any]) -> None:
         try:
             answer = {"result": await getattr(self, f"_on_{method}")(**arguments)}
         except (UserError, OSError) as error:

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-_AROUND_LINES = 4
+_CONTEXT_LINES = 4
 _FOLDER_LEVELS = 2
 _DEFINITION = re.compile(r"\s*(?:class|def|async def)\s")
 
@@ -33,7 +33,7 @@ def view(path: Path, given: dict[str, Any]) -> str:
 
 def create(path: Path, given: dict[str, Any]) -> str:
     """Create a file with the given `file_text`. The file must not exist yet."""
-    text = _needed(given, "file_text")
+    text = _required_argument(given, "file_text")
     if path.exists():
         raise Refused(f"{path} exists already; change it with str_replace")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -43,7 +43,7 @@ def create(path: Path, given: dict[str, Any]) -> str:
 
 def str_replace(path: Path, given: dict[str, Any]) -> str:
     """Replace `old_str`, which must occur exactly once in the file, with `new_str`."""
-    text, old, new = _read(path), _needed(given, "old_str"), given.get("new_str", "")
+    text, old, new = _read(path), _required_argument(given, "old_str"), given.get("new_str", "")
     count = text.count(old) if old else 0
     if count != 1:
         raise Refused(f"old_str must stand in {path} once, and stands there {count} times")
@@ -54,11 +54,15 @@ def str_replace(path: Path, given: dict[str, Any]) -> str:
 
 def insert(path: Path, given: dict[str, Any]) -> str:
     """Insert `new_str` after line `insert_line`, or at the top of the file if that is 0."""
-    text, after, new = _read(path), _needed(given, "insert_line"), _needed(given, "new_str")
+    text, after, new = (
+        _read(path),
+        _required_argument(given, "insert_line"),
+        _required_argument(given, "new_str"),
+    )
     lines = _lines(text)
     if not 0 <= after <= len(lines):
         raise Refused(f"insert_line must be from 0 to {len(lines)}, got {after}")
-    changed = _ended("".join(lines[:after])) + _ended(new) + "".join(lines[after:])
+    changed = _with_final_newline("".join(lines[:after])) + _with_final_newline(new) + "".join(lines[after:])
     _change(path, text, changed)
     return _report(path, changed, after + 1, new)
 
@@ -77,7 +81,7 @@ def undo_edit(path: Path, given: dict[str, Any]) -> str:
     return f"the last change of {path} is undone"
 
 
-def _needed(given: dict[str, Any], name: str) -> Any:
+def _required_argument(given: dict[str, Any], name: str) -> Any:
     if name not in given:
         raise Refused(f"{given['command']} needs {name}")
     return given[name]
@@ -92,7 +96,7 @@ def _lines(text: str) -> list[str]:
     return re.findall(r".*\n|.+", text)
 
 
-def _ended(text: str) -> str:
+def _with_final_newline(text: str) -> str:
     return text if not text or text.endswith("\n") else text + "\n"
 
 
@@ -111,8 +115,8 @@ def _numbered(lines: list[str], numbers: list[int]) -> str:
 
 def _report(path: Path, text: str, first: int, new: str) -> str:
     lines = _lines(text)
-    last = min(len(lines), first + new.count("\n") + _AROUND_LINES)
-    numbers = list(range(max(1, first - _AROUND_LINES), last + 1))
+    last = min(len(lines), first + new.count("\n") + _CONTEXT_LINES)
+    numbers = list(range(max(1, first - _CONTEXT_LINES), last + 1))
     return f"{path} is changed, and now reads:\n{_numbered(lines, numbers)}"
 
 

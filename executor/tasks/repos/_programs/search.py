@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-_MOST_FILES = 100
+_MAX_FILES = 100
 
 
 def in_file(path: Path, term: bytes) -> list[str]:
@@ -27,7 +27,7 @@ def in_folder(folder: Path, term: bytes) -> list[str]:
             if term in content and b"\0" not in content:
                 count = sum(term in line for line in content.split(b"\n"))
                 found.append(f"{path} (matching lines: {count})")
-    if len(found) > _MOST_FILES:
+    if len(found) > _MAX_FILES:
         return [f"{len(found)} files match; search for something more specific, or in a smaller folder"]
     return found
 

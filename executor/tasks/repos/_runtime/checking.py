@@ -38,12 +38,12 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
     problems: list[str] = []
     damaged = await asyncio.to_thread(_damaged, runtime, images)
     for image in damaged[:_NUM_DAMAGED_TRIED]:
-        problems += (await _try(runtime, image))[0]
+        problems += (await _probe_image(runtime, image))[0]
     if problems and len(damaged) > _NUM_DAMAGED_TRIED:
         problems.append(f"{len(damaged) - _NUM_DAMAGED_TRIED:,} more images look damaged or are missing")
     exposure = None
     for image in sorted(images, key=set(damaged).__contains__)[:_NUM_FIRST_TRIED]:
-        found, exposure = await _try(runtime, image)
+        found, exposure = await _probe_image(runtime, image)
         problems += [problem for problem in found if problem not in problems]
         if exposure is not None:
             break
@@ -76,7 +76,7 @@ def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
     return [image for image in images if is_path(image) and looks_damaged(Path(image))]
 
 
-async def _try(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
+async def _probe_image(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
     """Start a container from `image` and return `([error], None)` or `([], its access to the host)`."""
     place = ContainerPlace(runtime, image)
     try:

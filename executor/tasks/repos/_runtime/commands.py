@@ -13,7 +13,7 @@ _FOLDER: Final = re.compile(r"(?P<host>/[^:,]*)(?::(?P<inside>/[^:,]*))?(?::(?P<
 
 # PID 1 inherits orphaned processes, and a shell reaps them once they exit. Its `sleep` is killed along with
 # them after every command, so the container's lifetime ($0) is measured against the machine's uptime.
-_FIRST_PROCESS: Final = (
+_INIT_SCRIPT: Final = (
     "read now _ </proc/uptime; end=$((${now%.*} + $0)); "
     'while read now _ </proc/uptime && [ "${now%.*}" -lt "$end" ]; do sleep $((end - ${now%.*})) & wait; done'
 )
@@ -89,7 +89,7 @@ BUILT_IN: Final = {
             *("docker", "run", "--detach", "--rm", "--name", "{name}", NETWORK, FOLDERS),
             *("--memory", "{memory_bytes}", "--pids-limit", "{max_processes}"),
             *("--security-opt", "no-new-privileges"),
-            *("--entrypoint", "/bin/sh", "{image}", "-c", _FIRST_PROCESS, "{lifetime_s}"),
+            *("--entrypoint", "/bin/sh", "{image}", "-c", _INIT_SCRIPT, "{lifetime_s}"),
         ),
         call=("docker", "exec", "--interactive", "--workdir", "{workdir}", "{name}"),
         end=("docker", "rm", "--force", "{name}"),

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools._threads import ONE_THREAD
 
-_KERNELS: Final = ("/proc", "/sys", "/dev")
-_OWN_VOLUME: Final = re.compile(r"/volumes/[0-9a-f]{64}/_data$")
+_KERNEL_MOUNTS: Final = ("/proc", "/sys", "/dev")
+_ANONYMOUS_VOLUME: Final = re.compile(r"/volumes/[0-9a-f]{64}/_data$")
 """The anonymous volume that Docker creates per container if the image declares a VOLUME."""
 _OCTAL: Final = re.compile(r"\\([0-7]{3})")
 _IN_EVERY_IMAGE: Final = frozenset(
@@ -84,8 +84,10 @@ def _foreign_mounts(lines: list[str], container: str, named: Collection[str]) ->
         if not separator:
             continue
         source, inside, options = map(_unescaped, before.split()[3:6])
-        is_expected = any(PurePosixPath(inside).is_relative_to(folder) for folder in (*_KERNELS, *named))
-        if not (inside == "/" or is_expected or container in source or _OWN_VOLUME.search(source)):
+        is_expected = any(
+            PurePosixPath(inside).is_relative_to(folder) for folder in (*_KERNEL_MOUNTS, *named)
+        )
+        if not (inside == "/" or is_expected or container in source or _ANONYMOUS_VOLUME.search(source)):
             yield Mount(inside, source, after.split()[0], "rw" in options.split(","))
 
 

@@ -6,7 +6,7 @@ from typing import Final
 from executor.tasks.tools.result import ToolResult
 
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
-_OUR_REMARK: Final = re.compile(r"\[exit code \d+\]")
+_EXIT_CODE_MARKER: Final = re.compile(r"\[exit code \d+\]")
 _ERROR: Final = re.compile(r"(?:FATAL|ERROR) *:|docker: |Error[: ]")
 # After a failed start, Apptainer prints this cleanup error before the actual cause.
 _CLEANUP: Final = "container cleanup failed"
@@ -22,10 +22,10 @@ NETWORK_FIX: Final = (
 def reason_of(result: ToolResult) -> str:
     """Return the output's first error line, which is the root cause, or else its last line."""
     lines = [" ".join(line.split()) for line in _COLOUR.sub("", result.payload).splitlines() if line.strip()]
-    said = [line for line in lines if not _OUR_REMARK.fullmatch(line)] or lines or [""]
-    errors = [line for line in said if _ERROR.match(line)]
+    runtime_lines = [line for line in lines if not _EXIT_CODE_MARKER.fullmatch(line)] or lines or [""]
+    errors = [line for line in runtime_lines if _ERROR.match(line)]
     causes = [line for line in errors if _CLEANUP not in line] or errors
-    return (causes[0] if causes else said[-1])[-_SHOWN_CHARACTERS:]
+    return (causes[0] if causes else runtime_lines[-1])[-_SHOWN_CHARACTERS:]
 
 
 def needs_unpacking(reason: str) -> bool:

@@ -17,16 +17,24 @@ _PROXIES: Final = tuple(
     for kind in ("http", "https", "ftp", "all", "no")
     for spelling in (f"{kind}_proxy", f"{kind}_proxy".upper())
 )
-_OF_APPTAINER: Final = ("CACHEDIR", "TMPDIR", "CONFIGDIR", "DISABLE_CACHE", "DOCKER_*", "AUTH*", "NO*HTTPS")
+_APPTAINER_SUFFIXES: Final = (
+    "CACHEDIR",
+    "TMPDIR",
+    "CONFIGDIR",
+    "DISABLE_CACHE",
+    "DOCKER_*",
+    "AUTH*",
+    "NO*HTTPS",
+)
 _BUS: Final = "DBUS_SESSION_BUS_ADDRESS"
 _NEEDED: Final = (
     *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "LD_LIBRARY_PATH", "XDG_*", _BUS),
     *("SSL_CERT_*", "SSH_AUTH_SOCK", "DOCKER_*", "CONTAINER_HOST", "CONTAINERS_*", "REGISTRY_AUTH_FILE"),
-    *(f"{program}_{name}" for program in ("APPTAINER", "SINGULARITY") for name in _OF_APPTAINER),
+    *(f"{program}_{name}" for program in ("APPTAINER", "SINGULARITY") for name in _APPTAINER_SUFFIXES),
     *_PROXIES,
 )
 _RUNTIME_PREFIXES: Final = ("APPTAINER", "SINGULARITY", "DOCKER_", "CONTAINER_HOST", "CONTAINERS_", "PODMAN_")
-_MENTIONED: Final = re.compile(r"\$\{?([A-Za-z_]\w*)")
+_VARIABLE_REFERENCE: Final = re.compile(r"\$\{?([A-Za-z_]\w*)")
 _SHELL_NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 
 
@@ -45,7 +53,9 @@ class Variables:
     @classmethod
     def of(cls, own: ContainerCommands) -> "Variables":
         """Build the allowlists from the config, also passing any `$NAME` that its custom commands use."""
-        mentioned = _MENTIONED.findall(" ".join((*own.start, *own.call, *own.end, *own.probe, *own.fetch)))
+        mentioned = _VARIABLE_REFERENCE.findall(
+            " ".join((*own.start, *own.call, *own.end, *own.probe, *own.fetch))
+        )
         return cls(_any_of(own.variables), _any_of((*_NEEDED, *mentioned, *own.variables)))
 
     def without_dbus(self) -> "Variables":

@@ -21,14 +21,14 @@ from libra.core.errors import UserError
 
 _MAX_WORDS: Final = 32
 """The maximum number of query words used. More would cost time and add little."""
-_FUNCTION_WORDS: Final = re.compile(
+_STOP_WORDS: Final = re.compile(
     "an?|and|are|at|by|did|do|does|for|from|had|has|have|how|in|is|it|of|on|or|that|the|there|this|to|was|were|what|"
     "when|where|which|who|whose|with"
 )
 """Stop words, dropped unless the query has no others. Nearly all passages match them, which is slow and
 uninformative.
 """
-_WATCH_EVERY: Final = 10_000
+_DEADLINE_CHECK_INSTRUCTIONS: Final = 10_000
 """The number of SQLite instructions between deadline checks. Ranking one passage takes about ten."""
 _BATCH_ROWS: Final = 10_000
 _TITLE_WEIGHT: Final = 2.0
@@ -100,12 +100,12 @@ class Fts5Search:
         words = list(dict.fromkeys(re.findall(r"\w+", query.lower())))
         if not words:
             raise SearchError("the query has no word")
-        words = [word for word in words if not _FUNCTION_WORDS.fullmatch(word)] or words
+        words = [word for word in words if not _STOP_WORDS.fullmatch(word)] or words
         match = " OR ".join(f'"{word}"' for word in words[:_MAX_WORDS])
         with waiting_for_slot():
             connection = await self._idle.get()
         asked = asyncio.ensure_future(
-            asyncio.to_thread(_ask, connection, match, num_hits, self._time_limit_s)
+            asyncio.to_thread(_run_query, connection, match, num_hits, self._time_limit_s)
         )
         asked.add_done_callback(lambda done: self._free(connection, done))
         return await asyncio.shield(asked)
@@ -133,10 +133,10 @@ class Fts5Search:
             done.exception()
 
 
-def _ask(connection: sqlite3.Connection, match: str, num_hits: int, limit_s: float) -> list[Hit]:
+def _run_query(connection: sqlite3.Connection, match: str, num_hits: int, limit_s: float) -> list[Hit]:
     """Run a query in a worker thread, enforcing the time limit here because threads cannot be killed."""
     end_s = time.monotonic() + limit_s
-    connection.set_progress_handler(lambda: time.monotonic() > end_s, _WATCH_EVERY)
+    connection.set_progress_handler(lambda: time.monotonic() > end_s, _DEADLINE_CHECK_INSTRUCTIONS)
     try:
         return [Hit(*row) for row in connection.execute(_QUERY, (match, num_hits))]
     except sqlite3.Error as error:

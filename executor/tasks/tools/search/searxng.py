@@ -99,7 +99,7 @@ class SearxngSearch:
         if not query.strip():
             raise SearchError("the query has no word")
         with contextlib.suppress(_Passing, SearchTimeout):
-            return (await self._try(query))[:num_hits]
+            return (await self._request_with_retries(query))[:num_hits]
         if self._watch is None or self._watch.done():
             self._watch = asyncio.create_task(self._wait_for_server())
         if problem := await asyncio.shield(self._watch):
@@ -108,20 +108,20 @@ class SearxngSearch:
                 f"({self.config.outage_limit_s:g} s)"
             )
         try:
-            return (await self._try(query))[:num_hits]
+            return (await self._request_with_retries(query))[:num_hits]
         except _NoEngine:  # The other engines work, and found nothing.
             return []
         except _Unreachable as error:
             raise EnvironmentFailed(str(error), place=self.config.url) from error
 
-    async def _try(self, query: str) -> list[Hit]:
+    async def _request_with_retries(self, query: str) -> list[Hit]:
         wait_s = self.config.retry_wait_s
         for _ in range(self.config.num_tries - 1):
             with contextlib.suppress(_Passing, SearchTimeout):
-                return await self._ask(query)
+                return await self._request(query)
             await asyncio.sleep(wait_s)
             wait_s *= 2
-        return await self._ask(query)
+        return await self._request(query)
 
     async def _wait_for_server(self) -> str:
         """Probe the server until it answers and return "", or return the error after `outage_limit_s`."""
@@ -129,7 +129,7 @@ class SearxngSearch:
         end_s = clock() + self.config.outage_limit_s
         while True:
             try:
-                await self._ask(_PROBE)
+                await self._request(_PROBE)
             except (SearchError, EnvironmentFailed) as error:
                 if clock() >= end_s:
                     return str(error)
@@ -141,7 +141,7 @@ class SearxngSearch:
         """Verify that the server answers test queries with JSON, even without hits, or raise UserError."""
         try:
             for _ in range(_NUM_CHECKS):
-                await self._try(_PROBE)
+                await self._request_with_retries(_PROBE)
         except (SearchError, EnvironmentFailed) as error:
             problem = without_place(error, self.config.url) if isinstance(error, UserError) else str(error)
             raise UserError(
@@ -159,7 +159,7 @@ class SearxngSearch:
         if session is not None:
             await session.close()
 
-    async def _wait_for_turn(self) -> None:
+    async def _wait_for_rate_limit(self) -> None:
         """Sleep until the rate limit allows the next request, spacing requests evenly."""
         if self.config.max_requests_per_s:
             now_s = asyncio.get_running_loop().time()
@@ -168,8 +168,8 @@ class SearxngSearch:
             with waiting_for_slot():
                 await asyncio.sleep(at_s - now_s)
 
-    async def _ask(self, query: str) -> list[Hit]:
-        await self._wait_for_turn()
+    async def _request(self, query: str) -> list[Hit]:
+        await self._wait_for_rate_limit()
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(total=self.config.time_limit_s)
@@ -196,15 +196,15 @@ class SearxngSearch:
 
 
 def _check_status(status: int, location: str) -> None:
-    said = f"answered with status {status}"
+    message = f"answered with status {status}"
     if status == 429:
         raise _Unreachable(
-            f"{said}: set server.limiter to false in its settings.yml, or lower max_requests_per_s"
+            f"{message}: set server.limiter to false in its settings.yml, or lower max_requests_per_s"
         )
     if status in _TRY_AGAIN:
-        raise (_Passing if status == 500 else _Unreachable)(said)
+        raise (_Passing if status == 500 else _Unreachable)(message)
     if status in _BAD_QUERY:
-        raise SearchError(said)
+        raise SearchError(message)
     if status == 403:
         raise EnvironmentFailed(f"refused JSON with status 403: {_NO_JSON}")
     if 300 <= status < 400:
@@ -212,7 +212,7 @@ def _check_status(status: int, location: str) -> None:
             f"redirects to {location[:200]!r}: set searxng.url to the server's final address"
         )
     if status != 200:
-        raise EnvironmentFailed(said)
+        raise EnvironmentFailed(message)
 
 
 def _read(body: bytes) -> list[Hit]:

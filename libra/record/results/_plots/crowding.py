@@ -46,8 +46,8 @@ class Labels(Artist):
         for column in (rows, self.beside):
             _shrink(column, renderer)
         for texts in (_tick_labels(ax.xaxis), rows or _tick_labels(ax.yaxis), self.beside):
-            self._thin_out(texts, renderer)
-        self._thin_out(
+            self._hide_overlapping(texts, renderer)
+        self._hide_overlapping(
             [text for text, span in self.optional if self._fits(ax, text, span, renderer)], renderer
         )
 
@@ -61,7 +61,7 @@ class Labels(Artist):
             self._hide(text)
         return fits
 
-    def _thin_out(self, texts: Sequence[Text], renderer: Any) -> None:
+    def _hide_overlapping(self, texts: Sequence[Text], renderer: Any) -> None:
         """Hide each text that overlaps an earlier visible one."""
         shown: list[Bbox] = []
         gap = renderer.points_to_pixels(1.5)

@@ -78,7 +78,7 @@ def sample_turns(
         always: The IDs of trajectories that sampling must keep.
     """
     needed: Frame = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
-    shown = _some_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
+    shown = _sample_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
     begin = turns["started_s"].fillna(turns["submitted_s"])
     known = turns.assign(begin_s=begin, queued_s=begin - turns["submitted_s"])
@@ -110,7 +110,7 @@ def sample_turns(
     return GanttSample(kept, shown, (first, last), "; ".join(parts))
 
 
-def _some_replicas(replicas: Frame, always: Frame) -> Frame:
+def _sample_replicas(replicas: Frame, always: Frame) -> Frame:
     ordered = replicas.sort_values(["tp", "replica_id"], ascending=[False, True], kind="stable")
     if len(ordered) <= MAX_REPLICAS:
         return ordered
@@ -177,7 +177,7 @@ def plot_gantt(
     """
     last = [] if train_steps is None else stragglers(trajectories, train_steps)["trajectory_id"].tolist()
     sample = sample_turns(turns, replicas, window_s, last)
-    bases, height = _bases(sample)
+    bases, height = _lane_offsets(sample)
     trains = train_steps is not None and len(train_steps) > 0
     trained_s = float(train_steps["finished_s"].max()) if train_steps is not None and trains else 0.0
     width = 9.5
@@ -201,13 +201,13 @@ def plot_gantt(
     if window_s is None and sample.window_s[0] == 0.0:  # Colocated replicas end before the last train step.
         ax.set_xlim(right=max(sample.window_s[1], trained_s))
     ax.set_title(title or "Turns by replica")
-    said = "a colour per prompt group (they repeat); " if colour == "group" else ""
-    note(ax, said + (sample.remark or "all turns"))
+    colour_note = "a colour per prompt group (they repeat); " if colour == "group" else ""
+    note(ax, colour_note + (sample.remark or "all turns"))
     legend_below(figure, handles, labels, width, ax)
     return figure
 
 
-def _bases(sample: GanttSample) -> tuple[dict[int, tuple[float, int]], float]:
+def _lane_offsets(sample: GanttSample) -> tuple[dict[int, tuple[float, int]], float]:
     """Return each replica's starting y and number of lanes, and the total height in lanes."""
     most = sample.turns.groupby("replica_id")["lane"].max() if len(sample.turns) else {}
     at, bases = 0.0, {}

@@ -29,7 +29,7 @@ _SLACK: Final = 1.06
 _PAD: Final = 5.0
 _ROW_SHARE, _SIDE_SHARE = 0.36, 0.24
 """The maximum fractions of the width for the row labels and for the texts beside the axes."""
-_MOST_NAME_CHARACTERS: Final = 88
+_MAX_NAME_CHARACTERS: Final = 88
 _BREAKS: Final = (r"(?<= )(?!%)", r"(?<==)", r"(?<=[_/])|(?<=\.)(?=\D)", r"")
 """Line break patterns in order of preference: between words, after `=`, at a separator in a name, and anywhere."""
 
@@ -95,10 +95,10 @@ def _line_width(line: str, font: FontProperties) -> float:
 
 def wrapped(text: str, font: FontProperties, most: float) -> str:
     """Return the text wrapped to lines of at most `most` points in width."""
-    return "\n".join(part for line in text.split("\n") for part in _broken(line, font, most, _BREAKS))
+    return "\n".join(part for line in text.split("\n") for part in _split_line(line, font, most, _BREAKS))
 
 
-def _broken(line: str, font: FontProperties, most: float, breaks: Sequence[str]) -> list[str]:
+def _split_line(line: str, font: FontProperties, most: float, breaks: Sequence[str]) -> list[str]:
     """Split a line at the first pattern in `breaks`, using later patterns for pieces that are still too wide."""
     if not breaks or width_of(line, font) <= most:
         return [line]
@@ -107,7 +107,7 @@ def _broken(line: str, font: FontProperties, most: float, breaks: Sequence[str])
         if lines[-1] and width_of((lines[-1] + piece).rstrip(), font) > most:
             lines.append("")
         lines[-1] += piece
-    return [part for each in lines for part in _broken(each.rstrip(), font, most, breaks[1:])]
+    return [part for each in lines for part in _split_line(each.rstrip(), font, most, breaks[1:])]
 
 
 def wrap_text(text: Text, most: float) -> None:
@@ -122,7 +122,7 @@ def height_of(text: Text) -> float:
 
 def row_names(ax: Axes, names: Sequence[str]) -> list[str]:
     """Return the row labels, shortened and wrapped to leave space for the plot."""
-    short = shortened(names, _MOST_NAME_CHARACTERS)
+    short = shortened(names, _MAX_NAME_CHARACTERS)
     font = FontProperties(size=mpl.rcParams["ytick.labelsize"])
     return [wrapped(short[name], font, _ROW_SHARE * size_of(ax)[0]) for name in names]
 

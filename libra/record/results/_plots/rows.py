@@ -10,7 +10,7 @@ from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._plots.utilisation import Floats, outages, time_mean, weight_loads
 
-_MOST_REPLICA_ROWS: Final = 16
+_MAX_REPLICA_ROWS: Final = 16
 """The maximum number of replica rows. Beyond it, several replicas are averaged into one row."""
 _VISIBLE_SHARE: Final = 0.02
 """The minimum fraction of time for which a row of waiting trajectories must be nonempty to be drawn."""
@@ -43,11 +43,11 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
     turns = dict(iter(run.turns[["replica_id", "submitted_s", "finished_s"]].groupby("replica_id")))
     loads, away = weight_loads(run.events), outages(run.events)
     rows: list[Row] = []
-    for places in np.array_split(np.arange(len(replicas)), min(len(replicas), _MOST_REPLICA_ROWS) or 1):
+    for places in np.array_split(np.arange(len(replicas)), min(len(replicas), _MAX_REPLICA_ROWS) or 1):
         members = replicas.iloc[places]
         if len(members):
             parts = [
-                _of_replica(each, turns.get(each.replica_id, run.turns.iloc[:0]), loads, away, edges)
+                _replica_series(each, turns.get(each.replica_id, run.turns.iloc[:0]), loads, away, edges)
                 for each in members.itertuples()
             ]
             count, idle, loading = np.mean(parts, axis=0)
@@ -84,17 +84,23 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
 
 def _other_slot_waits(run: Run, edges: Floats) -> Floats:
     """Return the mean number of trajectories per time bin that wait for a slot to start or for a group reward."""
-    lives: Frame = run.trajectories.dropna(subset="life_s")
+    trajectories: Frame = run.trajectories.dropna(subset="life_s")
     turns: Frame = run.turns
     of_turns = turns.groupby([turns["tool_status"].notna(), "trajectory_id"])["slot_wait_s"].sum()
     calls_s, last_s = (
-        lives["trajectory_id"].map(of_turns.get(is_call, {})).astype(float).fillna(0.0)
+        trajectories["trajectory_id"].map(of_turns.get(is_call, {})).astype(float).fillna(0.0)
         for is_call in (True, False)
     )
-    lives = lives.assign(granted_s=lives["started_s"] - lives["starting_s"])
-    lives["asked_s"] = lives["granted_s"] - (lives["slot_wait_s"] - calls_s).clip(lower=0)
-    lives["scoring_s"] = lives["finished_s"] + (lives["reward_wait_s"] - last_s).clip(lower=0)
-    return _mean(lives, "asked_s", "granted_s", edges) + _mean(lives, "finished_s", "scoring_s", edges)
+    trajectories = trajectories.assign(granted_s=trajectories["started_s"] - trajectories["starting_s"])
+    trajectories["asked_s"] = trajectories["granted_s"] - (trajectories["slot_wait_s"] - calls_s).clip(
+        lower=0
+    )
+    trajectories["scoring_s"] = trajectories["finished_s"] + (trajectories["reward_wait_s"] - last_s).clip(
+        lower=0
+    )
+    return _mean(trajectories, "asked_s", "granted_s", edges) + _mean(
+        trajectories, "finished_s", "scoring_s", edges
+    )
 
 
 def is_visible(row: Row) -> bool:
@@ -102,7 +108,7 @@ def is_visible(row: Row) -> bool:
     return bool((row.count >= 0.5).mean() >= _VISIBLE_SHARE)
 
 
-def _of_replica(replica: Frame, turns: Frame, loads: Frame, away: Frame, edges: Floats) -> list[Floats]:
+def _replica_series(replica: Frame, turns: Frame, loads: Frame, away: Frame, edges: Floats) -> list[Floats]:
     """Return a replica's mean request count, idle fraction and weight-loading fraction per time bin."""
     own_loads, own_away = (each[each["replica_id"] == replica.replica_id] for each in (loads, away))
     there = time_mean(np.array([replica.ready_s]), np.array([replica.end_s]), edges)

@@ -28,7 +28,7 @@ from libra.record.results._steps import stragglers, without_numbers
 
 _WIDTH_IN: Final = 9.5
 _NUM_BINS: Final = 900
-_MOST_LABELLED: Final = 12
+_MAX_LABELLED_STEPS: Final = 12
 """The maximum number of visible steps for which step numbers and straggler lengths are labelled."""
 _HEIGHT: Final = 0.86
 """The height of a full row. Row n spans y = n to n + 1, and row 0 is the trainer."""
@@ -42,7 +42,7 @@ _TRAINER: Final = {
     "weight sync": PALETTE[0],
     "resizing": MUTED,
 }
-_MOVES: Final = (PALETTE[4], "#7B3294", "#8C6D1F")
+_MOVE_COLOURS: Final = (PALETTE[4], "#7B3294", "#8C6D1F")
 """The colours for the most frequent migration reasons. Other migrations are grey."""
 
 _ABOVE: Final[Any] = {"ha": "right", "va": "bottom"}
@@ -100,7 +100,7 @@ def _moves_of(run: Run) -> Frame:
 
 def _colours_of_reasons(moved: Sequence[Frame]) -> dict[str, str]:
     reasons, counts = np.unique(np.concatenate([each["reason"] for each in moved]), return_counts=True)
-    return dict(zip(reasons[np.argsort(-counts, kind="stable")], _MOVES, strict=False))
+    return dict(zip(reasons[np.argsort(-counts, kind="stable")], _MOVE_COLOURS, strict=False))
 
 
 def _draw_rows(ax: Axes, rows: Sequence[Row], edges: Floats, most: float, legend: _Legend) -> None:
@@ -133,7 +133,7 @@ def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
             ax.broken_barh(bars, (1 - _HEIGHT, _HEIGHT), color=_TRAINER[name], linewidth=0)
             legend[name] = Patch(color=_TRAINER[name])
     in_view = steps[steps["finished_s"].between(edges[0], edges[-1])]
-    for step in in_view.itertuples() if len(in_view) <= _MOST_LABELLED else ():
+    for step in in_view.itertuples() if len(in_view) <= _MAX_LABELLED_STEPS else ():
         name = f"step {step.version}"
         style.optional(ax.text(step.finished_s, 0.0, name, fontsize="small", color=style.muted(), **_ABOVE))
 
@@ -163,7 +163,7 @@ def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, leg
     )
     if (until_s - turns["finished_s"]).max() > (edges[-1] - edges[0]) / 200:
         legend["the same, on no replica"] = Line2D([], [], color=style.ink(), linewidth=0.8, linestyle=":")
-    for end in ends.itertuples() if len(ends) <= _MOST_LABELLED else ():
+    for end in ends.itertuples() if len(ends) <= _MAX_LABELLED_STEPS else ():
         text = f"{end.output_tokens:,} tokens"
         style.optional(ax.text(end.finished_s, end.height - 0.14, text, fontsize="small", **_ABOVE))
 

@@ -44,7 +44,7 @@ DPI: Final = 130
 _FONT_PT: Final = 9.0
 _NARROWEST_PANEL_IN: Final = 2.6
 
-_LOOK: Final[Any] = {
+_OWN_FIGURE_RC: Final[Any] = {
     "font.family": [DEFAULT_FAMILY, "sans-serif"],  # The second entry is for SVG viewers.
     "font.size": _FONT_PT,
     "axes.titleweight": "bold",
@@ -76,7 +76,7 @@ _COMPACT: Final[Any] = {
     "axes.prop_cycle": cycler(color=PALETTE),
 }
 """The legend and colour rcParams that also apply when drawing into the user's own figures."""
-_ALWAYS: Final[Any] = {
+_FORCED_RC: Final[Any] = {
     "figure.autolayout": False,
     "figure.constrained_layout.use": False,
     "text.usetex": False,
@@ -102,7 +102,7 @@ def styled(draw: Callable[P, R]) -> Callable[P, R]:
 
     @wraps(draw)
     def drawn(*args: P.args, **kwargs: P.kwargs) -> R:
-        with _settings(is_users_figure=any(map(_holds_axes, (*args, *kwargs.values())))):
+        with _settings(is_users_figure=any(map(_contains_axes, (*args, *kwargs.values())))):
             result = draw(*args, **kwargs)
             if isinstance(result, Figure):
                 _fit(result)
@@ -126,7 +126,7 @@ def house_style(write: Callable[P, R]) -> Callable[P, R]:
     return written
 
 
-def _holds_axes(argument: object) -> bool:
+def _contains_axes(argument: object) -> bool:
     first = next(iter(np.ravel(argument)), None) if isinstance(argument, np.ndarray) else argument
     first = first[0] if isinstance(first, list | tuple) and first else first
     return isinstance(first, Axes)
@@ -136,10 +136,10 @@ def _settings(*, is_users_figure: bool) -> AbstractContextManager[None]:
     house = dict(_COMPACT)
     if not is_users_figure:
         scale = 1.0 if _is_default("font.size") else mpl.rcParams["font.size"] / _FONT_PT
-        house |= _LOOK | {key: size * scale for key, size in _SIZES.items()}
+        house |= _OWN_FIGURE_RC | {key: size * scale for key, size in _SIZES.items()}
         if not _is_default("font.sans-serif"):
             del house["font.family"]
-    return mpl.rc_context({key: value for key, value in house.items() if _is_default(key)} | _ALWAYS)
+    return mpl.rc_context({key: value for key, value in house.items() if _is_default(key)} | _FORCED_RC)
 
 
 def _is_default(key: Any) -> bool:
@@ -157,14 +157,14 @@ def _fit(figure: Figure) -> None:
         space = room.fit_labels(ax, labels.beside, labels.has_colour_bar)
         for heading in labels.headings:
             room.wrap_text(heading, space.inside)
-        added += room.fit_titles(ax, space) * room.share_of(ax)[1] + _wrapped_rows(ax, labels)
+        added += room.fit_titles(ax, space) * room.share_of(ax)[1] + _extra_row_height(ax, labels)
         if labels.legend is not None:
             added += _add_legend(figure, ax, *labels.legend)
     if isinstance(figure, Chart):
         figure.set_figheight(figure.get_figheight() + added / room.POINTS_PER_INCH)
 
 
-def _wrapped_rows(ax: Axes, labels: Labels) -> float:
+def _extra_row_height(ax: Axes, labels: Labels) -> float:
     """Return the extra height in points that the rows need for labels of more than two lines."""
     texts = [*(ax.get_yticklabels() if labels.has_named_rows else ()), *labels.beside]
     tallest = max(
@@ -361,7 +361,7 @@ def note(ax: Axes, text: str) -> None:
 
 def empty(ax: Axes, text: str) -> None:
     """Show a message in the centre of the axes that explains why there is nothing to plot."""
-    said = ax.text(0.5, 0.5, text, transform=ax.transAxes, ha="center", va="center", color=muted())
-    labels_of(ax).headings.append(said)
+    message = ax.text(0.5, 0.5, text, transform=ax.transAxes, ha="center", va="center", color=muted())
+    labels_of(ax).headings.append(message)
     ax.set_xticks([])
     ax.set_yticks([])

@@ -99,13 +99,15 @@ def utilisation(
     edges = np.linspace(0.0, end_s, num_bins + 1)
     known = turns.assign(begin_s=turns["started_s"].fillna(turns["submitted_s"]))
     parts = [
-        _one_class(int(tp), members, known, loads, down, edges)
+        _utilisation_for_tp(int(tp), members, known, loads, down, edges)
         for tp, members in replicas.groupby("tp", sort=True)
     ]
     return pd.concat(parts, ignore_index=True)
 
 
-def _one_class(tp: int, members: Frame, turns: Frame, loads: Frame, down: Frame, edges: Floats) -> Frame:
+def _utilisation_for_tp(
+    tp: int, members: Frame, turns: Frame, loads: Frame, down: Frame, edges: Floats
+) -> Frame:
     zero = np.zeros(len(edges) - 1)
     there, busy, paused, running, waiting = zero.copy(), zero.copy(), zero.copy(), zero.copy(), zero.copy()
     for replica in members.itertuples(index=False):
@@ -168,7 +170,7 @@ def plot_utilisation(
     for (left, right), tp in zip(axes, degrees, strict=True):
         part = frame[frame["tp"] == tp]
         handles = list(_panels(left, right, part))
-        left.set_title(f"TP {tp}: {_number(replicas[replicas['tp'] == tp], tp)}")
+        left.set_title(f"TP {tp}: {_replica_count_label(replicas[replicas['tp'] == tp], tp)}")
         there = part["num_replicas"]
         mean = float((part["running_share"] * there).sum() / there.sum())
         note(left, f"running {100 * mean:.0f} % of the time awake")
@@ -183,7 +185,7 @@ def plot_utilisation(
     return figure
 
 
-def _number(members: Frame, tp: int) -> str:
+def _replica_count_label(members: Frame, tp: int) -> str:
     """Return a label such as `4 replicas, 8 GPUs`, using the peak count if it changed during the run."""
     came, left = members["ready_s"].to_numpy(np.float64), members["end_s"].to_numpy(np.float64)
     most = max(int(((came <= at) & (at < left)).sum()) for at in came)

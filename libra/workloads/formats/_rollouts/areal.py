@@ -14,7 +14,7 @@ NAME: Final = "dump of AReaL"
 KEYS: Final = ("task_id", "seqlen", "prompt_len", "tail_version")
 ALSO_READ: Final = ("prompt", "completion", "segments", "reward", "sample_idx")
 HAS_BATCHES: Final = False
-_JOINED: Final = (
+_MERGED_TURNS_REMARK: Final = (
     "have several turns, which this dump does not separate, so their generated tokens form one turn"
 )
 
@@ -41,7 +41,7 @@ def read(record: Any, texts: Texts) -> Rollout:
         prompt=identity_of(prompt) if prompt else "",
         group=text_of(value_at(record, "task_id")),
         reward=value_at(record, "reward"),
-        remarks=(_JOINED,) if len(of_text) > 1 and not segments else (),
+        remarks=(_MERGED_TURNS_REMARK,) if len(of_text) > 1 and not segments else (),
     )
 
 

@@ -90,7 +90,7 @@ class Collector:
         if not is_message(value):
             self._keys.update(dict.fromkeys(names_of(value)))
         if self._texts.unclear and not rollout.is_counted:
-            self._unclear.add(self._two_readings(record))
+            self._unclear.add(self._ambiguous_speaker_error(record))
         rollout.name = rollout.name or record.label
         if record.step and not rollout.step:
             rollout.step, self._has_named_steps = record.step, True
@@ -104,10 +104,10 @@ class Collector:
             rollout.group = self._attempts.group_of(value, rollout.group)
         if rollout.continues and self.rollouts and self.rollouts[-1].group == rollout.group:
             self.rollouts[-1].turns += rollout.turns
-        elif not self._continues_a_call(rollout):
+        elif not self._join_to_episode(rollout):
             self.rollouts.append(rollout)
 
-    def _continues_a_call(self, rollout: Rollout) -> bool:
+    def _join_to_episode(self, rollout: Rollout) -> bool:
         texts = self._texts.last
         return self._episodes is not None and texts is not None and self._episodes.join(rollout, *texts)
 
@@ -142,7 +142,7 @@ class Collector:
             groups_by_step=True,
             groups=group_numbers(self.rollouts),
             has_batches=has_batches,
-            warnings=(*self._guesses(), *warnings, *self._bad_times.warnings()),
+            warnings=(*self._assumption_warnings(), *warnings, *self._bad_times.warnings()),
         )
 
     def _read(self, value: Any, joined: list[Any] | None) -> Rollout:
@@ -169,7 +169,7 @@ class Collector:
         self._bad_rewards.add(UserError(problem, fix=("correct it, or set ", MAPPING_HINT)))
         return None
 
-    def _two_readings(self, record: Record) -> UserError:
+    def _ambiguous_speaker_error(self, record: Record) -> UserError:
         usual = [*COMPLETION_FIELDS["output"], "output_response"]
         names = [self._mapping["output"]] if "output" in self._mapping else usual
         name = next((each for each in names if value_at(record.value, each) is not None), names[0])
@@ -186,7 +186,7 @@ class Collector:
                 f"no record of {path} has {self._mapping[ours]}; correct it", key=f"workload.columns.{key}"
             )
 
-    def _guesses(self) -> list[str]:
+    def _assumption_warnings(self) -> list[str]:
         """Return warnings about assumptions that may make the trace differ from the logged job."""
         counter, rollouts = self._texts.counter, self.rollouts
         is_estimated = not counter.is_exact and not all(each.is_counted for each in rollouts)

@@ -16,8 +16,8 @@ _HEADER_CHARS: Final = 32
 assistant header differently in later prompts.
 """
 _ENDING_CHARS: Final = 48
-_LEAST_ENDING_CHARS: Final = 12
-_LEAST_GROWTH: Final = 4
+_MIN_ENDING_CHARS: Final = 12
+_MIN_GROWTH_TOKENS: Final = 4
 """The minimum growth in prompt tokens between an episode's calls, which chat template markers alone provide."""
 _END_MARKS: Final = re.compile(r"(?:\s*<[|\uff5c][^<>]{1,30}[|\uff5c]>)*\s*\Z")
 
@@ -52,7 +52,7 @@ class Episodes:
 
     def join(self, call: Rollout, prompt: str, completion: str) -> bool:
         """Append an LLM call to the earlier episode that it continues, and return whether one was found."""
-        earlier = None if prompt == self._first_prompt else self._continued(call, prompt)
+        earlier = None if prompt == self._first_prompt else self._find_continued_episode(call, prompt)
         if earlier is None:
             self._first_prompt = prompt
         else:
@@ -61,10 +61,10 @@ class Episodes:
             self.num_joined += 1
         rollout = call if earlier is None else earlier.rollout
         stem = prompt[: max(len(prompt) - _HEADER_CHARS, len(prompt) // 2)]
-        self._open.append(_Episode(rollout, stem, len(prompt), _last_words(completion)))
+        self._open.append(_Episode(rollout, stem, len(prompt), _completion_tail(completion)))
         return earlier is not None
 
-    def _continued(self, call: Rollout, prompt: str) -> _Episode | None:
+    def _find_continued_episode(self, call: Rollout, prompt: str) -> _Episode | None:
         for each in reversed(self._open):
             if len(prompt) <= each.prompt_chars or not prompt.startswith(each.stem):
                 continue
@@ -73,15 +73,16 @@ class Episodes:
             if self._are_in_a_row:
                 if (
                     is_same_task
-                    and call.turns[0].prompt_tokens > each.rollout.turns[-1].prompt_tokens + _LEAST_GROWTH
+                    and call.turns[0].prompt_tokens
+                    > each.rollout.turns[-1].prompt_tokens + _MIN_GROWTH_TOKENS
                 ):
                     return each
-            elif is_same_task and each.rollout.step == call.step and _repeats(prompt, each):
+            elif is_same_task and each.rollout.step == call.step and _repeats_completion(prompt, each):
                 return each
         return None
 
 
-def _last_words(completion: str) -> str:
+def _completion_tail(completion: str) -> str:
     """Return the end of a completion, without trailing special tokens."""
     ending = completion[-2 * _ENDING_CHARS :].rstrip()
     if ending.endswith(">"):
@@ -89,12 +90,12 @@ def _last_words(completion: str) -> str:
     return ending[-_ENDING_CHARS:]
 
 
-def _repeats(prompt: str, episode: _Episode) -> bool:
+def _repeats_completion(prompt: str, episode: _Episode) -> bool:
     """Return whether `prompt` contains the end of the episode's last completion after the earlier prompt.
 
     Very short endings are rejected because they could match by chance.
     """
-    return len(episode.ending) >= _LEAST_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
+    return len(episode.ending) >= _MIN_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
 
 
 def _extend(episode: Rollout, call: Rollout) -> None:

@@ -127,7 +127,7 @@ class FieldReader:
         if rollout.reward is None and is_pair and "reward" not in self._options.columns:
             rollout.reward = self._trl_reward(record)
         if not rollout.prompt and (is_pair or rollout.step):
-            rollout.prompt = identity_of(_opening(messages))
+            rollout.prompt = identity_of(_initial_prompt_text(messages))
         return rollout
 
     def field(self, record: Any, ours: str) -> Any:
@@ -227,7 +227,7 @@ def keys_of(record: Any) -> str:
     return listed(names_of(record)) if isinstance(record, dict) else "no keys"
 
 
-def _opening(messages: Sequence[Message]) -> str:
+def _initial_prompt_text(messages: Sequence[Message]) -> str:
     """Return the concatenated text before the first assistant message."""
     first = next((at for at, message in enumerate(messages) if message.role == "assistant"), len(messages))
     return "".join(message.text for message in messages[:first])

@@ -30,7 +30,7 @@ def read(record: Any, texts: Texts) -> Rollout:
     # With dynamic sampling, `filtered_rewards` is the reward that belongs to this row.
     kept_reward = _value(record, "filtered_rewards")
     return Rollout(
-        _named(turns, contents),
+        _with_tool_names(turns, contents),
         is_counted=True,
         prompt=identity_of(opening or contents[0]) if opening or contents else "",
         reward=_value(record, "rewards") if kept_reward is None else kept_reward,
@@ -43,7 +43,7 @@ def _value(record: Any, key: str) -> Any:
     return batch[0] if len(batch) == 1 else value
 
 
-def _named(turns: list[Turn], contents: list[str]) -> list[Turn]:
+def _with_tool_names(turns: list[Turn], contents: list[str]) -> list[Turn]:
     """Fill in each turn's tool name and outcome from the message texts.
 
     This applies only if `contents` is one prompt followed by alternating model and environment messages.
@@ -52,6 +52,6 @@ def _named(turns: list[Turn], contents: list[str]) -> list[Turn]:
         return turns
     replies = [*contents[2::2], ""]
     return [
-        turn._replace(tool_name=called_in(said) or turn.tool_name, tool_ok=not failure_in(reply))
-        for turn, said, reply in zip(turns, contents[1::2], replies, strict=False)
+        turn._replace(tool_name=called_in(generated) or turn.tool_name, tool_ok=not failure_in(reply))
+        for turn, generated, reply in zip(turns, contents[1::2], replies, strict=False)
     ]

@@ -18,9 +18,9 @@ KEYS: Final = ("task", "traces")
 ALSO_READ: Final = ("id", "group", "run")
 HAS_BATCHES: Final = False
 
-_BEFORE: Final = ("boot", "setup")
-_AFTER: Final = ("finalize", "scoring")
-"""The `timing` stages that follow the agent's run; `_BEFORE` lists those that precede it
+_STAGES_BEFORE_AGENT: Final = ("boot", "setup")
+_STAGES_AFTER_AGENT: Final = ("finalize", "scoring")
+"""The `timing` stages that follow the agent's run; `_STAGES_BEFORE_AGENT` lists those that precede it
 (verifiers/v1/trace.py at a60a606).
 """
 
@@ -37,7 +37,7 @@ def read(record: Any, texts: Texts) -> Rollout:
     for trace in traces:
         messages = _messages(trace)
         has_counts = all(each.usage for each in messages if each.role == "assistant")
-        turns += _with_waits(turns_of(messages, None if has_counts else texts.counter), trace)
+        turns += _with_tool_latencies(turns_of(messages, None if has_counts else texts.counter), trace)
         is_counted &= has_counts
     return Rollout(
         turns,
@@ -57,14 +57,14 @@ def add_times(rollout: Rollout, record: Any) -> None:
         return
     rollout.start_s, num_turns = 0.0, 0
     for trace in traces:
-        before_s = _seconds(trace, _BEFORE)
+        before_s = _seconds(trace, _STAGES_BEFORE_AGENT)
         if num_turns:  # A later agent's sandbox starts between two turns of the episode.
             _add_latency(rollout, num_turns - 1, before_s)
         else:
             rollout.start_s += before_s
         num_turns += sum(bool(value_at(node, "sampled")) for node in items_of(value_at(trace, "nodes")))
         if num_turns:
-            _add_latency(rollout, num_turns - 1, _seconds(trace, _AFTER))
+            _add_latency(rollout, num_turns - 1, _seconds(trace, _STAGES_AFTER_AGENT))
 
 
 def _add_latency(rollout: Rollout, index: int, seconds: float) -> None:
@@ -130,7 +130,7 @@ def _usage(call: Any) -> tuple[int, int] | None:
     return max(1, new + cached), generated
 
 
-def _with_waits(turns: list[Turn], trace: Any) -> list[Turn]:
+def _with_tool_latencies(turns: list[Turn], trace: Any) -> list[Turn]:
     """Set each turn's tool latency to the gap between consecutive LLM calls."""
     calls = [call for _, call in sorted(_calls(trace).items())]
     if len(calls) != len(turns):

@@ -38,11 +38,11 @@ def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
         raise BadMessage(f"loss_mask has {len(mask)} entries, but response_length is {length}")
     spans: list[Span] = spans_of_mask(mask) or [(False, length)]
     if not spans[0][0] and of_text:
-        spans = _unmasked(spans, of_text)
+        spans = _unmask_leading_span(spans, of_text)
     return turns_of_spans([(False, len(tokens) - length), *spans], of_text)
 
 
-def _unmasked(spans: list[Span], of_text: list[Turn]) -> list[Span]:
+def _unmask_leading_span(spans: list[Span], of_text: list[Turn]) -> list[Span]:
     """Merge a response's leading masked span with the next span, then split the result into turns.
 
     Only the turns parsed from the text (`of_text`) show whether these spans contain tool results.
@@ -77,7 +77,7 @@ def saved_samples(path: Path) -> list[Any]:
         ) from None
 
 
-class _Unread(dict[Any, Any]):
+class _Placeholder(dict[Any, Any]):
     """An inert placeholder for any class or function that a pickle references, such as a tensor type."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -90,7 +90,7 @@ class _Unread(dict[Any, Any]):
         pass
 
 
-def _numpy_scalar(dtype: _Unread, data: bytes) -> Any:
+def _numpy_scalar(dtype: _Placeholder, data: bytes) -> Any:
     """Decode a pickled NumPy scalar, which is how rewards are often stored."""
     layout = _NUMBERS.get(dtype.arguments[0])
     return struct.unpack(layout, data)[0] if layout else None
@@ -106,7 +106,7 @@ class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("numpy") and name == "scalar":
             return _numpy_scalar
-        return _bytes_of if (module, name) == ("_codecs", "encode") else _Unread
+        return _bytes_of if (module, name) == ("_codecs", "encode") else _Placeholder
 
     def persistent_load(self, pid: Any) -> None:
         return None

@@ -11,7 +11,7 @@ from libra.workloads.formats.messages import BadMessage, Turn
 
 Span: TypeAlias = tuple[bool, int]
 """A run of consecutive tokens, as (whether the model generated them, token count)."""
-_OFF: Final = (0, None, "0", "0.0", "false", "False")
+_FALSE_VALUES: Final = (0, None, "0", "0.0", "false", "False")
 
 
 def count_of(value: Any, name: str) -> int:
@@ -25,7 +25,8 @@ def count_of(value: Any, name: str) -> int:
 def spans_of_mask(mask: Iterable[Any]) -> list[Span]:
     """Run-length encode a mask of generated tokens as `(is_generated, length)` pairs."""
     return [
-        (is_generated, len(list(run))) for is_generated, run in groupby(mask, lambda flag: flag not in _OFF)
+        (is_generated, len(list(run)))
+        for is_generated, run in groupby(mask, lambda flag: flag not in _FALSE_VALUES)
     ]
 
 

@@ -23,9 +23,11 @@ _BARE_CLOSING: Final = {
     "assistant": re.compile(r"\nassistant\n+|assistant\n\n"),
     "model": re.compile(r"\nmodel\n+"),
 }
-_ASKED: Final = re.compile(r"(assistant|model)\n+(?:<think>\s*(?:</think>\s*)?)?[^\n]{0,80}\Z")
+_ASSISTANT_HEADER: Final = re.compile(r"(assistant|model)\n+(?:<think>\s*(?:</think>\s*)?)?[^\n]{0,80}\Z")
 """Matches the assistant header at the end of a prompt, which shows the chat template's name for that role."""
-_LABELLED: Final = re.compile(r"\n(User|Human|Observation|Environment):.*?\n(?:Assistant|AI): ?", re.S)
+_TRANSCRIPT_REPLY: Final = re.compile(
+    r"\n(User|Human|Observation|Environment):.*?\n(?:Assistant|AI): ?", re.S
+)
 """Matches a reply in a plain-text transcript, which a model without a chat template may also generate itself."""
 
 
@@ -44,17 +46,19 @@ class Reply(NamedTuple):
 
 def replies_in(prompt: str, response: str) -> list[Reply]:
     """Return the ranges of a decoded response that the environment wrote, in order."""
-    if special := list(_special(response)):
+    if special := list(_replies_by_special_tokens(response)):
         return special
-    asked = _ASKED.search(prompt[-200:])
-    if bare := list(_bare(response, asked[1] if asked else "assistant", is_template=asked is not None)):
+    header = _ASSISTANT_HEADER.search(prompt[-200:])
+    if bare := list(
+        _replies_by_role_names(response, header[1] if header else "assistant", is_template=header is not None)
+    ):
         return bare
     if "\nAssistant:" not in response and "\nAI:" not in response:
         return []
-    return [Reply(*found.span(), found[1].lower(), False) for found in _LABELLED.finditer(response)]
+    return [Reply(*found.span(), found[1].lower(), False) for found in _TRANSCRIPT_REPLY.finditer(response)]
 
 
-def _special(response: str) -> Iterator[Reply]:
+def _replies_by_special_tokens(response: str) -> Iterator[Reply]:
     done = 0
     first = _SPECIAL_MARKS.first_in(response)
     while opening := _SPECIAL_OPENING.search(response, max(done, first - 1)):
@@ -63,7 +67,7 @@ def _special(response: str) -> Iterator[Reply]:
         yield Reply(opening.start(), done, (opening[1] or opening[2]).lower())
 
 
-def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
+def _replies_by_role_names(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
     """Yield the environment messages delimited by role names whose special tokens were stripped.
 
     Args:
@@ -75,18 +79,20 @@ def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
     done = 0
     for closing in _BARE_CLOSING[speaker].finditer(response):
         openings = list(_BARE_OPENING.finditer(response, done, closing.start() + 1))
-        marked = [each for each in openings if _is_marked(response, each)]
+        marked = [each for each in openings if _is_role_marker(response, each)]
         if not openings:
             continue
         first = (marked or openings)[0]
         yield Reply(_start(response, first), closing.end(), first[1], bool(marked) or len(openings) == 1)
         done = closing.end()
-    last = next((each for each in _BARE_OPENING.finditer(response, done) if _is_marked(response, each)), None)
+    last = next(
+        (each for each in _BARE_OPENING.finditer(response, done) if _is_role_marker(response, each)), None
+    )
     if last and is_template and (done or last[1] == "user"):  # The response was cut off within a reply.
         yield Reply(_start(response, last), len(response), last[1])
 
 
-def _is_marked(response: str, opening: re.Match[str]) -> bool:
+def _is_role_marker(response: str, opening: re.Match[str]) -> bool:
     """Return whether a matched role name is a real role marker rather than a word in a sentence.
 
     A real marker is on its own line or precedes a tool result.

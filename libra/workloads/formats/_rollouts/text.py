@@ -74,13 +74,17 @@ class Texts:
             BadMessage: If either is malformed.
         """
         self.unclear = ""
-        asked, answered = stored_messages(prompt), stored_messages(completion)
-        if answered is None and any(map(is_message, items := items_of(decoded(completion)))):
-            answered = items  # `parse_messages` will report which message has no role.
-        text = "".join(each.text for each in parse_messages(asked)) if asked else text_of(prompt)
+        prompt_messages, completion_messages = stored_messages(prompt), stored_messages(completion)
+        if completion_messages is None and any(map(is_message, items := items_of(decoded(completion)))):
+            completion_messages = items  # `parse_messages` will report which message has no role.
+        text = (
+            "".join(each.text for each in parse_messages(prompt_messages))
+            if prompt_messages
+            else text_of(prompt)
+        )
         opening = Message("user", preamble + text)
-        if answered or completion in ([], "[]"):
-            messages = parse_messages(answered or [])
+        if completion_messages or completion in ([], "[]"):
+            messages = parse_messages(completion_messages or [])
             self.last = (text, messages[0].text) if len(messages) == 1 else None
             return [opening, *messages]
         if len(items_of(completion)) > 1 and isinstance(completion[0], str) and self._speakers == "output":
@@ -114,5 +118,5 @@ def _message_of(reply: Reply, text: str) -> Message:
     if "<tool_response>" in text:
         results = text[text.index("<tool_response>") :].split("</tool_response>")
         return Message("tool", text, failed=any(map(failure_in, results)))
-    said = text.lstrip().partition("\n")[2]
-    return Message("user" if reply.role in ("user", "human") else "tool", text, failed=failure_in(said))
+    body = text.lstrip().partition("\n")[2]
+    return Message("user" if reply.role in ("user", "human") else "tool", text, failed=failure_in(body))

@@ -19,13 +19,13 @@ class BadTimes:
             place: The record's location, for the warning.
         """
         if rollout.start_s is not None:
-            rollout.start_s = self._usable(rollout.start_s, place, "the start of its sandbox")
+            rollout.start_s = self._valid_or_zero(rollout.start_s, place, "the start of its sandbox")
         for index, turn in enumerate(rollout.turns):
-            if turn.tool_latency_s is not None and not _is_time(turn.tool_latency_s):
+            if turn.tool_latency_s is not None and not _is_valid_duration(turn.tool_latency_s):
                 is_last = index + 1 == len(rollout.turns)
                 what = "its scoring" if is_last else f"the call after turn {index}"
                 rollout.turns[index] = turn._replace(
-                    tool_latency_s=self._usable(turn.tool_latency_s, place, what)
+                    tool_latency_s=self._valid_or_zero(turn.tool_latency_s, place, what)
                 )
 
     def warnings(self) -> list[str]:
@@ -36,8 +36,8 @@ class BadTimes:
             f"{self._count} times are negative or lack an end, and count as 0 s; the first is {self._first}"
         ]
 
-    def _usable(self, seconds: float, place: str, what: str) -> float:
-        if _is_time(seconds):
+    def _valid_or_zero(self, seconds: float, place: str, what: str) -> float:
+        if _is_valid_duration(seconds):
             return seconds
         self._count += 1
         value = f"takes {seconds:g} s" if isfinite(seconds) else "has no usable start or end"
@@ -45,5 +45,5 @@ class BadTimes:
         return 0.0
 
 
-def _is_time(seconds: float) -> bool:
+def _is_valid_duration(seconds: float) -> bool:
     return isfinite(seconds) and seconds >= 0

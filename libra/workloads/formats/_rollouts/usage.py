@@ -6,7 +6,7 @@ from libra.system.tables.names import value_at
 from libra.workloads.formats._calls import decoded
 from libra.workloads.formats._rollouts.record import Rollout
 
-_LEAST_SHARE: Final = 0.75
+_MIN_RECORDED_RATIO: Final = 0.75
 """The lowest plausible ratio of recorded to estimated tokens. A lower ratio exceeds the estimation error, so
 the recorded count may cover only the last call.
 """
@@ -21,7 +21,7 @@ def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> Non
     recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
     if not recorded:
         return
-    if recorded < (counted if is_exact else _LEAST_SHARE * counted):
+    if recorded < (counted if is_exact else _MIN_RECORDED_RATIO * counted):
         rollout.remarks += (
             "have more text than their recorded usage, which may be one call's, and keep the text's",
         )

@@ -105,7 +105,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=update.samples,
         fixed=frozenset({"tp", "pp", "ep", "cp", "tokens_per_gpu", "max_num_seqs"}),
         stays_on_gpu=len(swapped) < 2,
-        priced=_priced(settings),
+        priced=_cost_settings(settings),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         objective=_objective(settings, estimator),
         algorithm=estimator,
@@ -154,7 +154,7 @@ def _critic(settings: Settings, longest: int) -> Scorer:
     )
 
 
-def _priced(settings: Settings) -> dict[str, Any]:
+def _cost_settings(settings: Settings) -> dict[str, Any]:
     lora = f"{_ACTOR}model.lora."
     return {
         **verl_costs(minor=5, fsdp=True),

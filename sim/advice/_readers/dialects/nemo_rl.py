@@ -156,7 +156,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=micro,
         fixed=_fixed(settings, is_megatron),
         **jobs.draft_fields(settings, _SPECULATION),
-        priced=_priced(settings, is_megatron),
+        priced=_cost_settings(settings, is_megatron),
         learning=_learning(settings, is_megatron),
         objective=_objective(settings, estimator),
         assumptions=holding(
@@ -253,7 +253,7 @@ def _fixed(settings: Settings, is_megatron: bool) -> frozenset[str]:
     return frozenset((*holding(facts), *(_MEGATRON_SIZES if backend == "megatron" else ())))
 
 
-def _priced(settings: Settings, is_megatron: bool) -> dict[str, Any]:
+def _cost_settings(settings: Settings, is_megatron: bool) -> dict[str, Any]:
     engine, optimizer = "heterogeneous_rollout.engine.", f"{_MEGATRON}optimizer."
     priced: dict[str, Any] = {
         "trainer.reference_model": settings.number("loss_fn.reference_policy_kl_penalty", 0.01) > 0,

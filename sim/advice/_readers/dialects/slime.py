@@ -97,7 +97,7 @@ _TRAINER_KEYS: Final = {
 _ENGINE_KEYS: Final = {"tp": "--rollout-num-gpus-per-engine", "memory_share": "--sglang-mem-fraction-static"}
 _LIMITS: Final = ("--sglang-server-concurrency", "--sglang-max-running-requests")
 _ENGINE_WIDTHS: Final = r"--sglang-((ep|dp|pp|\w+-parallel)-size|enable-ep-moe|config)|--prefill-num-servers"
-_PRICED_WITH_RANKS: Final = (
+_DP_ATTENTION_FLAGS: Final = (
     "--sglang-enable-dp-lm-head",
     "--sglang-moe-dense-tp-size",
     "--sglang-moe-a2a-backend",
@@ -122,7 +122,7 @@ _SHAPE: Final = {
     "v_head_dim": "--v-head-dim",
 }
 _LEARNING: Final = {"data": "--prompt-data", "lr": "--lr", "temperature": "--rollout-temperature"}
-_PROMPT_ROOM: Final = 1024
+_DEFAULT_PROMPT_TOKENS: Final = 1024
 
 
 def _has(settings: Settings, flag: str) -> bool:
@@ -156,7 +156,7 @@ def read(settings: Settings) -> Job:
         jobs.PIPELINE_AS_TP: any(
             settings.peek(f"--sglang-{name}-size") not in ("", "1") for name in ("pp", "pipeline-parallel")
         ),
-        f"prompts have at most {_PROMPT_ROOM:,} tokens": not (prompt or context),
+        f"prompts have at most {_DEFAULT_PROMPT_TOKENS:,} tokens": not (prompt or context),
         "the critic has the actor's layout and shares its GPUs": estimator == "ppo",
         "a rollout function of your own may take several turns (--mean-turns)": _has(
             settings, "--rollout-function-path"
@@ -164,7 +164,7 @@ def read(settings: Settings) -> Job:
         "the fully asynchronous rollout is priced with a staleness bound of 2": deployment.mode.in_flight,
     }
     micro = MicroBatch(settings.count("--micro-batch-size", 0) or 1, deployment.trainer.tokens_per_gpu)
-    longest = context or max_new_tokens + (prompt or _PROMPT_ROOM)
+    longest = context or max_new_tokens + (prompt or _DEFAULT_PROMPT_TOKENS)
     dynamic: Changes = {"--use-dynamic-batch-size": "", "--max-tokens-per-gpu": str(longest)}
     recomputes = deployment.trainer.recompute == "full"
     critic = Scorer("", micro, micro, recompute=recomputes, cp=deployment.trainer.cp, offloaded=True)
@@ -187,7 +187,7 @@ def read(settings: Settings) -> Job:
         micro_batch_size=micro.samples,
         fixed=_fixed(settings),
         **jobs.sglang_draft_fields(settings, "--sglang-speculative-"),
-        priced=_priced(settings, mini_batches),
+        priced=_cost_settings(settings, mini_batches),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         shape=_shape(settings),
         objective=_objective(settings, estimator),
@@ -223,17 +223,17 @@ def _deployment(settings: Settings) -> Deployment:
         min(settings.count(_LIMITS[0], 512), settings.count(_LIMITS[1], 0) or 65_536),
         is_sglang=True,
     )
-    engines = with_graphs(_with_ranks(engines, settings), settings)
+    engines = with_graphs(_with_dp_attention(engines, settings), settings)
     rollout_gpus = train_gpus if colocate else settings.count("--rollout-num-gpus", None, jobs.MAX_GPUS)
     trainer = Trainer(tp, pp, cp, ep, jobs.recompute_of(granularity), tokens)
     return Deployment(mode, train_gpus, rollout_gpus, trainer, engines)
 
 
-def _with_ranks(engines: Engines, settings: Settings) -> Engines:
+def _with_dp_attention(engines: Engines, settings: Settings) -> Engines:
     if not _has(settings, "--sglang-enable-dp-attention"):
         return engines
     key = "--sglang-data-parallel-size" if "--sglang-data-parallel-size" in settings else "--sglang-dp-size"
-    jobs.use_all(settings, *_PRICED_WITH_RANKS)
+    jobs.use_all(settings, *_DP_ATTENTION_FLAGS)
     return jobs.with_ranks(engines, settings.degree(key), settings, key)
 
 
@@ -248,7 +248,7 @@ def _fixed(settings: Settings) -> frozenset[str]:
     return frozenset((*holding(facts), *layout))
 
 
-def _priced(settings: Settings, mini_batches: int) -> dict[str, Any]:
+def _cost_settings(settings: Settings, mini_batches: int) -> dict[str, Any]:
     has_penalty, engine = settings.number("--kl-coef", 0) > 0, "heterogeneous_rollout.engine."
     needs_old = mini_batches > 1 or has_penalty or settings.peek("--advantage-estimator") in ("gspo", "ppo")
     needs_old |= any(flag in settings for flag in ("--keep-old-actor", "--use-opd"))

@@ -119,12 +119,14 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
             settings.put(key, Word("", settings.source, missing=missing))
     evidence = ""
     if version is None:
-        version, evidence = _own_trainer(settings, program) or _pinned(folders) or _by_arguments(settings)
+        version, evidence = (
+            _vendored_trainer_version(settings, program) or _pinned(folders) or _by_arguments(settings)
+        )
         evidence = f"the version is TRL {version[0]}.{version[1]}{evidence} (--framework-version)"
     return Release(version, f"TRL {version[0]}.{version[1]}", evidence, base)
 
 
-def _own_trainer(settings: Settings, program: Path | None) -> tuple[tuple[int, int], str] | None:
+def _vendored_trainer_version(settings: Settings, program: Path | None) -> tuple[tuple[int, int], str] | None:
     """Return version 0.14 and the reason if the program imports a copy of that TRL trainer, or None.
 
     That trainer is recognized by its lack of a sampler that repeats prompts.
@@ -255,7 +257,7 @@ def _read_async(settings: Settings) -> Job:
         trainer=replace(deployment.trainer, tokens_per_gpu=budget),
     )
     settings.asked.add("--per_device_train_batch_size")  # The token budget replaces it.
-    priced = _priced(settings, stage, needs_old=False) | {"cost.train.recompute_logprobs": False}
+    priced = _cost_settings(settings, stage, needs_old=False) | {"cost.train.recompute_logprobs": False}
     job = Job(
         model=settings.peek(MODEL_KEY),
         batch_size=n_samples * ranks,
@@ -344,7 +346,7 @@ def _read_sync(settings: Settings) -> Job:
         micro_batch_size=micro,
         fixed=_FIXED | ({"engines", "rollout_tp"} if backend != "colocate" else set[str]()),
         stays_on_gpu=True,
-        priced=_priced(settings, stage, needs_old=updates * epochs > 1),
+        priced=_cost_settings(settings, stage, needs_old=updates * epochs > 1),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         objective=_objective(settings),
         assumptions=_assumptions(settings, backend),
@@ -381,7 +383,7 @@ def _beta(settings: Settings) -> float:
     return settings.number("--beta", 0.04 if settings.release.version < (0, 19) else 0)
 
 
-def _priced(settings: Settings, stage: int, *, needs_old: bool) -> dict[str, Any]:
+def _cost_settings(settings: Settings, stage: int, *, needs_old: bool) -> dict[str, Any]:
     corrects = _backend(settings) != "transformers" and settings.flag(
         "--vllm_importance_sampling_correction", settings.release.version >= (0, 23)
     )

@@ -29,7 +29,7 @@ _UNSLOTH_KEYS: Final = {"fast_inference": "use_vllm", "gpu_memory_utilization": 
 _LOADING: Final = {"load_in_4bit", "load_in_8bit", "quantization_config", "num_hidden_layers"}
 _SCORERS: Final = r"\w+Classification.from_pretrained|transformers.pipeline|SentenceTransformer|CrossEncoder"
 _JUDGES: Final = r"\w*(Model|For[A-Z])\w*.from_pretrained|vllm.LLM|\w*OpenAI|\w*Anthropic|trl\.\S*Judge"
-_NO_FUNCTIONS: Final = r"^$|^(os|sys)\.|[Mm]odel|\.(judge|rm|[A-Z_]+)$"
+_NON_FUNCTION_NAMES: Final = r"^$|^(os|sys)\.|[Mm]odel|\.(judge|rm|[A-Z_]+)$"
 """A regex for names that are assumed not to be reward functions."""
 _REWARD: Final = "reward_model_name_or_path"
 _MODEL: Final = "model_name_or_path"
@@ -147,20 +147,22 @@ class Program:
         repeats = len(starts) > 1 or any(map(self._values.may_repeat, self._trains))
         return found | ({"max_steps": self._trains[-1]} if has_steps and repeats else {})
 
-    def _doubted(self, reward: ast.AST) -> list[ast.AST]:
+    def _non_function_rewards(self, reward: ast.AST) -> list[ast.AST]:
         """Return the AST nodes suggesting that a reward argument contains more than plain functions."""
         values = self._values
         match made := values.origin(reward):
             case ast.List(parts) | ast.Tuple(parts) | ast.Dict(_, parts):
-                return values.changes(made) or [each for part in parts for each in self._doubted(part)]
+                return values.changes(made) or [
+                    each for part in parts for each in self._non_function_rewards(part)
+                ]
             case ast.ListComp(ast.Subscript(registry)):
-                return values.changes(made) or self._doubted(registry)
+                return values.changes(made) or self._non_function_rewards(registry)
             case ast.Call(maker) if "." in values.name(maker) or type(values.origin(maker)) is ast.ClassDef:
-                return self._doubted(maker)
+                return self._non_function_rewards(maker)
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef() | ast.Lambda():
                 return []
             case _:
-                return [reward] if re.search(_NO_FUNCTIONS, values.name(made)) else []
+                return [reward] if re.search(_NON_FUNCTION_NAMES, values.name(made)) else []
 
     def _unpriced(self, arguments: Fields) -> Fields:
         """Return the AST nodes that indicate a reward model or frozen weights, by setting name.
@@ -168,11 +170,13 @@ class Program:
         TRL loads a reward given as a string as a model.
         """
         values = self._values
-        doubted = self._doubted(arguments.get("reward_funcs") or arguments.get(REST) or ast.List([]))
-        models = [each for each in doubted if isinstance(values.value(each), str)]
+        suspect_rewards = self._non_function_rewards(
+            arguments.get("reward_funcs") or arguments.get(REST) or ast.List([])
+        )
+        models = [each for each in suspect_rewards if isinstance(values.value(each), str)]
         models += [ast.Constant("a model", lineno=each.lineno) for each in values.calls(_SCORERS)]
         frozen = filter(None, (*values.calls("requires_grad_"), self._stores.get("requires_grad")))
-        signs = {_REWARD: [*models, *map(left_open, doubted)], "requires_grad": [*frozen]}
+        signs = {_REWARD: [*models, *map(left_open, suspect_rewards)], "requires_grad": [*frozen]}
         return {name: nodes[0] for name, nodes in signs.items() if nodes}
 
     def _overridden(self, given: set[str]) -> Fields:

@@ -127,7 +127,7 @@ class _Shell(Expander):
         self._typed: set[str] = set()  # Variables whose attributes transform assigned values.
         self._texts: dict[str, str] = {}
 
-    def _keep(self, text: str, node: Node) -> None:
+    def _remember_command_text(self, text: str, node: Node) -> None:
         if re.search(r"(python[\d.]*|torchrun|accelerate|deepspeed|uv|bash)\s", text):
             self._texts[self.code.place(node)] = text
 
@@ -172,17 +172,17 @@ class _Shell(Expander):
         self.reading.guesses.setdefault(place, " ".join(self.code.text(node).split())[:60])
         return place in self._flipped
 
-    def _all(self, nodes: Sequence[Node]) -> bool | None:
+    def _run_all(self, nodes: Sequence[Node]) -> bool | None:
         status: bool | None = True
         for node in nodes:
             if node.is_named and node.type != "comment":
                 is_background = node.next_sibling is not None and node.next_sibling.type == "&"
-                with self._process() if is_background else nullcontext():
+                with self._subprocess() if is_background else nullcontext():
                     status = self._run(node)
         return status
 
     @contextmanager
-    def _process(self, *, is_script: bool = False) -> Iterator[None]:
+    def _subprocess(self, *, is_script: bool = False) -> Iterator[None]:
         """Emulate a subprocess by discarding its variables and functions on exit.
 
         With `is_script`, it inherits only exported variables.
@@ -200,19 +200,19 @@ class _Shell(Expander):
         if node.type == "ERROR" and self.code.is_main:
             self._note(f"{self.code.place(node)} is not valid shell, and was read as far as possible")
         handler = getattr(self, f"_on_{node.type}", None)
-        return handler(node) if handler else self._all(node.children)
+        return handler(node) if handler else self._run_all(node.children)
 
     def _on_compound_statement(self, node: Node) -> bool | None:
         text = self.code.text(node)
-        return self._is_nonzero(text[2:-2], node) if text.startswith("((") else self._all(node.children)
+        return self._is_nonzero(text[2:-2], node) if text.startswith("((") else self._run_all(node.children)
 
     def _is_nonzero(self, expression: str, node: Node) -> bool | None:
         value = self.arithmetic(expression, node)
         return value != "0" if value.lstrip("-").isdigit() else None
 
     def _on_subshell(self, node: Node) -> bool | None:
-        with self._process():
-            return self._all(node.children)
+        with self._subprocess():
+            return self._run_all(node.children)
 
     _on_pipeline = _on_subshell
 
@@ -220,7 +220,7 @@ class _Shell(Expander):
         body = node.child_by_field_name("body")
         for each in (each for redirect in node.children for each in redirect.children):
             if each.type == "heredoc_body":
-                self._keep(self.expanded(each), each)
+                self._remember_command_text(self.expanded(each), each)
         if body is None or body.type != "command":
             return self._run(body) if body else None
         # The grammar parses the words after a redirection as additional targets of it.
@@ -229,7 +229,7 @@ class _Shell(Expander):
         return self._on_command(body, later)
 
     def _on_negated_command(self, node: Node) -> bool | None:
-        return not self._decide(self._all(node.children), node.named_children[0])
+        return not self._decide(self._run_all(node.children), node.named_children[0])
 
     def _on_list(self, node: Node) -> bool | None:
         left, *_, right = (each for each in node.named_children if each.type != "comment")
@@ -241,8 +241,8 @@ class _Shell(Expander):
         for clause in (node, *clauses):
             children = [each for each in clause.children if each not in clauses]
             then = next((i for i, each in enumerate(children) if each.type == "then"), 0)
-            if not then or self._decide(self._all(children[:then]), children[1]):
-                return self._all(children[then:])
+            if not then or self._decide(self._run_all(children[:then]), children[1]):
+                return self._run_all(children[then:])
         return True
 
     def _on_case_statement(self, node: Node) -> bool | None:
@@ -255,7 +255,7 @@ class _Shell(Expander):
             patterns = item.children_by_field_name("value")
             texts = [part for each in patterns for part in self._pattern(each).split("|")]
             if falls or any(fnmatchcase("\0" if value is None else value, each) for each in texts):
-                status = self._all([each for each in item.children if each not in patterns])
+                status = self._run_all([each for each in item.children if each not in patterns])
                 if not (falls := item.children[-1].type == ";&") and item.children[-1].type != ";;&":
                     break
         return status
@@ -272,7 +272,7 @@ class _Shell(Expander):
         before, num_launches = dict(self.variables), len(self.reading.launches)
         for count, is_known in enumerate(passes):
             try:
-                self._all(node.children_by_field_name("body"))
+                self._run_all(node.children_by_field_name("body"))
             except _Jump as jump:
                 name, status, levels = jump.args
                 if name == "return" or levels > 1:
@@ -310,7 +310,7 @@ class _Shell(Expander):
             before, last = None, node.children[0].type == "until"
             while self.variables != before:  # Otherwise the loop waits for something outside the script.
                 before = dict(self.variables)
-                if (status := self._all(node.children_by_field_name("condition"))) is last:
+                if (status := self._run_all(node.children_by_field_name("condition"))) is last:
                     return
                 yield status is not None
 
@@ -335,7 +335,7 @@ class _Shell(Expander):
         else:
             start = before[0].text if before else ""
             words = [Word(start + self.value(value), self.code.place(node))]
-            self._keep(words[0].text, node)
+            self._remember_command_text(words[0].text, node)
         self.assign(name, [Word(self.unknown(node), self.code.place(node))] if name in self._typed else words)
         return True
 
@@ -470,7 +470,7 @@ class _Shell(Expander):
         elif self.code.inline_at and self.known(name) is None and not _ENVIRONMENTS.search(finished[0].text):
             self.variables = {"@": self.variables["@"], ANY: words[:1]}  # Treat it like `eval "$(program)"`.
         elif (text := max((word.text for word in words), key=len)).count(" ") > 2:
-            self._keep(text, node)
+            self._remember_command_text(text, node)
         elif re.match(r"\+*[\w.]+\.\w+=|--\w", name) and self.reading.launches and not self.reading.warnings:
             self.reading.warnings.append(
                 f"the launch command ends before {self.code.place(node)}, for want of a backslash"
@@ -535,7 +535,7 @@ class _Shell(Expander):
         if inline is not None:
             with (
                 self._scope(node, words[: shell or 0], is_call=shell is not None),
-                nullcontext() if shell is None else self._process(is_script=True),
+                nullcontext() if shell is None else self._subprocess(is_script=True),
             ):
                 self.run_code(Code(inline, self.code.path, place=place))
             return True
@@ -553,7 +553,7 @@ class _Shell(Expander):
                 self._note(f"{name.rpartition('/')[2]} ({place}) was not found, and is taken as empty")
             return is_sourced
         self.reading.files.append(path)
-        process = nullcontext() if is_sourced else self._process(is_script=True)
+        process = nullcontext() if is_sourced else self._subprocess(is_script=True)
         with self._scope(node, words[:at], is_call=not is_sourced), process:
             self.run_code(Code(read_text(path), path), None, words[at + 1 :] or (None if is_sourced else []))
         return True

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 Fields = dict[str, Any]
 REST: Final = "**"
 """The key in a `Fields` dict for an expression that may supply additional, unknown fields."""
-_READERS: Final = (
+_NON_MUTATING_CALLS: Final = (
     r"(trl|transformers|peft|unsloth|datasets|wandb|json|pprint)\..*|print|len|str|hasattr|getattr|"
     r".*\.(info|debug|warning|print|get|items|to_dict|asdict|add_argument(_group)?|parse_args)"
 )
@@ -24,7 +24,7 @@ _READERS: Final = (
 _OPERATORS: Final = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _REPEATING: Final = (*_FUNCTIONS, ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
-_LOOKING: Final = (ast.Expr, ast.Compare, ast.FormattedValue, ast.If, ast.For, ast.comprehension)
+_READ_ONLY_NODES: Final = (ast.Expr, ast.Compare, ast.FormattedValue, ast.If, ast.For, ast.comprehension)
 _BINDING: Final = (ast.Assign, ast.AnnAssign, ast.FunctionDef, ast.ImportFrom)
 _CONFIGS: Final = r"dict|trl\.ModelConfig|.*((PO|RLOO)\w*|Lora)Config"
 _TYPES: Final = {"int": int, "float": float, "str": str}
@@ -166,8 +166,8 @@ class Values:
         is_later = all(isinstance(each, ast.alias) and each.lineno < bindings[0].lineno for each in stars)
         if before and is_straight and is_timely and is_later:
             return max(before, key=lambda each: (each.lineno, each.col_offset))
-        rivals = bindings + stars
-        return left_open(max(rivals, key=lambda each: each.lineno)) if rivals[1:] else bindings[0]
+        candidates = bindings + stars
+        return left_open(max(candidates, key=lambda each: each.lineno)) if candidates[1:] else bindings[0]
 
     def _statement(self, node: ast.AST) -> ast.stmt:
         return next(each for each in self._path(node) if isinstance(each, ast.stmt))
@@ -251,8 +251,8 @@ class Values:
         """Return the AST nodes that may mutate the object at `node`, following its aliases."""
         if isinstance(node, ast.Name | ast.arg) and _bound_names(node):
             # Rebinding counts as a change, since `|=` mutates in place.
-            rivals = self._bound[self._scopes(node)[0], _bound_names(node)[0]][1:]
-            return rivals or [each for read in self._reads[node] for each in self.changes(read)]
+            rebindings = self._bound[self._scopes(node)[0], _bound_names(node)[0]][1:]
+            return rebindings or [each for read in self._reads[node] for each in self.changes(read)]
         if (further := self._receivers(node)) is None:
             return [self._parents[node] if hasattr(self._parents[node], "lineno") else node]
         return [change for each in further for change in self.changes(each)]
@@ -269,21 +269,21 @@ class Values:
             case (ast.Attribute(attr="__dict__") | ast.IfExp() | ast.Call(ast.Name(id="vars")), _):
                 return [parent]
             case ast.Attribute(attr=method), ast.Call(function) if function is parent:
-                return [] if re.fullmatch(_READERS, f".{method}") else None
+                return [] if re.fullmatch(_NON_MUTATING_CALLS, f".{method}") else None
             case (ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()) | ast.keyword(arg=None), _):
                 return []
             case (ast.Call() as call, _) | (ast.keyword(), ast.Call() as call):
                 if isinstance(function := self.origin(call.func), ast.FunctionDef):
                     given = _parameters(call, function)
                     return [name for name in given if given[name] is node] or None
-                if not re.fullmatch(f"{_READERS}|.*Trainer", name := self.name(function)):
+                if not re.fullmatch(f"{_NON_MUTATING_CALLS}|.*Trainer", name := self.name(function)):
                     return None
                 field = getattr(parent, "arg", "args" if name.endswith("Trainer") else "")
                 # The call's result may keep a reference to the object.
                 kept = [each for each in self.attributes if each.attr == field]
                 return [] if node in kept else kept
             case _:
-                return [] if parent is None or isinstance(parent, _LOOKING) else None
+                return [] if parent is None or isinstance(parent, _READ_ONLY_NODES) else None
 
 
 def _parameters(call: ast.Call, function: Any) -> dict[ast.AST, ast.expr]:

@@ -424,8 +424,8 @@ def prompts_of(document):
 
 @pytest.fixture
 def short_streams(monkeypatch):
-    monkeypatch.setattr(_job_data, "_FEWEST_STREAMED", 20)
-    monkeypatch.setattr(_job_data, "_MOST_UNBOUNDED", 100)
+    monkeypatch.setattr(_job_data, "_MIN_STREAM_ROWS", 20)
+    monkeypatch.setattr(_job_data, "_MAX_STREAM_ROWS", 100)
 
 
 @pytest.mark.usefixtures("short_streams")

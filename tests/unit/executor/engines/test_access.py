@@ -21,7 +21,7 @@ NAMED = "executor.engines.api_key_variable=ENGINE_KEY"
 
 @pytest.fixture
 def engines_want_the_key(monkeypatch):
-    serve = FakeServer._fault
+    serve = FakeServer._inject_faults
 
     @web.middleware
     async def guarded(self, request, handler):
@@ -29,7 +29,7 @@ def engines_want_the_key(monkeypatch):
             return web.Response(status=401, text=access.REFUSAL)
         return await serve(self, request, handler)
 
-    monkeypatch.setattr(FakeServer, "_fault", guarded)
+    monkeypatch.setattr(FakeServer, "_inject_faults", guarded)
 
 
 def test_the_secret_is_in_an_engines_environment_and_nowhere_else():

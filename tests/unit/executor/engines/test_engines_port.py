@@ -131,7 +131,7 @@ def test_an_aborted_turn_keeps_its_tokens_and_goes_on_elsewhere(tmp_path):
 
 
 def test_an_abort_that_overtakes_its_turn_is_repeated(tmp_path, monkeypatch):
-    monkeypatch.setattr("executor.engines.serving._ABORT_PATIENCE_S", (0.0, 0.01, 1.0))
+    monkeypatch.setattr("executor.engines.serving._ABORT_WAITS_S", (0.0, 0.01, 1.0))
 
     async def test(world: FakeRollout) -> None:
         world.launcher.server(0).engine.hold(1)
@@ -144,7 +144,7 @@ def test_an_abort_that_overtakes_its_turn_is_repeated(tmp_path, monkeypatch):
 
 
 def test_an_abort_that_the_engine_does_not_answer_ends_the_connection(tmp_path, monkeypatch):
-    monkeypatch.setattr("executor.engines.serving._ABORT_PATIENCE_S", (0.01,))
+    monkeypatch.setattr("executor.engines.serving._ABORT_WAITS_S", (0.01,))
 
     async def test(world: FakeRollout) -> None:
         server = world.launcher.server(0)

@@ -267,7 +267,7 @@ def test_other_allocators_and_policies(tmp_path, sets):
 
 
 def test_an_allocator_that_starves_a_pipeline_or_breaks_ends_the_fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr(runner_module, "_BEAT_S", 0.02)
+    monkeypatch.setattr(runner_module, "_HEARTBEAT_S", 0.02)
     decide = FairShare.decide
     monkeypatch.setattr(FairShare, "decide", lambda self, view: FleetPlan(grant=decide(self, view).grant))
     run = run_fake_fleet(tmp_path, "disjoint")

@@ -65,7 +65,7 @@ def test_a_card_that_four_gpus_share_is_named(monkeypatch, num_nodes):
     )
     monkeypatch.setattr(_link_speeds, "dist", dist)
     monkeypatch.setattr(_link_speeds, "time", SimpleNamespace(perf_counter=lambda: net.me.now_s))
-    monkeypatch.setitem(_link_speeds._MOST_BYTES, "meta", 2**28)
+    monkeypatch.setitem(_link_speeds._MAX_BYTES, "meta", 2**28)
     nodes = [range(first, first + GPUS) for first in range(0, net.size, GPUS)]
 
     def rank(number):

@@ -120,7 +120,7 @@ def test_only_requeues_without_a_new_checkpoint_are_counted(tmp_path, monkeypatc
     (tmp_path / "logs").mkdir()
     saved, requeued = [0], []
     monkeypatch.setattr("executor.runtime._requeues.version_reached", lambda _: saved[0])
-    monkeypatch.setattr(running, "_when_slurm_answers", lambda job: job)
+    monkeypatch.setattr(running, "_find_job_with_retries", lambda job: job)
     monkeypatch.setattr(running, "requeue", requeued.append)
     for number, saved[0] in enumerate([0, 2, 4, 6, 6, 6]):
         running.go_on(replace(test_slurm.JOB, num_requeues=number), 1, RunState(), tmp_path)

@@ -98,7 +98,7 @@ def test_a_runtimes_fault_is_not_scored_as_a_wrong_answer(tmp_path, request, mon
             spares_removal = 'case "$1 $2" in rm* | "instance stop") return ;; esac'
             (tmp_path / "fault").write_text(f"{spares_removal}\n{failures.RUNTIME_FAULTS[fault]}\n")
         else:
-            removal = episode._place._line(environment._runtime.commands.end)
+            removal = episode._place._command_line(environment._runtime.commands.end)
             await asyncio.to_thread(subprocess.run, removal, check=True, capture_output=True)
         with contextlib.suppress(EnvironmentFailed):
             return await episode.step("done", ()).final_reward()

@@ -36,7 +36,7 @@ FINE = ToolResult(ToolStatus.SUCCESS, "fine", 0.0)
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
-    for name in ("_AGAIN_S", "_SHORTEST_BLOCK_S", "_GRACE_S", "CANCEL_S"):
+    for name in ("_ALARM_INTERVAL_S", "_MIN_BLOCKING_S", "_GRACE_S", "CANCEL_S"):
         monkeypatch.setattr(_deadline, name, 0.1)
 
 

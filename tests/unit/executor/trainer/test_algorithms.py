@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.startup.plan import _own_trainer
+from executor.startup.plan import _configured_trainer
 from executor.trainer.batch import TrainBatch, plan_step
 from libra.config.document import Document, load_document
 from libra.config.resolve import resolve
@@ -65,7 +65,7 @@ def test_the_manuals_estimator_runs_from_a_file_beside_the_job(tmp_path):
     page = (ROOT / "docs/reference/trainer.md").read_text()
     source = re.search(r"```python\n(import numpy.*?)```", page, re.S)[1]
     resolved = resolve_for_executor(job(tmp_path, "{advantage: 'mine.py:beats_median'}", source))
-    plan = planned(batch_of(0).samples, _own_trainer(resolved).grpo.advantage)
+    plan = planned(batch_of(0).samples, _configured_trainer(resolved).grpo.advantage)
     assert sorted(plan.advantages) == [-1] * 4 + [1] * 4
     assert resolved.experiment.cost.train.skip_equal_rewards
     (tmp_path / "mine.py").unlink()

@@ -64,7 +64,7 @@ def test_it_learns_while_it_runs():
         board.ask(policy, board.begin(trajectory))
         board.ask(policy, board.finish_turn(trajectory, last=True, output_tokens=7))
         board.ask(policy, board.happens(ev.TrajectoryFinished(trajectory, 1, 1.0)))
-    estimate = policy._rest_tokens(board.state.trajectories[new(board, 5)], 0.0)
+    estimate = policy._remaining_tokens(board.state.trajectories[new(board, 5)], 0.0)
     assert estimate < 100
 
 
@@ -159,7 +159,9 @@ def test_the_oracle_does_the_same_without_evidence():
 def test_a_constant_guess_ignores_what_is_known_of_a_prompt():
     known = [*finished(1, 5000), *finished(2, 20)] * 3
     board, policy = Board((1, 4)), router(*known, cmlfq_cost_constant_tokens=2000)
-    guesses = [policy._rest_tokens(board.state.trajectories[new(board, prompt)], 0.0) for prompt in (1, 2)]
+    guesses = [
+        policy._remaining_tokens(board.state.trajectories[new(board, prompt)], 0.0) for prompt in (1, 2)
+    ]
     assert guesses == [2000, 2000]
     with pytest.raises(ValueError, match="cmlfq_cost_quantile has no effect beside"):
         router(cmlfq_cost_constant_tokens=2000, cmlfq_cost_quantile=0.9)

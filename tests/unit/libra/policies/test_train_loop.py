@@ -367,5 +367,5 @@ def test_the_quick_reason_to_wait_is_one_for_the_full_check(groups, trained, ser
     view = SimpleNamespace(groups=every, complete_groups=complete, serving_version=serving, trainer=trainer)
     policy = loop(max_head_offpolicyness=bound)
     batch = sorted(complete.values(), key=lambda group: group.version_min)[:2]
-    if policy._awaits_old(view):
-        assert not policy._rest_stays_fresh(batch, view)
+    if policy._must_wait_for_old_group(view):
+        assert not policy._other_groups_stay_fresh(batch, view)

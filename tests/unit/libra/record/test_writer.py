@@ -245,7 +245,7 @@ def test_memory_stays_flat(tmp_path, story, info):
     steps = list(story(num_groups=60).steps())
     held = []
     with RunWriter(tmp_path / "run", chunk_steps=200) as writer:
-        writer_module_digest = writer._digest
+        writer_module_digest = writer._process_steps
         for number, step in enumerate(steps):
             writer.append(step)
             if number % 100 == 99:

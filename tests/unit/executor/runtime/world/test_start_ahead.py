@@ -277,7 +277,7 @@ def test_without_start_ahead_a_repositorys_start_is_recorded_apart_from_its_firs
 
     use_virtual_time(monkeypatch)
     monkeypatch.setattr(r2e_gym, "_open", open_slowly)
-    monkeypatch.setattr(r2e_gym.RepairEpisode, "_carry_out", answer)
+    monkeypatch.setattr(r2e_gym.RepairEpisode, "_execute", answer)
     monkeypatch.setattr(r2e_gym.RepairEpisode, "_judge", lambda self, place: asyncio.sleep(0, 1.0))
     sets = (
         "start_ahead.enabled=false",

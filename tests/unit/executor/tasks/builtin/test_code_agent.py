@@ -155,6 +155,8 @@ def test_the_calls_of_a_turn_run_in_order(tmp_path):
 
 
 def test_a_sandbox_that_does_not_start_is_no_reward(tmp_path, monkeypatch):
-    monkeypatch.setattr(Sandbox, "_head", lambda self, limit_s: ["sh", "-c", "echo no namespace; exit 1"])
+    monkeypatch.setattr(
+        Sandbox, "_limits_prefix", lambda self, limit_s: ["sh", "-c", "echo no namespace; exit 1"]
+    )
     with pytest.raises(EnvironmentFailed, match="the sandbox did not start: no namespace"):
         play_all(doubling(tmp_path, max_turns=1), [(0, [DOUBLE])])

@@ -85,7 +85,7 @@ def test_all_steps_get_whole_batches_although_a_node_breaks(nodes, tmp_path, see
 
 def test_a_node_gets_groups_again_once_it_works(nodes, tmp_path, monkeypatch):
     monkeypatch.setattr(pool, "_FIRST_RETRY_S", 0.01)
-    monkeypatch.setattr(pool, "_LONGEST_RETRY_S", 0.05)
+    monkeypatch.setattr(pool, "_MAX_RETRY_S", 0.05)
     del nodes.nodes[2:]
     (tmp_path / "n1.start").touch()
 

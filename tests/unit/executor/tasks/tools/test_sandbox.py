@@ -154,7 +154,7 @@ def test_it_sees_nothing_of_the_driver(monkeypatch):
     assert (reached == "False") == ("net" in isolation)
 
 
-HEADS = [pytest.param(head, id=f"{head[0]} {head[1]} {head[-1]}") for head in isolation._IN_FOLDER]
+HEADS = [pytest.param(head, id=f"{head[0]} {head[1]} {head[-1]}") for head in isolation._PREFIXES_WITH_FOLDER]
 
 
 @pytest.mark.parametrize("head", HEADS)
@@ -162,7 +162,7 @@ def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
     """By every way that there is: each works here, or is not installed."""
     if shutil.which(head[0], path=os.defpath) is None:
         pytest.skip(f"no {head[0]}")
-    monkeypatch.setattr(isolation, "_IN_FOLDER", (head,))
+    monkeypatch.setattr(isolation, "_PREFIXES_WITH_FOLDER", (head,))
     (tmp_path / "kept").touch()
     monkeypatch.setattr("tempfile.tempdir", "/usr/share")  # as if TMPDIR were there: others' files are in it
     code = """
@@ -222,7 +222,9 @@ def test_an_installation_among_temporary_files_is_readable_and_nothing_beside_it
 
 
 def test_where_nothing_keeps_files_apart_programs_run_all_the_same(monkeypatch):
-    monkeypatch.setattr(isolation, "_IN_FOLDER", (("unshare", "--no-such-option"), ("no-such-program",)))
+    monkeypatch.setattr(
+        isolation, "_PREFIXES_WITH_FOLDER", (("unshare", "--no-such-option"), ("no-such-program",))
+    )
     sandbox = box()
     assert "files" not in asyncio.run(sandbox.isolation())
     assert python("print(1)", sandbox).payload == "1\n"
