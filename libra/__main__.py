@@ -7,7 +7,7 @@ import os
 import sys
 from importlib import import_module
 
-from libra.system._starting import start_quickly
+from libra.system._fast_startup import start_quickly
 from libra.system._usercode.shadowing import ROOT, is_shadowed, module_command
 
 

@@ -13,8 +13,8 @@ from libra.config._workload import opened_workload
 from libra.config.job._origins import is_chosen
 from libra.config.resolve import Resolved
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
+from libra.core._error_parts import option
 from libra.core._keywords import explains_keywords
-from libra.core._parts import option
 from libra.core.errors import ResultWarning, UserError
 from sim import api
 from sim._calls.job_check import given_job

@@ -63,9 +63,9 @@ from sim.search._result import SearchResult as SearchResult
 from sim.search._searching import SearchOptions, prepared_search, run_search
 from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE, keepable_name
-from sim.sweeps._carrying import with_policies
 from sim.sweeps._choices import Begun
 from sim.sweeps._isolation import global_random_state
+from sim.sweeps._policy_snapshots import with_policies
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import Backend, LocalProcesses
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name

@@ -26,7 +26,7 @@ from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from sim.advice._advising import best_setups
-from sim.advice._evidence import LEAST_TP_GAIN
+from sim.advice._intervals import LEAST_TP_GAIN
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.advice._space import FrameworkSpace

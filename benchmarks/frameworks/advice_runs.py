@@ -31,7 +31,7 @@ from benchmarks.frameworks.advice_fit import Predictor, Response, Surrogate, res
 from benchmarks.frameworks.advice_sources import DATA, STAGES, Run, runs_of
 from libra.core._names import listed
 from libra.workloads.table import Floats
-from sim.advice._evidence import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
+from sim.advice._intervals import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
 
 _DIFFERENT: Final = 1.1
 """Beyond this ratio, two runs count as different. Generation varies by about 15 % between equal setups."""

@@ -25,7 +25,7 @@ from sim.advice._request import Request, read_inputs
 LEAST_SHARE: Final = 0.9
 _DEPARTURES: Final = re.compile(
     r"speculative decoding|separate prefill|INT4|quantisation-aware|other precisions|(?!sglang)\w+ (generation )?is "
-    r"priced as vLLM|an engine with pipeline|engines with data-parallel|the \d+ data-parallel ranks|\d+ redundant",
+    r"modelled as vLLM|an engine with pipeline|engines with data-parallel|the \d+ data-parallel ranks|\d+ redundant",
     re.IGNORECASE,
 )
 """The beginnings of the lines in which advice says that the model or the engines are not priced as written."""

@@ -55,7 +55,7 @@ def outcome(config: Any) -> tuple[str, str]:
     line = said.getvalue().splitlines()[-1]
     if "libra" not in config:
         return "failed", line
-    return ("recorded, not priced" if "cannot be priced" in line else "recorded"), line
+    return ("recorded, not modelled" if "cannot be modelled" in line else "recorded"), line
 
 
 def main() -> int:
@@ -81,7 +81,7 @@ def main() -> int:
         if result != "recorded":
             print(f"{path.name}: {result}: {line[-150:]}")
     print(dict(counts))
-    return int(counts["recorded"] + counts["recorded, not priced"] < LEAST_SHARE * counts.total())
+    return int(counts["recorded"] + counts["recorded, not modelled"] < LEAST_SHARE * counts.total())
 
 
 if __name__ == "__main__":

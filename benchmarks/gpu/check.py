@@ -1,4 +1,4 @@
-"""Do the step log and the client's own table tell the same story? `python -m benchmarks.gpu.check DIR`
+"""Check that the step log agrees with the client's own table: `python -m benchmarks.gpu.check DIR`.
 
 What must hold, in every phase in which nothing was aborted or preempted: a request computes its prompt less what the
 prefix cache held, and each of its tokens but the last; so the sums over its steps and over its requests are equal.

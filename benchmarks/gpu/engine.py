@@ -169,7 +169,7 @@ async def start(shape_name: str, tp: int, out: Path) -> tuple[Any, dict[str, Any
         from vllm.engine.arg_utils import AsyncEngineArgs
         from vllm.v1.engine.async_llm import AsyncLLM
     except ImportError as error:
-        raise UserError(f"vLLM {version} cannot be imported: {error}; mend the installation") from error
+        raise UserError(f"vLLM {version} cannot be imported: {error}; fix the installation") from error
     imported_s = now_s()
     settings = {**SETTINGS, **(_ON_CPU if on_cpu else _ON_GPU), "tensor_parallel_size": tp}
     model = write_model(out / "model", shape_of(shape_name), settings["dtype"])

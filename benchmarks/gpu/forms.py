@@ -1,5 +1,6 @@
-"""The tables that are written: their columns, which hold those of `libra.cost.serving.fit` that `sim calibrate`
-reads, and a writer that loses nothing when the run is cut short.
+"""The columns of the measurement tables, and a writer that loses nothing if a run is cut short.
+
+The columns include those of `libra.cost.serving.fit`, which `sim calibrate` reads.
 """
 
 import csv

@@ -158,7 +158,7 @@ def _find_host(args: argparse.Namespace) -> _Host:
         )
     known = named or catalogue_gpu(device)
     if device.is_gpu and known is None:
-        raise UserError(f"--gpu: {device.name} is not in the catalogue; name the GPU to price it as")
+        raise UserError(f"--gpu: {device.name} is not in the catalogue; name the GPU to simulate it as")
     args.out.mkdir(parents=True, exist_ok=True)
     shape = args.model_shape or (_SMALL_SHAPE if device.is_gpu else "tiny")
     return _Host(args.out.resolve(), known.name if known else "CPU", num_gpus, shape)
@@ -196,7 +196,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     dense = ", ".join(name for name in SHAPES if not shape_of(name).num_experts)
     parser.add_argument("--model-shape", help=f"{dense}; default: {_SMALL_SHAPE}, and tiny on a CPU")
-    parser.add_argument("--gpu", help="catalogue name to price the GPU as; default: by the device's name")
+    parser.add_argument("--gpu", help="catalogue name to simulate the GPU as; default: by the device's name")
     parser.add_argument("--out", type=Path, required=True, help="empty or new folder for the results")
     try:
         return _run_checks(_find_host(parser.parse_args(argv)))

@@ -112,7 +112,7 @@ def run_train(args: argparse.Namespace, plan: Plan, out: Path, progress: Progres
                 if device.is_gpu and "transformers" in args.trainers:
                     _check_installed("liger_kernel", "install liger-kernel, or give --trainers libra")
                 gpu = named or catalogue_gpu(device)
-                priced = f"priced as {gpu.name}" if gpu else "no MFU and no predicted time without --gpu"
+                priced = f"modelled as {gpu.name}" if gpu else "no MFU and no predicted time without --gpu"
                 progress.row("train", f"{args.model_shape} on {device.name}, {priced}: starting")
                 facts = {"model_shape": args.model_shape, "gpu": gpu and gpu.name, "device": device._asdict()}
                 facts["backend"] = args.backend

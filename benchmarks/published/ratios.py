@@ -18,7 +18,7 @@ ASSUMPTIONS: Final = (
     "Rows whose id begins with `held` come from sources that no cost was fitted to.",
     "One replica serves its share of the requests. Their lengths are equal, or log-normal as for whole steps.",
     "Every batch size gets the whole draft, and every sequence the mean acceptance.",
-    "SGLang is priced as vLLM, and an MTP head as an EAGLE-3 draft where the row's shape has none.",
+    "SGLang is modelled as vLLM, and an MTP head as an EAGLE-3 draft where the row's shape has none.",
 )
 _FP8: Final = {
     "fp8_weights": {"quantization": "fp8"},

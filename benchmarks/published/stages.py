@@ -17,11 +17,11 @@ from libra.cost.training.step_time import TrainCost
 
 TRAINING_ASSUMPTIONS: Final = (
     "A step has no log-prob pass and no fixed overhead.",
-    "Pre-training is priced with the efficiency of an RL trainer, and every GPU at its datasheet's power.",
-    "Interleaved pipelines are priced as plain ones.",
+    "Pre-training is modelled with the efficiency of an RL trainer, and every GPU at its datasheet's power.",
+    "Interleaved pipelines are modelled as plain ones.",
 )
 SYNC_ASSUMPTIONS: Final = (
-    "A row is priced with the cost profile of its framework, and judged by the middle of its range.",
+    "A row is modelled with the cost profile of its framework, and judged by the middle of its range.",
     "The trainer's weights are sharded over one node. Two optional transports have settings of their own.",
 )
 _PACKED: Final = {"tensor_s": 2e-5, "stream_gib_per_s": 0.0}

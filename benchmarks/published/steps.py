@@ -16,7 +16,7 @@ from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
 
 ASSUMPTIONS: Final = (
-    "A row is priced with the cost profile of its framework, or `generic` if Libra has none.",
+    "A row is modelled with the cost profile of its framework, or `generic` if Libra has none.",
     "Response lengths are log-normal (sigma 0.8) with the published mean and cap, and a group shares half of the "
     "variance. One in 200 responses runs to the cap, as 0 to 3 % do in ML.ENERGY's chat histograms.",
     "Prompts have 100 tokens, which is what NeMo RL's token rates leave beside the responses.",

@@ -106,8 +106,11 @@ class Draws:
 
 
 def draw(num_trajectories: int, seed: int) -> Draws:
-    """Geometric turns (mean 5), lognormal outputs (mean 400, cap 8,192), lognormal tools (median 1.5 s, sigma
-    1.2, cap 600 s), group prompts (lognormal, mean 500) and tool results (exponential, mean 300 tokens)."""
+    """Draw a workload.
+
+    It has geometric turns (mean 5), lognormal outputs (mean 400, cap 8,192), lognormal tools (median 1.5 s, sigma
+    1.2, cap 600 s), group prompts (lognormal, mean 500) and tool results (exponential, mean 300 tokens).
+    """
     rng = np.random.default_rng(seed)
     turns = rng.geometric(0.2, num_trajectories)
     num_rows = int(turns.sum())

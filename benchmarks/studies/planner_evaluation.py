@@ -38,8 +38,10 @@ OTHER_SEED: Final = 1000
 
 @dataclass(frozen=True)
 class Chosen:
-    """Seconds of a step when played: of the model's choice, of the fastest plan in simulation, and of that which is
-    taken of these two; turns and CPU seconds of simulating."""
+    """The simulated step times of three plans, and the turns and CPU seconds that simulating took.
+
+    The plans are the model's choice, the fastest plan in simulation, and the one of these two that is taken.
+    """
 
     model_s: float
     fastest_s: float

@@ -7,7 +7,7 @@ from typing import Final
 
 from libra.config.document import Document
 from libra.config.unchecked import origin_at
-from libra.core._parts import Function, Key, Part, Place, Subject, in_python
+from libra.core._error_parts import Function, Key, Part, Place, Subject, in_python
 from libra.core.errors import UserError
 
 _TASKS: Final = "workload.environment."

@@ -19,7 +19,7 @@ from executor._calls.job_model import JobModel
 from executor._calls.job_writer import JobWriter
 from executor._calls.trained_run import TrainedRun, job_file_of
 from executor._calls.trl_objects import TrlArguments
-from executor.cli._handover import handed_over
+from executor.cli._error_file import handed_over
 from executor.runtime import attempt
 from executor.runtime._roots import default_root
 from executor.runtime.batch_job import refuse_if_taken

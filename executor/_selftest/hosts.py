@@ -33,7 +33,7 @@ from executor.startup.plan import RunPlan
 from executor.system._awaiting import await_all
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import Launcher, Node, Program, import_path, last_words
-from libra.core._parts import ANOTHER_OUT, OUT
+from libra.core._error_parts import ANOTHER_OUT, OUT
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.system import atomic

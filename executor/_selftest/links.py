@@ -77,7 +77,7 @@ def known_gpu(hardware: str | dict[str, Any]) -> Gpu | None:
     They are a guess for a CPU, and for a GPU that is modeled as another type.
     """
     gpu = find_gpu(hardware)
-    return None if hardware == "CPU" or ", priced as " in gpu.name else gpu
+    return None if hardware == "CPU" or ", modelled as " in gpu.name else gpu
 
 
 def judge(links: Sequence[Link], gpu: Gpu | None, nccl_log: str | None) -> Judgement:

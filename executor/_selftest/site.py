@@ -147,7 +147,7 @@ class Site:
         if plan.layout.on_gpus:
             num_gpus = min(num_gpus, len(find_gpus() or []))
         if not num_gpus:
-            raise UserError("this host has no working GPU; mend the first failure")
+            raise UserError("this host has no working GPU; fix the first failure")
         settings: dict[str, Any] = {"cluster": {"num_nodes": 1, "gpus_per_node": num_gpus}}
         if not uses_container(plan.slurm):  # Only Slurm steps run inside the container.
             settings[_LAUNCHER] = "local"

@@ -6,14 +6,14 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from executor.cli._handover import handed_over
+from executor.cli._error_file import handed_over
 from executor.runtime._dead_job import not_started
 from executor.runtime.batch_job import ERROR_FILE, check_script, job_log
 from executor.startup._checks.preflight import existing_parent
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
-from libra.core._parts import Place
+from libra.core._error_parts import Place
 from libra.core.errors import UserError, changed
 from libra.system.slurm import commands, script
 from libra.system.slurm._clusters import stored_cluster

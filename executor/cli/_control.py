@@ -32,7 +32,7 @@ def find_run(run: str) -> tuple[Path | None, Job | None]:
             raise
         if (newest := RunState.read(root).job_id) != run:
             now = f"as job {newest}" if newest else "without Slurm"
-            print(f"note: job {run} was an earlier job of {root}, which went on {now}", file=sys.stderr)
+            print(f"note: job {run} was an earlier job of {root}, which continued {now}", file=sys.stderr)
     return root, job_of(RunState.read(root), root)
 
 

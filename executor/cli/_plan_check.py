@@ -9,7 +9,7 @@ from executor.startup import plan as planning
 from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
 from executor.startup._checks.preflight import check_settings
 from executor.startup._checks.site import device_mismatch, installed_vllm
-from executor.startup._on_paper import local_source
+from executor.startup._dry_run import local_source
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at

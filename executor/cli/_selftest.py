@@ -25,7 +25,7 @@ from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import current_allocation
 from libra.config._launchers import abilities_of
 from libra.config.unchecked import value_at
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError, file_system_error
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script

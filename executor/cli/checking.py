@@ -43,9 +43,9 @@ from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import Allocation
 from executor.trainer.spec import running_layout
 from libra.config._findings.statement import job_lines, stated
+from libra.config._install_paths import install_executor
 from libra.config._launchers import abilities_of
 from libra.config._runnable.fp8 import fp8_keys
-from libra.config._shipped import install_executor
 from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
 from libra.config.resolve import Resolved
 from libra.core._layouts import layout_name
@@ -192,7 +192,7 @@ def _layout(plan: RunPlan) -> list[str]:
         evaluation = plan.config.evaluation
         beside = evaluation_limit(experiment) if evaluation.is_on and evaluation.interval_steps else None
         most = limits.max_live + (beside or experiment.start_ahead.evaluation_environments)
-        lines.append(f"start ahead  environments start before their batch, at most {most:,} at a time")
+        lines.append(f"prewarming   environments start before their batch, at most {most:,} at a time")
     lines += _speculation.described(experiment, plan.resolved.document)
     if names := [key.rpartition(".")[2] for key in fp8_keys(experiment)]:
         lines.append(

@@ -14,7 +14,7 @@ from executor.startup.model_source import find_source
 from executor.tasks.environments._serving import serving_notes, write_template_defaults
 from executor.trainer._models.shape import shape_from
 from executor.trainer.checkpoint_facts import MODEL_FILES, read_facts
-from libra.config._shipped import install_executor
+from libra.config._install_paths import install_executor
 from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig
 

@@ -37,8 +37,8 @@ from executor.startup._checks.preflight import (
     runs_user_code,
 )
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
-from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
+from executor.startup._submission_copies import freeze
 from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.base import Node
 from libra.config._reading.examples import find_experiment
@@ -192,7 +192,7 @@ def submit(args: argparse.Namespace) -> int:
         try:
             look_at_environment(plan.pipelines[name].environment)
         except UserError as error:  # A login node may lack the compute nodes' network or container runtime.
-            say(f"warning: the job will be refused if this holds on its nodes too: pipeline {name}: {error}")
+            say(f"warning: the job will be rejected if this holds on its nodes too: pipeline {name}: {error}")
     for note in _notes(plan, [check_shared_disk(plan, root), *verdicts]):
         say(note)
     with ExitStack() as stack:

@@ -25,8 +25,8 @@ from executor.startup._checks.ask_vllm import ask_vllm
 from executor.startup._checks.memory import host_fit, trainer_fit
 from executor.startup._checks.preflight import check_disk, check_inputs, look_at_environment
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
-from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
+from executor.startup._submission_copies import freeze
 from executor.startup.plan import make_plan
 from libra.config.policies._roles import check_role
 from libra.core.errors import UserError
@@ -69,7 +69,7 @@ def submit(args: argparse.Namespace) -> int:
     try:
         look_at_environment(plan.environment)
     except UserError as error:  # A login node may lack the compute nodes' network or container runtime.
-        say(f"warning: the job will be refused if this holds on its nodes too: {error}")
+        say(f"warning: the job will be rejected if this holds on its nodes too: {error}")
     for note in notes_of(plan, [check_disk(plan, root), *fits]):
         say(note)
     folder = open_folder(resolved, root, say, fresh=args.fresh)

@@ -10,9 +10,9 @@ from executor.runtime.store.run_folder import stored_config
 from libra.config._completion.job import job_of
 from libra.config._completion.model import name_of
 from libra.config._completion.resuming import keep_uninherited
+from libra.config._install_paths import manual_page
 from libra.config._launchers import abilities_of
 from libra.config._reading.examples import find_experiment
-from libra.config._shipped import manual_page
 from libra.config._sources.cell_files import find_cell_file
 from libra.config._sources.env import apply_settings
 from libra.config._sources.env_table import TASKS, VARIABLES

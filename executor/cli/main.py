@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from executor.cli._commands import COMMANDS, PROG, help_page
-from executor.cli._handover import report
+from executor.cli._error_file import report
 from executor.system import _progress
 from executor.system.importing import lasting_imports
+from libra.config._install_paths import install_executor
 from libra.config._launchers import LAUNCHERS
-from libra.config._shipped import install_executor
 from libra.config._sizes import check_command
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
 from libra.system._command_line import HelpAll, Parser

@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from executor.cli._handover import report
+from executor.cli._error_file import report
 from executor.cli._resuming import check_folder, open_folder
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
@@ -37,7 +37,7 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.system import _progress, liveness
 from executor.system.launchers.allocation import Allocation
 from libra.config._findings.statement import marks_of
-from libra.core._parts import Option
+from libra.core._error_parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record._summary.changes import describe_changes

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from executor.engines._http.client import EngineClient, Generation
 from executor.engines._http.wire import GenerateRequest, GenerateResult
-from executor.engines._silence import Silence
+from executor.engines._watchdog import Silence
 from executor.engines.errors import EngineError, EngineTimeout
 from libra.config._executor.engines import EnginesConfig
 from libra.core._continuation import ENDED

@@ -25,7 +25,7 @@ from executor.trainer.spec import estimate_memory
 from libra.config._launchers import abilities_of
 from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline, resolve_fleet
-from libra.config.policies._earlier_rules import EARLIER_DEFAULT, KEPT_RULES
+from libra.config.policies._legacy_cmlfq import EARLIER_DEFAULT, KEPT_RULES
 from libra.config.resolve import REAL_RUN, Resolved
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at

@@ -32,7 +32,7 @@ from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, fin
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolve import hash_tree
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve

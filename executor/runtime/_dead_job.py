@@ -7,7 +7,7 @@ from typing import Final
 
 from executor.runtime.store.run_state import RunState
 from executor.system.launchers.local import last_lines
-from libra.core._parts import OUT
+from libra.core._error_parts import OUT
 from libra.core.errors import Text, UserError
 from libra.system.slurm.jobs import Job
 

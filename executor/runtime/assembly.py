@@ -28,7 +28,7 @@ from executor.runtime.results._acceptance import AcceptanceWatch
 from executor.runtime.results._best_model import BestModel
 from executor.runtime.results._constant_rewards import ConstantRewards
 from executor.runtime.results._copied_samples import CopiedSamples
-from executor.runtime.results._gap import GapWatch
+from executor.runtime.results._logprob_gap import GapWatch
 from executor.runtime.results.dashboards import Dashboard
 from executor.runtime.results.evaluation import Evaluator
 from executor.runtime.results.final_model import FINAL, write_final_model
@@ -44,7 +44,7 @@ from executor.runtime.store.removal import remove_in_background
 from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
 from executor.runtime.world._agents import port_type
 from executor.runtime.world._group_rewards import GroupRewards
-from executor.runtime.world._shown import mixed_groups_warning
+from executor.runtime.world._prompt_digests import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
 from executor.runtime.world.planner import RealPlanner
 from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
@@ -75,7 +75,7 @@ from executor.trainer._models.any_family import probe_tokens
 from libra.config._runnable.fp8 import fp8_keys
 from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
 from libra.core import events as ev
-from libra.core._progress import ProgressWatch
+from libra.core._livelock import ProgressWatch
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SleepReplica, SolvePlan, WakeReplica
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, TrajectoryId, WeightVersion

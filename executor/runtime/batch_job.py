@@ -13,10 +13,10 @@ from pathlib import Path
 
 from executor.runtime._resources import cores_and_memory, gpus
 from executor.runtime.store.run_state import Exit, RunState
-from executor.startup._freezing import submitted_folder
+from executor.startup._submission_copies import submitted_folder
 from executor.startup.plan import RunPlan
 from libra.config.schema import ClusterConfig
-from libra.core._parts import ANOTHER_OUT, OUT, Option
+from libra.core._error_parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
@@ -53,7 +53,7 @@ def job_script(
     passes `name`, `cluster` and `plans`.
 
     Args:
-        frozen: Make the job read the copies made by `executor.startup._freezing`.
+        frozen: Make the job read the copies made by `executor.startup._submission_copies`.
     """
     site, cluster = plan.slurm, cluster or plan.resolved.experiment.cluster
     margin_s = min(site.checkpoint_margin_s, site.time_s // 4 or site.checkpoint_margin_s)

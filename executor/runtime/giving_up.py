@@ -2,7 +2,7 @@
 
 The dataset repeats, so such a run would never end. The user must fix the cause, such as prompts that no
 engine accepts. Environment failures are left to the recovery policy's rate limit, and skips and requeues to
-`libra.core._progress`.
+`libra.core._livelock`.
 """
 
 from collections import Counter

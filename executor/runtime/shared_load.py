@@ -32,7 +32,7 @@ from executor.system.clock import SystemClock
 from libra.config.resolve import Resolved
 from libra.config.router_files import SharedLoadSettings, shared_load_settings
 from libra.core import events as ev
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.core.ports import Emit

@@ -12,7 +12,7 @@ from executor.trainer.spec import TrainerConfig
 from libra.config._executor.engines import EnginesConfig
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.cost._lora import target_names
 from libra.cost.model_config import ModelConfig

@@ -25,7 +25,7 @@ from executor.startup._backend import check_backend, engine_flags, with_backend_
 from executor.startup._checks.draft_model import check_draft
 from executor.startup._checks.site import check_device, installed_vllm
 from executor.startup._checks.speculation import check_speculation, with_lengths_for
-from executor.startup._on_paper import local_source, model_on_paper, tasks_on_paper, vllm_on_paper
+from executor.startup._dry_run import local_source, model_on_paper, tasks_on_paper, vllm_on_paper
 from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
 from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
@@ -48,7 +48,7 @@ from libra.config.job._origins import with_variables_named
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core._bookkeeping.ranks import dedicated_replicas
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion

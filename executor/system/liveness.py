@@ -82,7 +82,7 @@ def main(driver: int, status_file: Path, log: str) -> None:
         if os.getppid() != driver:  # A fork of the dead driver may still hold the pipe open.
             return
     why = (
-        f"driver: no sign of life for {limit_s:g} s during {stage}, so it is killed; its stacks are in "
+        f"driver: no progress for {limit_s:g} s during {stage}, so it is killed; its stacks are in "
         f"{log or 'its output'}. Raise executor.hang_timeout_s if it was only slow; the same command resumes"
     )
     reporting = threading.Thread(target=_report, args=(driver, status_file, why), daemon=True)

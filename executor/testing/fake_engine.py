@@ -172,20 +172,19 @@ class FakeEngine:
         self.running[sequence.request_id] = sequence
         queued_s = loop.time()
         self.num_waiting += 1
+        is_waiting = True
         try:
             async with self._slots:
                 self.num_waiting -= 1
+                is_waiting = False
                 sequence.queue_s = loop.time() - queued_s
                 try:
                     async for item in self._steps(sequence, loop):
                         yield item
                 finally:
                     self._cache_prefix(sequence.context)
-        except asyncio.CancelledError:
-            if self._slots.locked() and not sequence.spans:
-                self.num_waiting = max(0, self.num_waiting - 1)
-            raise
         finally:
+            self.num_waiting -= is_waiting
             self.running.pop(sequence.request_id, None)
 
     async def _steps(

@@ -276,7 +276,7 @@ class FakeServer:
                 else json.loads(given["snapshot"])["handles"][0]
             )
             if "version" not in handle:
-                return web.json_response({"results": [{"error": "a stand-in maps no memory"}]})
+                return web.json_response({"results": [{"error": "a mock maps no memory"}]})
             self.engine.weights = handle["version"]
         if method.startswith("libra_"):
             return web.json_response({"results": [{}]})

@@ -1,6 +1,6 @@
 """Subclasses of verl's agent loop manager, worker and client, and the Ray actor for Libra's driver.
 
-A record-only job keeps its own client, which `_watching.py` observes. In a routed job, every request still
+A record-only job keeps its own client, which `_record_only.py` observes. In a routed job, every request still
 passes through verl's load balancer, and the policy only tells it which server to use. The balancer therefore
 always knows the servers' loads and can take over at any moment.
 """
@@ -28,9 +28,9 @@ from executor.verl._driver import Driver
 from executor.verl._job import Job
 from executor.verl._link import GroupArrived, Link, Message, Reply, Route
 from executor.verl._record import fallback_warning, job_file, mark_fallback, say
+from executor.verl._record_only import WATCHED, WatchedSample, harmless, watching
 from executor.verl._servers import Poll, poll
 from executor.verl._turns import Engines, Sample, ServerLeft, Turn
-from executor.verl._watching import WATCHED, WatchedSample, harmless, watching
 from libra._frameworks.hosted import POLL_S
 
 _START_TIMEOUT_S: Final = 600.0

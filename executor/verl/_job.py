@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from executor.verl._compatibility import PLACE, TESTED_VERSIONS, VerlSettings, check_settings, config_of
 from executor.verl._secrets import without_secrets
-from executor.verl._support import PLACE, TESTED_VERSIONS, VerlSettings, check_settings, config_of
 from libra._frameworks.hosted import HostedJob, by_key_path
 from libra._frameworks.verl import MODEL_KEY
 from libra.config._completion.this_machine import find_gpus, hardware_of
@@ -110,7 +110,9 @@ class Job:
                     f"WARNING: verl {version} has the hooks that recording needs, but has not been tested"
                 )
             if self.unpriced:
-                notes.append(f"WARNING: the job is recorded, but cannot be priced as it is: {self.unpriced}")
+                notes.append(
+                    f"WARNING: the job is recorded, but cannot be modelled as it is: {self.unpriced}"
+                )
             return notes
         entry = self.resolved().policies["routing"].entry
         notes = [f"routing with {entry.kind}, and recording into {self.out}", *check_router(entry)]

@@ -76,9 +76,9 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     job = hosted.job()
     notes = list(job.assumptions)
     if usual := [each for each in _unmodelled_features(hosted) if each.startswith(_COMMON_UNMODELLED)]:
-        notes.append(f"not priced: {'; '.join(usual)}")
+        notes.append(f"not modelled: {'; '.join(usual)}")
     if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
-        notes.append("the critic and the reward model are priced with the policy's shape")
+        notes.append("the critic and the reward model are modelled with the policy's shape")
     if job.deployment.engines.dp > 1 and hosted.hardware and hosted.model:
         notes += hosted.pricing(job).layout_assumptions()
     steps_s = steps_of(record).steps_s
@@ -98,7 +98,7 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     unusual = [each for each in _unmodelled_features(played[0]) if not each.startswith(_COMMON_UNMODELLED)]
     if job.drafts_by_mtp and not resolved.experiment.model.has_mtp_head:
         unusual.append("speculative decoding (the model's shape has no MTP head)")
-    warnings = [f"the recorded job has what is not priced: {'; '.join(unusual)}"] if unusual else []
+    warnings = [f"the recorded job has what is not modelled: {'; '.join(unusual)}"] if unusual else []
     if job.filters:
         warnings.append(
             f"the recorded job filters groups, so a step generates {resolved.experiment.batch_size:,} rollouts and "

@@ -14,7 +14,7 @@ def require_dp(model: Model, tp: int, dp: int, gpus_per_node: int) -> None:
         return
     if not model.num_experts:
         raise UserError(
-            f"dp {dp} needs a mixture of experts, and {model.name} is dense, so only dp 1 works; for {dp} "
+            f"dp {dp} needs a MoE model, and {model.name} is dense, so only dp 1 works; for {dp} "
             f"independent engines, give count: {dp}"
         )
     if spreads_experts(model, tp * dp):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
-from libra.core._parts import Subject
+from libra.core._error_parts import Subject
 from libra.core.errors import UserError
 
 MAX_CELLS: Final = 50_000

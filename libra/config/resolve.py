@@ -32,11 +32,11 @@ from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
 from libra.core._asynchrony import AGE, AHEAD
-from libra.core._parts import Subject
+from libra.core._error_parts import Subject
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
-from libra.policies._answers import place_of_class
 from libra.policies._start_ahead import StartAhead
+from libra.policies._user_code_checks import place_of_class
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware
@@ -46,7 +46,7 @@ from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
 from libra.system._usercode.digest import all_digests, code_of
 from libra.system.slurm.config import SlurmConfig
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.prompt_columns import workload_columns
 from libra.workloads.environment import episode_slots
 

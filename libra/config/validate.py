@@ -19,8 +19,8 @@ from pydantic_core import ErrorDetails
 from libra.config._executor.block import ExecutorConfig
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
+from libra.core._error_parts import Subject
 from libra.core._names import alternatives
-from libra.core._parts import Subject
 from libra.core.errors import UserError, all_of
 from libra.workloads.environment import keys_under_simulated
 

@@ -4,7 +4,7 @@
 and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
 bug in Libra and shows its traceback.
 
-A `UserError` stores its location, config key and the options it mentions as data (`libra.core._parts`). The
+A `UserError` stores its location, config key and the options it mentions as data (`libra.core._error_parts`). The
 CLI and the Python API each render those parts their own way, and leave other text unchanged.
 """
 
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import PurePath
 from typing import TypeAlias, cast
 
-from libra.core._parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
+from libra.core._error_parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
 from libra.core._tracebacks import ShownBriefly
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"

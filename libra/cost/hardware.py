@@ -410,7 +410,7 @@ class Model:
         for window in {each.window for each in mixers if not self._is_windowed(each)}:
             if 0 < window < max_model_len:
                 found.append(
-                    f"the sliding window of {self.name} is priced as full attention in engines, so contexts above "
+                    f"the sliding window of {self.name} is modelled as full attention in engines, so contexts above "
                     f"{window:,} tokens cost too much time and KV cache"
                 )
         return found
@@ -497,7 +497,7 @@ def _catalogue_model(name: str) -> Model:
     if ending in _VARIANTS and stem in catalogue("models"):
         if ending == "INT4" and not _catalogue_model(stem).num_experts:
             raise UserError(
-                f"{name}: INT4 is priced only for routed experts, and {stem} is dense; use {stem}"
+                f"{name}: INT4 is modelled only for routed experts, and {stem} is dense; use {stem}"
             )
         return replace(_catalogue_model(stem), name=name, weight_dtype=_VARIANTS[ending])
     if name not in catalogue("models") and (known := catalogue_name_of_hub_id(name)):

@@ -58,7 +58,7 @@ class TransitionCostConfig:
     """Fixed time per checkpoint save or load."""
     pause_s: float = stamp(0.026, f"{H200}: Qwen3-4B, TP 1")
     """The time for a colocated engine to pause and clear its prefix cache, if it does not need to sleep."""
-    resume_s: float = stamp(0.16, f"{H200}: 0.243 s with Qwen3-4B's handover, which is priced at 0.086 s")
+    resume_s: float = stamp(0.16, f"{H200}: 0.243 s with Qwen3-4B's handover, which is modelled at 0.086 s")
     """The fixed time for a paused colocated engine to resume serving, excluding the weight handover."""
 
     def __post_init__(self) -> None:

@@ -20,7 +20,7 @@ from libra.cost.training.layout_search import (
 )  # Re-exported for compatibility.
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.step_time import TrainCostConfig
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 
 Routing: TypeAlias = Literal["by_length", "by_size", "evenly"]
 """How the router distributes trajectories: long ones to the replica that finishes them soonest (`by_length`),

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from libra.planner._stages import USUAL_STAGES, shallowest
+from libra.planner._pipeline_depth import USUAL_STAGES, shallowest
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan

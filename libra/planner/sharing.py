@@ -22,7 +22,7 @@ from libra.cost.training.memory import AUTO_MEMORY_SHARE
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import TransitionCost
-from libra.planner._stages import shallowest
+from libra.planner._pipeline_depth import shallowest
 from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.planner.plan import Plan

@@ -17,7 +17,7 @@ Rollout and training overlap, so a step takes the longest of three times:
 - Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end
   while the longest trajectory is generated (the cycle), trained on and published. With streaming, only the
   training left when the batch is complete counts (`libra.planner.streaming`). For K > 0 or dynamic sampling,
-  `libra.planner._pace` refines this term with the variation in group and batch durations.
+  `libra.planner._staleness_model` refines this term with the variation in group and batch durations.
 
 Concurrency limits on tools and rewards put a lower bound on the rollout and cycle times
 (`libra.planner._slots`).

@@ -12,7 +12,7 @@ from libra.core._bookkeeping.entities import Group, Replica, Trajectory
 from libra.core.events import RunStarted
 from libra.core.ids import Place
 from libra.core.views import ClusterView
-from libra.policies._answers import (
+from libra.policies._user_code_checks import (
     is_users,
     libras_base,
     overrides_of,
@@ -119,7 +119,8 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
         policy = policies.get(role)
         if is_awaited and policy is not None and is_users(policy):
             problem = _placement_problem(policy) if role == "routing" else ""
-            return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({_source_location(policy, problem)})"
+            location = _source_location(policy, problem)
+            return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({location})"
     return ""
 
 

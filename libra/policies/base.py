@@ -50,7 +50,7 @@ SHARED_SETTINGS: Final = frozenset(
 """
 
 GIVEN: Final[dict[str, str]] = {
-    "costs": "ReplicaCost by TP size, as the experiment prices its replicas",
+    "costs": "ReplicaCost by TP size, as the experiment models its replicas",
     "evidence": "CompletedTrajectory of earlier runs, oldest first; empty where there is none",
     "foresight": "what each trajectory will still do (`libra.core.ports.Foresight`); only the simulator knows",
     "kv_copies": "MigrationCost of a `MigrateTrajectory`, None where the experiment allows none",

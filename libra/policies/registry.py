@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.policies._answers import place_of, takes
+from libra.policies._user_code_checks import place_of, takes
 from libra.policies._verl_refill import VerlRefill, VerlRefillConfig
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE

@@ -58,8 +58,8 @@ from libra.core.actions import (
 )
 from libra.core.ids import DropReason, FailureKind, GroupId, Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, GroupView
-from libra.policies._answers import WrongAnswer
 from libra.policies._tail import Tail
+from libra.policies._user_code_checks import WrongAnswer
 from libra.policies.colocation import (
     Spreading,
     free_dp_ranks,

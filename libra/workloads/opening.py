@@ -7,7 +7,7 @@ from typing import assert_never
 
 import numpy as np
 
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream

@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.limits import check_limits
 from libra.workloads.table import Chunk, Prefix
 

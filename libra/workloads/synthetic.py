@@ -15,12 +15,12 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.workloads._chunk_cache import ChunkCache
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
 from libra.workloads.preset import Preset, load_preset

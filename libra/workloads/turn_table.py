@@ -28,8 +28,8 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._read_options import read_options
-from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.groups import (
     consecutive_groups,
     filled_groups,

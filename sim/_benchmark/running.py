@@ -13,9 +13,9 @@ from libra.config.document import Document
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import hash_tree
 from libra.config.unchecked import value_at
+from libra.core._error_parts import option
 from libra.core._keywords import explains_keywords
 from libra.core._names import nearest_names
-from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.policies.registry import Role
 from libra.system._usercode.edits import reload_edited

@@ -19,7 +19,7 @@ from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
 from libra.core._asynchrony import AHEAD, limits_label
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
 from sim.sweeps.grid import expand

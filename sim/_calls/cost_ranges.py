@@ -4,7 +4,7 @@ from libra.config._findings.margins import TOO_CLOSE, is_timed
 from libra.config._findings.uncertain_costs import NUM_SEEDS
 from sim.results.stats import DECIDED
 from sim.results.sweep import SweepResult
-from sim.sweeps._moved_costs import move_costs
+from sim.sweeps._cost_sensitivity import move_costs
 from sim.sweeps.execute import Backend, LocalProcesses, Output
 from sim.sweeps.grid import Cell, Grid
 

@@ -24,8 +24,8 @@ from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
-from libra.policies._answers import place_of, place_of_class
 from libra.policies._state import has_state_dict
+from libra.policies._user_code_checks import place_of, place_of_class
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy

@@ -39,7 +39,7 @@ def warn_if_resumed(name: str, result: RecordedRun) -> None:
     first = next(result.record.steps(), None)
     if first is not None and isinstance(first.event, RunStarted) and first.event.version:
         warnings.warn(
-            f"{name} was resumed, so its figures cover only the steps after step {first.event.version}; compare "
+            f"{name} was resumed, so its metrics cover only the steps after step {first.event.version}; compare "
             "rates, not totals",
             ResultWarning,
             stacklevel=3,

@@ -16,7 +16,7 @@ from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
 from libra.core.errors import UserError, without_place
 from libra.system._progress_bar import Bar
 from sim.advice._diagnosis import diagnosed
-from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
+from sim.advice._intervals import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice._lengths import LENGTHS_FILE
 from sim.advice._preparing import Prepared
 from sim.advice._readers.source import shown

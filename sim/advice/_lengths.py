@@ -11,7 +11,7 @@ import numpy as np
 
 from libra._frameworks.job import Job, Turns
 from libra._frameworks.options import RESPONSE_TOKENS
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.planner.history import TrajectorySizes, expected_longest

@@ -27,7 +27,7 @@ from libra.config.job.priced_model import model_warnings
 from libra.config.planning import preset_for_episodes
 from libra.config.unchecked import value_at
 from libra.core._asynchrony import plain_number
-from libra.core._parts import Option, option
+from libra.core._error_parts import Option, option
 from libra.core.errors import UserError, without_place
 from libra.cost.gpu_config import is_gpu_path
 from libra.cost.hardware import find_gpu, find_model, gpu_names
@@ -37,7 +37,7 @@ from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from libra.workloads.parquet import RunWorkload
 from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
-from sim.advice._evidence import ENGINE_OPTIONS, Evidence, evidence_for
+from sim.advice._intervals import ENGINE_OPTIONS, Evidence, evidence_for
 from sim.advice._lengths import Lengths, Means, from_means, from_workload
 from sim.advice._readers.accounting import unknown_keys
 from sim.advice._readers.logs import Log
@@ -252,7 +252,7 @@ def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | N
     options = source.settings.matching(ENGINE_OPTIONS)
     evidence = evidence.widened([*prepared.not_modelled, *options, *holding(unpriced)])
     if named := "; ".join(evidence.doubts):
-        prepared.warnings.append(f"the ranges are wider for what is not priced and may dominate: {named}")
+        prepared.warnings.append(f"the ranges are wider for what is not modelled and may dominate: {named}")
     return evidence
 
 

@@ -7,7 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.own_files import REPORT_INDEX
 from sim.advice._wording import diagnosis_table, gains_text, legend_of, summary_of

@@ -25,8 +25,8 @@ from libra.core.step import Step
 from libra.cost.training._shared_prompts import Group
 from libra.planner.history import TrajectorySizes
 from libra.workloads.table import Floats
+from sim.advice._async_batches import steady_groups
 from sim.advice._lengths import representative
-from sim.advice._steady import steady_groups
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.model.driver import World

@@ -22,9 +22,9 @@ from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core._asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
+from sim.advice._attribution import shares_of
 from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.source import Source, rewritten, shown
-from sim.advice._shares import shares_of
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import StepTimer, resolved_of
 from sim.search.setups import FP8_KEYS, PLANNER, Setup, with_settings
@@ -283,7 +283,7 @@ def executor_job(
     grpo = job.objective.for_executor()
     if model.layers or (model.weight_dtype, model.kv_dtype) != ("bf16", "bf16"):
         raise UserError(
-            f"the advice does not price its trainer for the architecture or precision of {model.name}"
+            f"the advice does not model its trainer for the architecture or precision of {model.name}"
         )
     data = str(learning.get("data", "")).strip("[]").split(",")
     environment = {"kind": "dapo_math", "data_path": _path(data[0])}

@@ -11,7 +11,7 @@ import yaml
 
 from libra.config.document import Document, apply_overrides
 from libra.config.validate import named_field
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.system.tables.names import value_at

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import yaml
 
+from libra.config._install_paths import ROOT
 from libra.config._reading import examples
-from libra.config._shipped import ROOT
 from libra.config.document import load_document
 from libra.core.errors import UserError
 from libra.system import atomic

@@ -4,7 +4,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from libra.config._shipped import manual_page
+from libra.config._install_paths import manual_page
 from libra.config._sources.methods import named_methods
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names

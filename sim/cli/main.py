@@ -14,7 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from libra.config._shipped import manual_page
+from libra.config._install_paths import manual_page
 from libra.config._sizes import check_command
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.core.invariants import InvariantViolation

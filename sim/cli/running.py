@@ -10,7 +10,7 @@ from libra.config._reading.examples import EXAMPLES, find_experiment
 from libra.config._sources.arguments import put_sweep
 from libra.config._sources.backends import ChosenBackend
 from libra.config.document import Document
-from libra.core._parts import Part, Place
+from libra.core._error_parts import Part, Place
 from libra.core.errors import UserError, changed
 from libra.record.directory import read_json
 from sim._calls.sweeping import run_sweep

@@ -30,7 +30,7 @@ from libra.planner.step_model import TrajectoryLoads, trajectory_loads
 from libra.workloads.table import Floats, Ints
 from sim.fleet.tenant import work_times
 from sim.model.clock import Clock, to_ticks
-from sim.model.world._step_price import whole_step_s
+from sim.model.world._step_time import whole_step_s
 
 
 class RolloutCurve:

@@ -182,7 +182,7 @@ def _turn_level_plan(
     """Validate a pipeline and return its turn-level simulation inputs, or None for rate-based rollouts."""
     if pipeline.resolved.private["sim"].group_reward_s:
         at = pipeline.resolved.document.origin(("sim", "group_reward_s"))
-        raise UserError(f"{at}: sim.group_reward_s: a simulated fleet does not price it; set it to 0")
+        raise UserError(f"{at}: sim.group_reward_s: a simulated fleet does not model it; set it to 0")
     if fleet.private["sim"].rollouts == "fluid":
         if fleet.config.fleet.yield_after_s is not None:
             at = fleet.document.origin(("fleet", "yield_after_s"))

@@ -14,7 +14,7 @@ from libra.cost.training._lengths import priced_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
 from libra.fleet.member import Ended, Work
-from sim.model.world._step_price import StepPrice
+from sim.model.world._step_time import StepPrice
 
 
 class Tenant(Protocol):

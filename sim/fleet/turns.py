@@ -48,7 +48,7 @@ from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.event_loop import EventLoop, SimClockPort
-from sim.model.world._step_price import whole_step_s
+from sim.model.world._step_time import whole_step_s
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import Episode

@@ -37,7 +37,7 @@ from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.engine.base import CostTable, EngineSpec, QueueOrder
 from sim.model.world._evaluation import EvaluationPlan
-from sim.model.world._step_price import StepPrice
+from sim.model.world._step_time import StepPrice
 from sim.model.world.migrations import KvPrice
 from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
 
@@ -210,7 +210,7 @@ class _Replicas:
         if changed and not self._experiment.cost.rollout.allow_mixed:
             source = self._costs[changed[0]].source
             raise UserError(
-                f"tp {tp} has no cost from the source that prices tp {changed[0]} ({source}); set "
+                f"tp {tp} has no cost from the source that models tp {changed[0]} ({source}); set "
                 "cost.rollout.allow_mixed to use another, or begin with a replica of that size"
             )
         self._costs[tp] = costs[tp]

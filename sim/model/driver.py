@@ -17,7 +17,7 @@ from libra.core.ports import Emit, Ports, Solve
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training._shared_prompts import Group
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.bounds import Done, WorkColumns
 from sim.model.clock import Clock, to_seconds, to_ticks

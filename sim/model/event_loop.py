@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core._progress import ProgressWatch
+from libra.core._livelock import ProgressWatch
 from libra.core.actions import Action, SetTimer
 from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind

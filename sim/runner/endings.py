@@ -25,7 +25,7 @@ def ending_problem(reason: EndReason, view: ClusterView, *, training: bool, max_
         left = f" ({_places(view)})" if _places(view) else ""
         return (
             f"the run was cut off at sim.max_sim_s = {max_sim_s:g} s of simulated time with work left{left}: "
-            "its figures are of an unfinished run; raise sim.max_sim_s, or make the run smaller"
+            "its metrics are of an unfinished run; raise sim.max_sim_s, or make the run smaller"
         )
     # Without a trainer, finished trajectories count as trained immediately.
     if not view.count(Place.TRAINED):

@@ -36,9 +36,9 @@ from sim.model.clock import to_seconds
 from sim.model.cluster import build_world
 from sim.model.driver import SimDriver, World
 from sim.model.world.engines import SimEngines
-from sim.runner._as_asked import RunCheck
-from sim.runner._plan_doubts import PlanDoubts
-from sim.runner._twins import ChangeLog, judge
+from sim.runner._counterfactuals import ChangeLog, judge
+from sim.runner._plan_warnings import PlanDoubts
+from sim.runner._run_checks import RunCheck
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
@@ -82,7 +82,7 @@ def simulate(
         on_note: Called with other messages for the user.
         evidence: Trajectory history for the policies, replacing the experiment's. No history is then written.
         max_twins: The maximum number of counterfactual reruns that measure the gain from plan transitions and
-            GPU loans (`sim.runner._twins`). Incompatible with `world`.
+            GPU loans (`sim.runner._counterfactuals`). Incompatible with `world`.
 
     Raises:
         BusyError: If another process is writing the directory.

@@ -9,7 +9,7 @@ from typing import Any, Final
 from libra.config.resolve import hash_tree
 from libra.core.errors import UserError
 from libra.record.results._gpu_time import run_metrics
-from sim.results._explaining.outside import own_time_cause, slot_cause
+from sim.results._explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
 from sim.search._batching import together
 from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search._progress import Progress

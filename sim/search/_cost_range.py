@@ -13,7 +13,7 @@ from libra.core.errors import UserError
 from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
 from sim.search._batching import together
 from sim.search._confirming import Confirmed, FreshSeeds
-from sim.search._workload_doubts import workload_variants
+from sim.search._workload_variants import workload_variants
 from sim.search.trials import Trials
 
 

@@ -11,9 +11,9 @@ from libra.config._completion.planned_file import dumped, planned_experiment, st
 from libra.config._reading.moved import with_origin
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import say
-from libra.config.policies._earlier_rules import keep_earlier_rules
+from libra.config.policies._legacy_cmlfq import keep_earlier_rules
 from libra.config.policies._snapshots import move_to_files, spare_copies
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.own_files import remove, report_files
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY

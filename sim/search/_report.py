@@ -34,7 +34,7 @@ from sim.runner._fitted_sizes import OUTSIDE
 from sim.runner.inputs._checked import findings_of
 from sim.search._given import GivenSetup
 from sim.search._notes import has_no_split
-from sim.search._workload_doubts import workload_source
+from sim.search._workload_variants import workload_source
 from sim.search.halving import Standings
 from sim.search.setups import Setup, same_trajectories, with_settings
 from sim.search.space import Space

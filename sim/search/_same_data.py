@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from sim.results._verdicts import DataDifference, distortion, distorts_more
 from sim.search.trials import Measurement, Trial, Trials

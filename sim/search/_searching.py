@@ -12,7 +12,7 @@ from libra.config._sources.arguments import say
 from libra.config.document import Document
 from libra.config.policies._snapshots import move_to_files
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from sim.results._progress import progress_bar
 from sim.search._budget import choice_runs, default_steps, expected_duration

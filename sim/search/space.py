@@ -6,8 +6,8 @@ from itertools import chain, islice, zip_longest
 from math import ceil
 from typing import Any, Final
 
-from libra.config._choosing_dp import layouts_of, with_best_layouts
 from libra.config._completion.table import trial_steps
+from libra.config._dp_attention import layouts_of, with_best_layouts
 from libra.config._findings.fast_rollouts import fp8_problem
 from libra.config._runnable.engines import check_engine_tp
 from libra.config._runnable.rules import faults
@@ -18,7 +18,7 @@ from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.cost.serving._speculation import KEY as DRAFT_KEY

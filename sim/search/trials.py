@@ -14,7 +14,7 @@ from pathlib import Path
 from libra.config._sampling import sample_trace
 from libra.config.document import Document
 from libra.config.job._origins import choices_of
-from libra.config.policies._earlier_rules import keep_earlier_rules
+from libra.config.policies._legacy_cmlfq import keep_earlier_rules
 from libra.config.resolve import Resolved
 from libra.record.directory import read_json
 from libra.workloads.synthetic import PresetWorkload

@@ -19,7 +19,7 @@ from libra.config._key_tree import dotted, leaves
 from libra.config._sources.cell_files import cell_name
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, policy_hash, to_plain
-from libra.core._parts import ANOTHER_OUT, FRESH, option
+from libra.core._error_parts import ANOTHER_OUT, FRESH, option
 from libra.core.errors import Text, UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.directory import read_json

@@ -17,7 +17,7 @@ from libra.config.policies._snapshots import CapturedPolicies
 from libra.config.resolve import Resolved
 from libra.policies.registry import PolicyEntry
 from libra.system._usercode.digest import code_of
-from sim.sweeps._carrying import with_snapshots
+from sim.sweeps._policy_snapshots import with_snapshots
 from sim.sweeps.grid import Cell
 
 _VARIABLES: Final = os.environ  # noqa: TID251 - it is only restored here

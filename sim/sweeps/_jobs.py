@@ -10,7 +10,7 @@ from libra.config._reading.moved import with_origin
 from libra.config._sources.cell_files import HEADER, JOBS, cell_file
 from libra.config.job.trainer_spec import is_real_job
 from libra.config.policies._snapshots import move_to_files, spare_copies
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.system import atomic
 from sim.sweeps.execute import is_finished

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from libra.config.document import Document
 from libra.config.policies._snapshots import check_can_travel
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
@@ -33,7 +33,6 @@ from libra.system.locks import in_use
 from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate
-from sim.sweeps._carrying import snapshots_of, with_snapshots
 from sim.sweeps._identity import (
     STAMPS,
     Identity,
@@ -46,6 +45,7 @@ from sim.sweeps._identity import (
 )
 from sim.sweeps._identity import without_site as without_site  # Re-exported for compatibility.
 from sim.sweeps._isolation import isolated
+from sim.sweeps._policy_snapshots import snapshots_of, with_snapshots
 from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
 from sim.sweeps.config import SWEEP_FILE as SWEEP_FILE

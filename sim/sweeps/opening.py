@@ -6,15 +6,13 @@ from pathlib import Path
 
 from libra.config._sampling import keep_file_order
 from libra.config.document import Document
-from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
+from libra.config.policies._legacy_cmlfq import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved, hash_tree, to_plain
 from libra.record.writer import Level
 from libra.system.locks import in_use
 from sim.model.cluster import build_world
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.provenance import Provenance
-from sim.sweeps._first_paths import FirstPaths
-from sim.sweeps._growing import grow, only_opener
 from sim.sweeps._identity import (
     STAMPS,
     arms_of,
@@ -23,6 +21,8 @@ from sim.sweeps._identity import (
     description,
     identity_of_arms,
 )
+from sim.sweeps._incremental import grow, only_opener
+from sim.sweeps._original_paths import FirstPaths
 from sim.sweeps.config import SWEEP_FILE
 from sim.sweeps.execute import Output, prepare
 from sim.sweeps.grid import Grid, hash_files, hash_with_policies
@@ -69,7 +69,7 @@ def opened_sweep(
     `UserError` if the directory cannot be used.
 
     Args:
-        grows: Accept a directory created with a different grid, job or policy (`sim.sweeps._growing`).
+        grows: Accept a directory created with a different grid, job or policy (`sim.sweeps._incremental`).
     """
     if not fresh and began_in_file_order(directory):
         for cell in grid.cells:

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from libra.core._parts import ANOTHER_OUT, FRESH
+from libra.core._error_parts import ANOTHER_OUT, FRESH
 from libra.core.errors import UserError
 from libra.record.own_files import record_files, remove, report_files
 from libra.system.slurm._clusters import CLUSTER_FILE

@@ -10,7 +10,7 @@ from libra.cost.training._shared_prompts import Group
 from libra.record.reader import Run
 from libra.workloads._shaping.equal_rewards import are_equal
 from sim.model.cluster import build_world
-from sim.model.world._step_price import whole_step_s
+from sim.model.world._step_time import whole_step_s
 from sim.model.world.plan import TrainerPlan
 
 

@@ -21,10 +21,10 @@ from libra.record.reader import Run
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.validation._engine_factors import FACTORS_KEY, fit_engines
-from sim.validation._hosted_trainer import fit_gaps, require_fittable
 from sim.validation._sizes import ranges, recorded_sizes
 from sim.validation._tables import pauses_for_loads
 from sim.validation._train_steps import RecordedSteps
+from sim.validation._verl_trainer import fit_gaps, require_fittable
 from sim.validation.validate import action_durations, experiment_of, open_verified
 
 _TIME_FACTOR: Final = "cost.train.time_factor"

@@ -157,7 +157,7 @@ async def play(rng, kind, made, tools):
             return episode, "tokens"
         assert is_last or not turn.values
         return episode, "turns" if turn.values else "answer"
-    raise AssertionError("the episode goes on")
+    raise AssertionError("the episode continues")
 
 
 @pytest.mark.parametrize("chat", [False, True])

@@ -169,7 +169,7 @@ def test_the_simulator_counts_the_bytes_that_the_ranks_hold(root, case):
     model = read_shape(spec.model_path, fsdp=True).priced.with_lora(spec.config.lora)
     memory, measured = train_memory(model, running_layout(spec.config)), found_in(root, case)["bytes"]
     priced = {kind: 2 * GIB * getattr(memory, f"{kind}_gib") for kind in measured}
-    print(case, "priced / measured", {kind: round(priced[kind] / measured[kind], 4) for kind in measured})
+    print(case, "modelled / measured", {kind: round(priced[kind] / measured[kind], 4) for kind in measured})
     assert priced == pytest.approx(measured, rel=0.02)
 
 

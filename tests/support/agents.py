@@ -59,7 +59,7 @@ async def play(
             outcome = episode.observe(results[-1])
         if isinstance(outcome, End):
             return await outcome.final_reward(), results
-    raise AssertionError("the episode goes on after the last turn")
+    raise AssertionError("the episode continues after the last turn")
 
 
 def speak(server: FakeServer, answer: Callable[[str, int], str], stop: int) -> None:

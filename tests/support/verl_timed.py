@@ -11,7 +11,7 @@ from unittest import mock
 
 from benchmarks.frameworks import verl_calls as calls
 from executor.verl._link import GroupArrived
-from executor.verl._watching import WATCHED, WatchedSample, watching
+from executor.verl._record_only import WATCHED, WatchedSample, watching
 from libra.core.ids import EndReason
 
 PROMPT_TOKENS, POLL_S = 100, 2.0

@@ -29,7 +29,7 @@ COMMANDS_ONLY = (
 """No Python call raises the errors of these files."""
 WITH_NOTES = (
     "sim/advice/",
-    "libra/_frameworks/words.py",
+    "libra/_frameworks/shell_expansion.py",
     "executor/cli/",
     "sim/search/_report.py",
     "sim/results/_explaining/sweep.py",

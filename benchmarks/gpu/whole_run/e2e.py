@@ -209,7 +209,7 @@ def device_and_model(args: argparse.Namespace, weights: Path) -> tuple[str, str,
         known = catalogue_gpu(device)
         hardware = args.gpu or (known.name if known else "CPU")
         if device.is_gpu and hardware == "CPU":
-            raise UserError(f"--gpu: {device.name} is not in the catalogue; name the GPU to price it as")
+            raise UserError(f"--gpu: {device.name} is not in the catalogue; name the GPU to simulate it as")
         process.submit(write_random_model, weights, model).result()
     return device.name, hardware, model.name
 

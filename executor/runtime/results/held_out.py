@@ -12,7 +12,7 @@ from executor.tasks.environments._oversized import most_characters
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
 from libra.config.document import Document
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.streams import stream
 

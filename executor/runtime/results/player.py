@@ -24,7 +24,7 @@ from executor.tasks._rewards.groups import Schedule
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt
 from libra.core._continuation import ENDED, Continuation
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import GroupId, TrajectoryId
 from libra.core.streams import stream

@@ -15,7 +15,7 @@ from executor.runtime.results._scores import scores_of
 from executor.runtime.results.dashboards import Dashboard
 from executor.runtime.results.held_out import HeldOut
 from executor.runtime.results.samples import SampleWriter
-from executor.runtime.world._shown import count_trained, prompts_by_group
+from executor.runtime.world._prompt_digests import count_trained, prompts_by_group
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.episodes import Episode, mean_parts, truncated_fraction
 from libra.config.resolve import hash_tree
@@ -29,7 +29,7 @@ from libra.record.derived._evaluations import (
     failures_of,
     last_curve,
 )
-from libra.record.derived._left_out import left_out_of
+from libra.record.derived._excluded_episodes import left_out_of
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.system import atomic
 

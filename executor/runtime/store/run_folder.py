@@ -35,10 +35,10 @@ from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progr
 from executor.runtime.store.journal import recover
 from libra.config._completion.resuming import Kind, StoredJob, placement_change
 from libra.config.document import Document
-from libra.config.policies._earlier_rules import with_stored_rules
+from libra.config.policies._legacy_cmlfq import with_stored_rules
 from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.router_files import EVIDENCE_FOLDER
-from libra.core._parts import ANOTHER_OUT, FRESH, OUT, Key
+from libra.core._error_parts import ANOTHER_OUT, FRESH, OUT, Key
 from libra.core.errors import RunFinished as RunFinished  # Re-exported for compatibility.
 from libra.core.errors import Text, UserError
 from libra.core.ids import EndReason

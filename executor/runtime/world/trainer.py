@@ -14,14 +14,14 @@ from typing import Any, Protocol, TypeAlias
 import numpy as np
 
 from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world._shown import prompts_by_group
+from executor.runtime.world._prompt_digests import prompts_by_group
 from executor.system.clock import WallClock
 from executor.tasks.episodes import Episode, EpisodeStore, mean_parts, truncated_fraction
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.config._executor.overlong import OverlongConfig, has_masked_placeholder
 from libra.core import events as ev
 from libra.core._averages import mean
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion

@@ -32,7 +32,7 @@ from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, r
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import weights_folder
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from executor.sharing.colocation._device_index import device_index
 from executor.sharing.colocation._in_place import arriving_weights, loading_in_place
-from executor.sharing.colocation._place import device_index
 from executor.sharing.colocation.buffers import mapped
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from executor.sharing.colocation._place import device_index
+from executor.sharing.colocation._device_index import device_index
 from executor.sharing.colocation.buffers import Entry, mapped
 
 

@@ -60,7 +60,7 @@ from libra.config._findings.concurrency import concurrency_warnings, staleness_w
 from libra.config._findings.idle import layout_warnings
 from libra.config._runnable.caches import check_shared_memory
 from libra.config.job.priced_model import price_mismatch
-from libra.core._parts import ANOTHER_OUT, OUT, Key
+from libra.core._error_parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.system._usercode.shadowing import module_command

@@ -173,7 +173,7 @@ class Previewer:
             async with self._trial.episode(index) as (episode, _):
                 if (end := await self._play(episode, response)) is not None:
                     return float(await end.final_reward(self._config.score_timeout_s))
-                found.fault = f"the episode goes on after {_MAX_TURNS} such turns"
+                found.fault = f"the episode continues after {_MAX_TURNS} such turns"
         except BaseException as error:
             found.fault = fault_of(error)
         return None

@@ -10,7 +10,7 @@ from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments._lifetime import fault_of
 from executor.tasks.environments._oversized import is_oversized, most_characters
 from executor.tasks.environments.base import Observation, Task
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)

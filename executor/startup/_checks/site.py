@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.engines.command import Device, Installed
-from executor.startup._on_paper import vllm_on_paper
+from executor.startup._dry_run import vllm_on_paper
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import Node, Program, import_path
 from libra.config._launchers import abilities_of

@@ -127,6 +127,6 @@ def _describe_predicted_speedup(experiment: ExperimentConfig, tp: int) -> str:
     }
     best, worst = (pick(speeds, key=speeds.__getitem__) for pick in (max, min))
     return (
-        f"priced at {speeds[best]:.2f} times the plain speed at batch {best}, and {speeds[worst]:.2f} times at "
+        f"modelled at {speeds[best]:.2f} times the plain speed at batch {best}, and {speeds[worst]:.2f} times at "
         f"batch {worst}"
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 from executor.startup._checks.memory import Verdict
 from executor.startup._checks.mounts import mount_of, own_scratch
 from executor.startup.plan import RunPlan
-from libra.core._parts import OUT, Part, Subject
+from libra.core._error_parts import OUT, Part, Subject
 from libra.core.errors import UserError
 from libra.system.slurm._clusters import clusters_asked
 from libra.system.slurm.commands import ask, on_cluster

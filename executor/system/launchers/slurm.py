@@ -28,7 +28,7 @@ from executor.system.launchers.steps import (
     srun_command,
     step_environment,
 )
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.system.slurm.config import SlurmConfig
@@ -314,7 +314,7 @@ async def slurm_launcher(
             if isinstance(error, NodeLost):
                 raise UserError(
                     f"{error}; the nodes must reach each other, and {sys.executable} must run on each; "
-                    "mend that node, or name it in slurm.exclude"
+                    "fix that node, or name it in slurm.exclude"
                 )
             if error is not None:
                 raise error

@@ -15,7 +15,7 @@ from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 from executor.system.access import SECRET_VARIABLE
-from executor.system.launchers._calling_back import address_seen_from
+from executor.system.launchers._reverse_connection import address_seen_from
 from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.system.launchers.local import ManagedProcess
 from executor.tasks._agents import nodes, worker

@@ -29,7 +29,7 @@ from executor.tasks._prompts.dialects import Dialect, dialect_of
 from executor.tasks._prompts.tags import masked
 from executor.tasks._prompts.tool_calls import INVALID, without_thoughts
 from executor.tasks.environments.base import Message, Observation
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 NO_CHAT: Final = "set chat: false"

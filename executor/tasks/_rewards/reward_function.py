@@ -36,7 +36,7 @@ from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
 from executor.tasks.tools.queueing import Slots
-from libra.core._parts import Function
+from libra.core._error_parts import Function
 from libra.core.errors import Text, UserError
 from libra.system._usercode.loading import is_file
 from libra.system._usercode.snapshot import identity

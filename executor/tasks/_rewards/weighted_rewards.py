@@ -12,7 +12,7 @@ from executor.tasks._rewards.groups import Completion, Schedule, Scores, trial_g
 from executor.tasks._rewards.groups import Reward as Reward  # Re-exported for compatibility.
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
-from libra.core._parts import Function
+from libra.core._error_parts import Function
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from executor.tasks.environments._blame import is_caused_by_actions
 from executor.tasks.environments._endings import graded
 from executor.tasks.repos._nodes.link import ServerEnded
-from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
+from executor.tasks.repos._startup_check import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask

@@ -17,7 +17,7 @@ from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.environments.dialogue import opening_messages
 from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig
 from executor.tasks.tools.result import ToolResult
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")

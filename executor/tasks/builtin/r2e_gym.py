@@ -39,8 +39,8 @@ from executor.tasks.environments.base import (
 )
 from executor.tasks.repos._images.loading import load_with_images
 from executor.tasks.repos._nodes.pool import Pool
+from executor.tasks.repos._place_factory import Site
 from executor.tasks.repos._runtime.checking import check_containers
-from executor.tasks.repos._site import Site
 from executor.tasks.repos.containers import ContainerCommands
 from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask, load_tasks

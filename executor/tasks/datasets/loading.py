@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import folded
 

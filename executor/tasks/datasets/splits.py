@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.files import data_files
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 
 _HELD_OUT: Final = ("validation", "valid", "val", "dev", "eval", "evaluation", "test", "testset", "testing")

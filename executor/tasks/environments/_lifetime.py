@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from executor.tasks.environments._deadline import CANCEL_S, OverdueError, await_in_time, stop_left_behind
 from executor.tasks.environments.base import Closing, Environment, EnvironmentFailed, describe_error
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 
 _CLOSE_TIMEOUT_S: Final = 120.0
 _LOG: Final = logging.getLogger(__name__)

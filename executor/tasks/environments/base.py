@@ -17,7 +17,7 @@ from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.tools.result import EnvironmentFailed as EnvironmentFailed
 from executor.tasks.tools.result import ToolResult
 from libra.core._endings import AT_A_LIMIT, Ending
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 

@@ -11,15 +11,15 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from executor.tasks.environments._played_slots import PlayedSlots
+from executor.tasks.environments._playback_slots import PlayedSlots
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import ToolResult
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads._shaping.requeued import sample_again
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 

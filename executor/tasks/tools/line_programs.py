@@ -54,19 +54,19 @@ class LinePrograms:
         return None
 
     async def _ask(self, process: asyncio.subprocess.Process, line: str) -> str | None:
-        answer = b""
+        answer, idle = b"", self._idle
         try:
             with contextlib.suppress(ConnectionError):
                 answer = await self._exchange(process, line.encode() + b"\n")
         finally:
-            if answer.endswith(b"\n"):
-                self._idle.append(process)
+            if answer.endswith(b"\n") and idle is self._idle:  # `close` replaces the list.
+                idle.append(process)
             else:
                 await _kill_worker(process)
         return answer.decode().removesuffix("\n") if answer.endswith(b"\n") else None
 
     async def close(self) -> None:
-        """Kill the idle workers. Busy workers are left to the calls that are waiting for them."""
+        """Kill the idle workers. A busy worker is killed once its call has ended."""
         idle, self._idle = self._idle, []
         for process in idle:
             await _kill_worker(process)

@@ -1,1 +1,1 @@
-"""The training loop and command handlers, which run in the trainer ranks and never in the driver."""
+"""The training loop and command handlers, which run in the trainer ranks. The driver never imports this package."""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from executor.trainer._models.any_family import digest_of_tensors
 from executor.trainer._models.shape import shard_names
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 
 

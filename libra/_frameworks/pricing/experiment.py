@@ -140,10 +140,10 @@ class Pricing:
             return []
         if not self.model.num_experts:
             return [
-                f"the {dp} data-parallel ranks of a dense model's engine are priced as replicas of their own"
+                f"the {dp} data-parallel ranks of a dense model's engine are modelled as replicas of their own"
             ]
         facts = {
-            "engines with data-parallel attention are priced with expert parallelism": not self.job.priced[
+            "engines with data-parallel attention are modelled with expert parallelism": not self.job.priced[
                 _EXPERT_PARALLEL_KEY
             ],
             f"{redundant} redundant experts let an engine's GPUs divide them": redundant,

@@ -320,8 +320,8 @@ def _assumptions(settings: Settings, program: str, strategy: str, deployment: De
     engine = settings.setting(f"{ROLLOUT}name")
     facts = {
         "the job trains, although trainer.val_only is set": is_true(settings, "trainer.val_only"),
-        f"{engine} is priced as vLLM": engine in ("sglang", "trtllm", "hf"),
-        f"the {strategy} trainer is priced as Megatron or FSDP": strategy not in ("megatron", "fsdp"),
+        f"{engine} is modelled as vLLM": engine in ("sglang", "trtllm", "hf"),
+        f"the {strategy} trainer is modelled as Megatron or FSDP": strategy not in ("megatron", "fsdp"),
         f"{settings.peek(ENTRY)} steps like main_ppo, and has no asynchronous mode": program == "recipe",
         "CUDA graphs need vLLM 0.7 or newer": minor_of(settings) in (3, 4) and deployment.engines.eager,
         jobs.PIPELINE_AS_TP: settings.peek(ROLLOUT + keys.SIZES["pp"]) not in ("", "1"),

@@ -53,6 +53,6 @@ def as_verl_runs(mode: Mode, notes: list[str]) -> Mode:
         return mode
     age = ceil(mode.staleness)
     notes.append(
-        f"more batches start ahead than the sampler's limit allows, so it is priced at an age of {age}"
+        f"more batches start ahead than the sampler's limit allows, so it is modelled at an age of {age}"
     )
     return replace(mode, max_age=age)

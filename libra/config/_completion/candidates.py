@@ -15,8 +15,8 @@ from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import validate
+from libra.core._error_parts import Key
 from libra.core._layouts import gpus_of
-from libra.core._parts import Key
 from libra.core.errors import UserError
 
 SEQUENCES: Final = "heterogeneous_rollout.engine.max_num_seqs"

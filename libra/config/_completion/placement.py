@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from libra.config._choosing_dp import with_best_layouts
 from libra.config._completion.candidates import (
     Settings,
     candidates,
@@ -15,6 +14,7 @@ from libra.config._completion.candidates import (
 )
 from libra.config._completion.real_job import INSTANCES
 from libra.config._completion.refusal import REMEDIES, with_remedies
+from libra.config._dp_attention import with_best_layouts
 from libra.config._sampling import keep_file_order
 from libra.config._workload import with_mean_skipping
 from libra.config.document import Document

@@ -27,7 +27,7 @@ from libra.config.job._executor_block import executor_settings
 from libra.config.job._origins import CHOSEN, PLANNED, fill, given_size
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import Place, Subject
+from libra.core._error_parts import Place, Subject
 from libra.core.errors import UserError
 from libra.cost._memory_plan import with_offloaded_optimizer
 from libra.cost.hardware import find_model

@@ -19,7 +19,7 @@ from libra.config._reading.tree import copied
 from libra.config.document import Document
 from libra.config.job._memory import PLANS_MEMORY, is_left_to_plan, kept_memory_choices
 from libra.config.job._origins import OUT_OF_MEMORY, PLANNED, RESUMED, RESUMED_PLAN, choices_of, fill
-from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
+from libra.config.policies._legacy_cmlfq import KEPT_RULES, keep_earlier_rules
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at
 from libra.core._layouts import gpus_of

@@ -49,6 +49,6 @@ def hardware_of(name: str, total_gib: float) -> str | dict[str, Any]:
     base = known or min(memories, key=lambda each: abs(memories[each] - total_gib))
     return {
         "base": base,
-        "name": name if known else f"{name}, priced as {base}",
+        "name": name if known else f"{name}, modelled as {base}",
         "memory_gib": round(total_gib, 2),
     }

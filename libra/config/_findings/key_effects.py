@@ -6,7 +6,7 @@ Task keys are under `workload.environment`, and have the same meaning in every t
 
 from typing import Any, Final
 
-from libra.config._shipped import manual_page
+from libra.config._install_paths import manual_page
 from libra.config.document import Document
 from libra.config.job._episodes import ASSUMED_CORES_PER_GPU, PER_NODE, SLOTS, assumes_cores
 from libra.config.job._executor_block import executor_settings
@@ -129,7 +129,7 @@ def unpriced_warnings(document: Document) -> list[str]:
         return lines
     listed = ", ".join(f"{key}={_shown(value)}" for key, value in slow.items())
     page = manual_page("reference/costs")
-    return [f"not priced, although it changes a real run's speed: {listed}; see {page}", *lines]
+    return [f"not modelled, although it changes a real run's speed: {listed}; see {page}", *lines]
 
 
 def _shown(value: Any) -> Any:
@@ -143,7 +143,7 @@ def _unknown_evaluations(document: Document) -> list[str]:
     if value_at(document, "workload.evaluation") is not None:
         return []
     return [
-        f"not priced, because the evaluations' size is unknown: executor.evaluation.interval_steps={interval}; set "
+        f"not modelled, because the evaluations' size is unknown: executor.evaluation.interval_steps={interval}; set "
         "executor.evaluation.max_tasks to the number of held-out tasks"
     ]
 
@@ -157,7 +157,7 @@ def _unknown_slots(document: Document) -> list[str]:
     has_judge = value_at(document, "workload.environment.rewards") and not value_at(document, SLOTS)
     if has_judge and value_at(document, "workload.environment.kind") == "agent":
         return [
-            "not priced: each of an agent's reward functions runs 8 calls at once; to simulate that for a group's "
+            "not modelled: each of an agent's reward functions runs 8 calls at once; to simulate that for a group's "
             f"reward, set sim.group_reward_s and {SLOTS}.rewards"
         ]
     return []

@@ -74,6 +74,6 @@ def _download(hub_id: str, folder: Path) -> dict[str, Any]:
         raise UserError(
             f"{hub_id} is not in the cost catalogue, there is no such file or folder in {folder}, and the hub gave "
             f"no config.json for it ({type(error).__name__}); check the name, HF_TOKEN and the network; "
-            "download an adapter, and name its folder; or, only to price it, give the path of its config.json"
+            "download an adapter, and name its folder; or, only to simulate it, give the path of its config.json"
         ) from None
     return ModelConfig.read(Path(path), quantized=True).fields | {"name": hub_id}

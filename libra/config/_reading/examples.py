@@ -7,7 +7,7 @@ import difflib
 from pathlib import Path
 from typing import Final
 
-from libra.config._shipped import ROOT
+from libra.config._install_paths import ROOT
 from libra.core._names import alternatives
 from libra.core.errors import UserError
 

@@ -8,8 +8,8 @@ from libra.config._runnable.caches import check_caches
 from libra.config._runnable.fp8 import as_served
 from libra.config._runnable.vllm import Device, Installed, flag_name
 from libra.config.resolve import Resolved
+from libra.core._error_parts import Key
 from libra.core._layouts import layout_name
-from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.colocation import share_beside_trainer
@@ -34,9 +34,7 @@ def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
     for tp in sorted(set(sizes)):
         # The trained model may differ from the one used for cost estimates.
         if model.dp_of(tp) > 1 and not model.num_experts:
-            raise UserError(
-                f"dp needs a mixture of experts, and {model.name} is dense; leave it out", key=_INSTANCES
-            )
+            raise UserError(f"dp needs a MoE model, and {model.name} is dense; leave it out", key=_INSTANCES)
         if not shares_kv_heads(model, tp):
             raise UserError(
                 f"tp {model.rank_tp(tp)} is incompatible with the {model.num_kv_heads} KV heads of {model.name}; "

@@ -116,7 +116,7 @@ def rounding_warnings(config: ExecutorConfig) -> list[str]:
     """Warn if `extra_args` enables quantization, bypassing Libra's FP8 checks and cost model."""
     if not (flag := _QUANTIZATION_FLAG.search(" ".join(config.engines.extra_args))):
         return []
-    problem = _importance_weight_problem(config) or "Libra neither prices it nor allows for its rounding"
+    problem = _importance_weight_problem(config) or "Libra neither models it nor allows for its rounding"
     return [
         f"executor.engines.extra_args has {flag[1]}, but {problem}. For FP8, use quantization and kv_cache_dtype "
         "under heterogeneous_rollout.engine"

@@ -6,7 +6,7 @@ from libra.config._launchers import abilities_of
 from libra.config.planning import problem_of
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError, changed
 from libra.cost.training.layout import TrainLayout
 from libra.planner.infeasible import require_plan

@@ -32,7 +32,7 @@ from libra.config.job._origins import fill
 from libra.config.job._profiles import PROFILE, check_real_profile
 from libra.config.job.trainer_spec import SYNC_MODE, check_real_values
 from libra.config.resolve import Resolved
-from libra.core._parts import Place
+from libra.core._error_parts import Place
 from libra.core.errors import UserError, changed
 from libra.cost.hardware import Model, find_model
 from libra.system._usercode.loading import located

@@ -25,7 +25,7 @@ from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import Option
+from libra.core._error_parts import Option
 from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy

@@ -14,9 +14,9 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
+from libra.config._install_paths import manual_page
 from libra.config._reading.origin import Rank
 from libra.config._reading.short_keys import expand_short_keys
-from libra.config._shipped import manual_page
 from libra.config._sources.env_table import (
     CPU_SCALE,
     FORCED_TP_LIST,

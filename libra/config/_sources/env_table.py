@@ -150,7 +150,7 @@ FORCED_TP_LIST: Final = Variable("GRP_FORCE_ROLLOUT_TP_LIST", f"{PLANNER}.force_
 SCHEDULER_TYPE: Final = Variable("SCHEDULER_TYPE", f"{ROUTER}.scheduler_type", TEXT,
     "The router. Settings of the file's router that this one lacks are dropped.")
 CPU_SCALE: Final = Variable("LIBRA_CPU_SCALE", "", POSITIVE,
-    "Rehearse a real run on CPUs, with all TP sizes and GPU counts divided by this.")
+    "Test a real run on CPUs, with all TP sizes and GPU counts divided by this.")
 
 _RUN: Final = (
     MODEL_PATH,
@@ -233,7 +233,8 @@ _PLANNING: Final = (
         "1 applies plans; 0 only records them.", _ENABLE_PLANNER),
     Variable("GRP_FORCE_RUNTIME_RECONFIGURE", f"{PLANNER}.force_runtime_reconfigure", SWITCH,
         "Take a plan whatever it gains or costs.", _ENABLE_PLANNER | _AS_CONFIGURED | _PLAN_IMMEDIATELY),
-    Variable("GRP_FORCE_TRAIN_GPUS", f"{PLANNER}.force_train_gpus", WHOLE, "Train GPUs of every plan.", _ENABLE_PLANNER),
+    Variable("GRP_FORCE_TRAIN_GPUS", f"{PLANNER}.force_train_gpus", WHOLE, "Train GPUs of every plan.",
+             _ENABLE_PLANNER),
     FORCED_TP_LIST,
     Variable("GRP_REQUIRE_HETEROGENEOUS_ROLLOUT_TP", f"{PLANNER}.require_heterogeneous_rollout_tp", SWITCH,
         "Refuse pools whose engines all have one TP size."),
@@ -352,7 +353,7 @@ REFUSALS: Final = (
     Refusal("VLLM_CONNECT_TIMEOUT VLLM_WRITE_TIMEOUT VLLM_POOL_TIMEOUT", "VLLM_READ_TIMEOUT bounds a whole turn"),
     Refusal("VLLM_NCCL_P2P_DISABLE VLLM_NCCL_IB_DISABLE VLLM_CUDA_LAUNCH_BLOCKING",
         "export the name without VLLM_ instead"),
-    Refusal("MOCK_ROLLOUT_TEXT", "rehearse with LIBRA_CPU_SCALE, or simulate"),
+    Refusal("MOCK_ROLLOUT_TEXT", "test it with LIBRA_CPU_SCALE, or simulate"),
     Refusal("R2E_EVAL_*", _NO_EVALUATION, "r2e_gym"),
     Refusal("DAPO_MATH_ROOT DAPO_MATH_SPLIT", "DAPO_MATH_PATH names the file or folder to read", "dapo_math"),
     Refusal("DAPO_MIN_ROWS DAPO_DEDUPLICATE", "duplicates are always dropped, and `check` counts rows", "dapo_math"),

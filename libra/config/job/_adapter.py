@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from libra.config._models.safetensors import read_header
 from libra.config.document import Document
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.cost._lora import MAX_RANK, LoraConfig
 from libra.cost.model_config import is_hub_id

@@ -16,7 +16,7 @@ from libra.config.schema import ClusterConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.system.slurm._options import option_values
-from libra.workloads._real_job import EpisodeSlots, EvaluationLoad
+from libra.workloads._job_load import EpisodeSlots, EvaluationLoad
 from libra.workloads._shaping.episodes import EpisodeLimits
 
 _LIMITS: Final = "workload.limits"

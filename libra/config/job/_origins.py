@@ -9,7 +9,7 @@ from libra.config._key_tree import dotted, leaves
 from libra.config._reading.origin import Origin, Rank
 from libra.config.document import Document, KeyPath
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import Place
+from libra.core._error_parts import Place
 from libra.core.errors import Text, UserError, changed
 
 CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)

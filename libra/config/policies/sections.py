@@ -5,7 +5,7 @@ from typing import Any, Final, cast
 
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._profiles import with_recorded_costs
-from libra.config.policies._earlier_rules import with_fixed_buckets, with_stored_rules
+from libra.config.policies._legacy_cmlfq import with_fixed_buckets, with_stored_rules
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role

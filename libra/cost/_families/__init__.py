@@ -49,7 +49,7 @@ def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False
     own["has_mtp_head"] = has_mtp_head(text)
     if is_approximate:
         ignored = ", ".join(approximate.ignored_keys(text))
-        note = f"{name} is priced by an approximate shape" + (f" that ignores {ignored}" if ignored else "")
+        note = f"{name} is modelled by an approximate shape" + (f" that ignores {ignored}" if ignored else "")
         return _fields(text, approximate.layers(text, "")) | own | {"caveat": note}
     model_type = _model_type(text)
     if model_type in _TRAINABLE:
@@ -118,7 +118,7 @@ def _reject_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
         key,
         f"{value[:60]} is not supported"
         + (f", and these keys were not understood: {shown}" if ignored else ""),
-        "to price the nearest shape, set model_arch_config: {base: PATH_OR_HUB_ID, approximate: true}",
+        "to simulate the nearest shape, set model_arch_config: {base: PATH_OR_HUB_ID, approximate: true}",
     )
 
 
@@ -141,7 +141,7 @@ def _weight_dtype(config: ModelConfig) -> str:
         config.refuse_kind(
             key,
             f"{method[:40]} is not supported, only fp8, mxfp4 and INT4 experts are",
-            f"to price the model in bfloat16, set model_arch_config: {{base: PATH_OR_HUB_ID, {key}: null}}",
+            f"to simulate the model in bfloat16, set model_arch_config: {{base: PATH_OR_HUB_ID, {key}: null}}",
         )
     return method
 

@@ -138,7 +138,7 @@ class RolloutCostConfig:
             raise ValueError(f"host_per_token_s must lie between 0 and 1 s, got {self.host_per_token_s:g}")
         if self.expert_parallel and (self.estimates == "tables" or self.calibrations):
             raise ValueError(
-                "expert_parallel is priced only by the fitted model; leave it out, or remove calibrations and "
+                "expert_parallel is modelled only by the fitted model; leave it out, or remove calibrations and "
                 "estimates: tables"
             )
         if self.sleeping_gib < 0:
@@ -276,7 +276,7 @@ def _data_parallel_costs(
     """Return analytic costs for replicas with data-parallel attention, which no calibration or table covers."""
     if config.calibrations or config.estimates == "tables":
         raise UserError(
-            "dp is priced only by the fitted model; leave it out, or remove cost.rollout.calibrations and "
+            "dp is modelled only by the fitted model; leave it out, or remove cost.rollout.calibrations and "
             "estimates: tables"
         )
     shares = UNFITTED_SHARES if is_cpu(gpu) else _fitted_shares(config)

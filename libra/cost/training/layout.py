@@ -196,9 +196,7 @@ def check_layout(model: Model, layout: TrainLayout) -> None:
             key="trainer.expert_tensor_parallel_size",
         )
     if layout.tp > 1 and not layout.sequence_parallel:
-        raise UserError(
-            "a mixture of experts with TP above 1 needs it; set true", key="trainer.sequence_parallel"
-        )
+        raise UserError("a MoE model with TP above 1 needs it; set true", key="trainer.sequence_parallel")
 
 
 def _check_tp(model: Model, layout: TrainLayout) -> None:

@@ -32,7 +32,7 @@ METRICS: Final[dict[str, Metric]] = {
         "s",
         "neutral",
         "Makespan that no policy undercuts on these replicas with as much done, even on the cheapest samples and at "
-        "any staleness: the largest of the bounds below. Only a simulated world knows it.",
+        "any staleness: the largest of the bounds below. Only a simulation has it.",
     ),
     "bound_gap": Metric("1", "lower", "Makespan over makespan_bound_s, less 1."),
     "bound_longest_s": Metric("s", "neutral", "The bound of the longest trajectory, served alone."),
@@ -291,7 +291,7 @@ METRICS: Final[dict[str, Metric]] = {
     "staleness_max": Metric("versions", "lower", "Largest staleness of any trained token."),
     "num_trajectories": Metric("1", "neutral", "Trajectories that arrived."),
     "num_finished": Metric("1", "higher", "Trajectories whose episode finished and that were not dropped."),
-    "num_dropped": Metric("1", "lower", "Trajectories given up."),
+    "num_dropped": Metric("1", "lower", "Trajectories that were dropped."),
     "num_failed_turns": Metric("1", "lower", "Attempts of turns that failed or were refused."),
     "num_aborted_turns": Metric(
         "1",

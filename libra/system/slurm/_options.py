@@ -29,7 +29,8 @@ _SHORT: Final = {
 _SHORT_FLAGS: Final = "HOQsvW"
 """The short options that take no value, so another option may follow in the same argument."""
 _LONG: Final = frozenset((
-    *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_RESOURCE_LIST_OPTIONS, *_SHORT.values(), "--acctg-freq",
+    *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_RESOURCE_LIST_OPTIONS, *_SHORT.values(),
+    "--acctg-freq",
     "--batch", "--cluster", "--cluster-constraint", "--container", "--cpu-freq", "--delay-boot", "--export",
     "--get-user-env", "--hint", "--mem-bind", "--network", "--no-requeue", "--open-mode", "--power", "--profile",
     "--requeue", "--reservation", "--signal", "--spread-job", "--switches", "--thread-spec", "--threads-per-core",

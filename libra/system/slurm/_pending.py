@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import Text
 from libra.system.slurm._waiting import NeverStarts
 from libra.system.slurm.commands import ask, note, on_cluster

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.core._parts import Key
+from libra.core._error_parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, folded, listed
 from libra.system.tables.reader import RowFilter, TableFile
@@ -18,9 +18,9 @@ from libra.system.tables.streams import CONTAINERS
 from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals, with_durations_in_seconds
 from libra.workloads.formats import _rollout_table, serving
+from libra.workloads.formats._bad_records import without_spoilt
 from libra.workloads.formats._rollouts import slime
 from libra.workloads.formats._rollouts.folders import FROM_NAMES
-from libra.workloads.formats._spoilt import without_spoilt
 from libra.workloads.formats._table_folder import TableFolder
 from libra.workloads.formats._turn_rows import refuse_turn_rows
 from libra.workloads.formats.logs import COMPLETIONS, log_files, log_format, read_logs

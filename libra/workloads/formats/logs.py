@@ -11,7 +11,8 @@ from libra.system.tables.names import find_name, items_of, value_at
 from libra.system.tables.reader import TableFile
 from libra.system.tables.streams import BadRecord, Unreadable
 from libra.workloads.formats import _agent_logs
-from libra.workloads.formats._kept import kept_trace
+from libra.workloads.formats._bad_records import Faults
+from libra.workloads.formats._parse_cache import kept_trace
 from libra.workloads.formats._rollout_table import has_column
 from libra.workloads.formats._rollouts import slime
 from libra.workloads.formats._rollouts.batches import rows_of_batch
@@ -24,7 +25,6 @@ from libra.workloads.formats._rollouts.fields import VERL as VERL
 from libra.workloads.formats._rollouts.fields import message_list as message_list
 from libra.workloads.formats._rollouts.folders import data_files, step_of
 from libra.workloads.formats._rollouts.text import stored_messages
-from libra.workloads.formats._spoilt import Faults
 from libra.workloads.formats.messages import BadMessage, is_message, text_of
 from libra.workloads.formats.trace import TOKEN_COLUMNS, ReadOptions, Trace, check_mapping
 

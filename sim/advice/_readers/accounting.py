@@ -79,13 +79,13 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
             and not any(_is_typo(each, key) for each in read.entries if each != key)
         ):
             warnings.append(
-                f"{read.place(key)}: {job.algorithm} compares the samples of a prompt, and one is priced; if the "
+                f"{read.place(key)}: {job.algorithm} compares the samples of a prompt, and one is modelled; if the "
                 f"program takes more, give --set {key.lstrip('-')}=VALUE"
             )
         if read.peek(key) and (not (is_lone and suspect_key) or read.place(key) == "--set"):
             if suspect_key := suspect_key if hint == SAMPLES else _same_named_key(read, unknown, key):
                 warnings.append(
-                    f"{read.place(suspect_key)}: {suspect_key} is not understood, and the job is priced with "
+                    f"{read.place(suspect_key)}: {suspect_key} is not understood, and the job is modelled with "
                     f"{key}={read.peek(key)}; if it changes that, give the real value with --set"
                 )
         elif suspect_key:

@@ -83,7 +83,7 @@ def fork_of(read: Settings, framework: Framework, job: Job, program: Path | None
     # A disaggregated trainer generates ahead, so several calls are expected there.
     if len(loop.generations) > 1 and job.deployment.colocated and not has_turns:
         fork.warnings.append(
-            f"{loop.generations[-1]}: the trainer may generate more than once in a step, and once is priced"
+            f"{loop.generations[-1]}: the trainer may generate more than once in a step, and once is modelled"
         )
     return fork
 
@@ -147,7 +147,7 @@ def _sample_count_warnings(
             counts[0], ("may give the samples of a prompt; give their number with ", setting(own))
         )
     return [
-        f"{both.place(key)}: {key} is not priced, and changes the number of samples in {loop.repeats[key]}"
+        f"{both.place(key)}: {key} is not modelled, and changes the number of samples in {loop.repeats[key]}"
         for key in unknown
         if key in loop.repeats and both.peek(key) != "1"
     ]

@@ -35,9 +35,9 @@ from libra._frameworks.settings import (
     members,
     read_yaml,
 )
-from libra._frameworks.words import Span, Word, edited
+from libra._frameworks.shell_expansion import Span, Word, edited
 from libra.config.document import Document
-from libra.core._parts import Option
+from libra.core._error_parts import Option
 from libra.core.errors import UserError
 from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
 from sim.advice._readers.dialects import trl

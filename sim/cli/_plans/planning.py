@@ -9,11 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._choosing_dp import with_best_layouts
 from libra.config._completion.candidates import cluster_of
 from libra.config._completion.job import Job, job_of
 from libra.config._completion.planned_file import may_replace, planned_experiment
 from libra.config._completion.real_job import INSTANCES
+from libra.config._dp_attention import with_best_layouts
 from libra.config._findings.concurrency import queue_warnings, staleness_window
 from libra.config._findings.margins import error_of
 from libra.config._findings.planner_limits import bucket_cost, unmodelled_warnings

@@ -15,7 +15,7 @@ from math import inf, nan
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, StartTrajectory
 from libra.core.ids import NO_ACTION, DropReason, FailureKind, ReplicaId, TrajectoryId
-from libra.workloads._real_job import EvaluationLoad
+from libra.workloads._job_load import EvaluationLoad
 from libra.workloads.table import WorkloadSource
 from sim.model.clock import Clock, to_seconds
 from sim.model.world._slots import Ended

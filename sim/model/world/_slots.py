@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from sim.model.clock import Clock, to_seconds, to_ticks
 
 Ended: TypeAlias = Callable[[float], None]

@@ -11,7 +11,7 @@ from libra.core.views import ClusterView
 from libra.policies.streaming import trajectory_tokens
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.world._prompts import GroupPrompts
-from sim.model.world._step_price import whole_step_s
+from sim.model.world._step_time import whole_step_s
 from sim.model.world.plan import Cluster, TrainerPlan
 
 

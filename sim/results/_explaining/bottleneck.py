@@ -16,7 +16,7 @@ from libra.core._asynchrony import AHEAD, stored_batches_ahead
 from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
 from sim.results._data.conditions import setting
-from sim.results._explaining.outside import own_time_cause, slot_cause
+from sim.results._explaining.non_gpu_bottlenecks import own_time_cause, slot_cause
 
 LARGE_SHARE: Final = 0.2
 """The minimum fraction of time at which an overhead counts as a bottleneck."""

@@ -10,7 +10,7 @@ from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.results._data.conditions import setting
 from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.variants import baseline_metrics, shortened, simulated
+from sim.results._explaining.reruns import baseline_metrics, shortened, simulated
 from sim.results.labels import number
 
 _MIN_SPEEDUP: Final = 1.02

@@ -15,7 +15,7 @@ from libra.planner.step_model import predict
 from libra.record.reader import Run
 from sim.results._data.conditions import setting
 from sim.results._data.job_differences import own_roles
-from sim.results._explaining.variants import baseline_metrics, shortened, simulated, variant
+from sim.results._explaining.reruns import baseline_metrics, shortened, simulated, variant
 
 _MIN_GAIN: Final = 0.1
 """The minimum relative gain, both predicted and simulated, for a GPU layout to count as better."""

@@ -9,6 +9,7 @@ from libra.core._endings import Ending
 from libra.record.derived._agent_calls import describe_agent_calls
 from libra.record.derived._endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
 from libra.record.derived._evaluations import OTHER_CURVES, describe_sources, failures_of, last_curve
+from libra.record.derived._excluded_episodes import describe_left_out
 from libra.record.derived._learning import (
     REWARD,
     Row,
@@ -17,7 +18,6 @@ from libra.record.derived._learning import (
     is_cut_off,
     metrics_of,
 )
-from libra.record.derived._left_out import describe_left_out
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from sim.results._data.conditions import setting, setup_line

@@ -9,6 +9,7 @@ from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import refuse
 from libra.record.results._gpu_time import run_metrics
+from sim.results._compared_sweep import JudgedSweep
 from sim.results._data.conditions import (
     chosen_setup_warnings,
     mixed_cost_warnings,
@@ -20,7 +21,6 @@ from sim.results._data.unused import NEVER_ACTED, same_outcome, stored_warnings,
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.cause import cause
-from sim.results._judged_sweep import JudgedSweep
 from sim.results._naming import Arm
 from sim.results._verdicts import copies_warning
 from sim.results.work import work_warnings

@@ -25,7 +25,7 @@ def plot_measured_simulated(
     figure, ax = place(ax, 5.4, 5.0)
     both = np.isfinite(measured_s) & np.isfinite(simulated_s) & (measured_s > 0) & (simulated_s > 0)
     if not both.any():
-        empty(ax, "no turn ran in both worlds")
+        empty(ax, "no turn ran in both runs")
         return figure
     measured_s, simulated_s = measured_s[both], simulated_s[both]
     low = float(min(measured_s.min(), simulated_s.min())) / 1.2

@@ -153,7 +153,7 @@ def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Ite
     yield learning
     notes = list(manifest.get("notes", []))
     if manifest["exit_reason"] not in FINISHED and not is_running:
-        notes.append("This run was ended before its work was done: its figures are of an unfinished run.")
+        notes.append("This run was ended before its work was done: its metrics are of an unfinished run.")
     yield page.section("Notes", page.notes(notes)) if learning else page.notes(notes)
     summary = run.record.summary
     bound_s, makespan_s = summary.get(BOUND, summary.get(LOOSE_BOUND, nan)), summary["makespan_s"]

@@ -33,7 +33,7 @@ from libra.config.document import Document
 from libra.config.planning import SCHEMA_VERSION
 from libra.config.resolve import resolve
 from libra.config.validate import validate
-from libra.core._parts import Part, Place
+from libra.core._error_parts import Part, Place
 from libra.core.errors import UserError, changed
 from libra.core.events import LAYOUT
 from libra.planner.evaluation import NUM_STEPS

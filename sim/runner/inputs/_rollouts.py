@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.core._parts import Key, option
+from libra.core._error_parts import Key, option
 from libra.core.errors import UserError, changed
 from libra.system.attempts import RUN_FILE
 from libra.system.tables.names import items_of, value_at

@@ -13,9 +13,9 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
-from libra.core._parts import RAY
+from libra.core._error_parts import RAY
 from libra.core.errors import UserError
-from sim.sweeps._carrying import with_policies
+from sim.sweeps._policy_snapshots import with_policies
 from sim.sweeps._workers.ray_instance import start_instance
 from sim.sweeps.execute import SWEEP_FILE, CellResult, Output, run_cell
 from sim.sweeps.grid import Cell

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from libra.core._parts import SLURM, option
+from libra.core._error_parts import SLURM, option
 from libra.core.errors import UserError
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import script
@@ -25,7 +25,7 @@ from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import ENDED_STATES, poll
 from libra.system.slurm.commands import ask, is_here, on_cluster
 from libra.system.slurm.config import SlurmConfig
-from sim.sweeps._carrying import with_policies
+from sim.sweeps._policy_snapshots import with_policies
 from sim.sweeps._workers import element as program
 from sim.sweeps._workers.one_core import for_one_core
 from sim.sweeps.config import DEFAULT_ELEMENTS

@@ -96,7 +96,7 @@ def test_a_hung_driver_gives_up_its_allocation(run):
     run.assert_ends("FAILED")
     status = run.status()
     assert (status["phase"], status["checkpoint"]) == ("failed", 2)
-    assert status["first_error"].startswith("driver: no sign of life for ")
+    assert status["first_error"].startswith("driver: no progress for ")
     assert run.job.log in status["first_error"]
     assert status["first_error"] in run.log()
 

@@ -8,7 +8,7 @@ import triton
 from triton.backends.compiler import GPUTarget
 
 from benchmarks.gpu.train_step import join_alone
-from executor.trainer._runs import Run
+from executor.trainer._token_spans import Run
 from executor.trainer.spec import TrainerConfig
 from tests.support.kernels.shapes import QWEN3_4B, SMOLLM2
 

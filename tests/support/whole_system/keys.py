@@ -11,7 +11,7 @@ from libra.config.schema import ExperimentConfig
 from libra.policies.admission import AdmissionConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.train_loop import TrainLoopConfig
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from libra.workloads.environment import EnvironmentWorkload
 
 

@@ -168,7 +168,7 @@ def test_a_record_from_before_a_b200_had_its_full_bandwidth_keeps_its_costs(tmp_
 def test_settings_that_are_not_priced_are_named(tmp_path):
     engines = {"dtype": "float32", "extra_args": ["--speculative-config={}"]}
     (warning,) = (
-        line for line in run(tmp_path, executor={"engines": engines}).warnings if "not priced" in line
+        line for line in run(tmp_path, executor={"engines": engines}).warnings if "not modelled" in line
     )
     assert "executor.engines.dtype=float32" in warning
     assert "--speculative-config" in warning

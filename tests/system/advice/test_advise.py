@@ -11,7 +11,7 @@ import sim
 from benchmarks._results.store import read_results
 from libra.config.document import Document
 from libra.core.errors import UserError
-from sim.advice._evidence import pairs_of
+from sim.advice._intervals import pairs_of
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.advice._steps import resolved_of

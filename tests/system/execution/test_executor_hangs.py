@@ -67,7 +67,7 @@ def test_a_hung_driver_is_killed_with_its_stage_and_its_stacks(tmp_path):
     assert "in score" in said
     state = RunState.read(tmp_path)
     assert (state.phase, state.exit_status) == ("failed", 137)
-    assert state.first_error.startswith("driver: no sign of life for 1 s during step 7")
+    assert state.first_error.startswith("driver: no progress for 1 s during step 7")
     assert "the.log" in state.first_error
     assert said.endswith(f"error: {state.first_error}\n")
 

@@ -174,7 +174,7 @@ def test_a_job_whose_model_is_unknown_is_recorded_and_its_simulation_asks_for_th
         UserError, match=r"model_arch_config: the job's model, /models/mine, is not known; give"
     ):
         sim.run({"workload": record})
-    with pytest.raises(UserError, match="could not be priced"):
+    with pytest.raises(UserError, match="could not be modelled"):
         calibrate_run(record)
     run = sim.run({"workload": record, "model_arch_config": "Qwen3-4B"}).record
     assert (len(run.train_steps), run.config["batch_size"]) == (2, 32)

@@ -99,7 +99,7 @@ def test_a_sequence_must_fit_into_the_cache_of_one_rank():
     [
         (
             {"model_arch_config": "Qwen3-8B"},
-            "dp 4 needs a mixture of experts, and Qwen3-8B is dense, so only dp 1 works",
+            "dp 4 needs a MoE model, and Qwen3-8B is dense, so only dp 1 works",
         ),
         (
             {INSTANCES: [{"tp": 1, "dp": 3}]},
@@ -109,7 +109,7 @@ def test_a_sequence_must_fit_into_the_cache_of_one_rank():
         ({INSTANCES: [{"tp": 4}, {"tp": 2, "dp": 2}]}, "has TP 4 and TP 2 x DP 2"),
         ({INSTANCES: [{"tp": 2, "dp": 8}]}, "tp 2 x dp 8 does not divide a node of 8 GPUs"),
         ({f"{ENGINE}.kv_transfer": "copy"}, "the KV cache of an engine with dp cannot be copied"),
-        ({"cost.rollout.estimates": "tables"}, "dp is priced only by the fitted model"),
+        ({"cost.rollout.estimates": "tables"}, "dp is modelled only by the fitted model"),
         ({INSTANCES: [{"tp": 4}], f"{ENGINE}.num_redundant_experts": 4}, "but no replica has dp"),
     ],
 )
@@ -237,7 +237,7 @@ def test_published_checkpoints_have_their_sizes():
     assert find_model(
         catalogue_name_of_hub_id("moonshotai/Kimi-K2-Thinking")
     ).served_bytes() == pytest.approx(594e9, rel=0.01)
-    with pytest.raises(UserError, match="INT4 is priced only for routed experts"):
+    with pytest.raises(UserError, match="INT4 is modelled only for routed experts"):
         find_model("Qwen3-8B-INT4")
 
 

@@ -218,7 +218,7 @@ def test_a_real_run_has_the_tables_and_plots_of_a_simulated_one(experiment, tmp_
 
     fake_run.run_fake(tmp_path, "total_steps=5")
     assert [len(each.train_steps) for each in real.attempts] == [3, 2]
-    with pytest.warns(ResultWarning, match="b was resumed, so its figures cover only the steps after step 3"):
+    with pytest.warns(ResultWarning, match="b was resumed, so its metrics cover only the steps after step 3"):
         sim.compare(simulated, real)
 
 

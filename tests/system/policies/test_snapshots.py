@@ -22,7 +22,7 @@ from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.policies.registry import find_policy
 from libra.system._usercode.digest import code_of
-from sim.sweeps._carrying import with_policies
+from sim.sweeps._policy_snapshots import with_policies
 from sim.sweeps.grid import expand
 from tests.support.examples import soak_except
 from tests.support.fake_run import plan_with, run_fake

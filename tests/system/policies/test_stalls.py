@@ -199,7 +199,7 @@ def test_a_policy_may_skip_99_of_100_prompts(with_admission, monkeypatch):
 
 def test_a_policy_may_skip_all_but_one_of_many_prompts(with_admission, monkeypatch):
     monkeypatch.setattr(spinning.SkipsAll, "skips", lambda self, event: event.prompt_id != 7)
-    monkeypatch.setattr("libra.core._progress._MIN_UNSTARTED_GROUPS", 10)
+    monkeypatch.setattr("libra.core._livelock._MIN_UNSTARTED_GROUPS", 10)
     workload = {"kind": "preset", "preset": "search_r1", "num_prompts": 100, "num_epochs": 100}
     longer = {"heterogeneous_rollout.max_model_len": 32768}
     assert with_admission("SkipsAll", workload=workload, **longer) is EndReason.STEPS_DONE

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 import sim
 from libra.core.errors import UserError
 from sim.cli.main import main
-from sim.sweeps import _growing, execute
+from sim.sweeps import _incremental, execute
 from tests.support.examples import IS_SOAK, examples
 from tests.support.stored import unpack
 from tests.system.tiny import EXPERIMENT, files_below, write_experiment
@@ -214,7 +214,7 @@ def interrupting_at(patch, number):
         return call
 
     patch.setattr(os, "rename", counted(os.rename))
-    patch.setattr(_growing.atomic, "write_file", counted(_growing.atomic.write_file))
+    patch.setattr(_incremental.atomic, "write_file", counted(_incremental.atomic.write_file))
 
 
 @settings(max_examples=examples(80, in_ci=3), deadline=None, suppress_health_check=list(HealthCheck))

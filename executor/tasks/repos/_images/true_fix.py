@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.repos._runtime.replies import reason_of
-from executor.tasks.repos._starting import have_started, last_words
+from executor.tasks.repos._startup_check import have_started, last_words
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask

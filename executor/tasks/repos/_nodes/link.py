@@ -9,7 +9,12 @@ from collections.abc import Hashable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from executor.system.launchers._calling_back import Connection, abort_when_lost, address_seen_from, call_from
+from executor.system.launchers._reverse_connection import (
+    Connection,
+    abort_when_lost,
+    address_seen_from,
+    call_from,
+)
 from executor.system.launchers.base import Launcher, Node, NodeLost, Program, import_path
 from executor.system.launchers.local import last_lines
 from executor.tasks.repos._nodes import wire

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from executor.trainer._megatron.attention import cudnn_padding
-from executor.trainer._runs import Run
+from executor.trainer._token_spans import Run
 
 _ATEN: Any = torch.ops.aten
 

@@ -16,7 +16,7 @@ from executor.trainer._megatron.kernels import PLAIN, Kernels, weight_gradients
 from executor.trainer._megatron.kernels.head_exchange import heads_of_a_rank
 from executor.trainer._megatron.kernels.schedule import Schedule
 from executor.trainer._models.shape import ModelShape
-from executor.trainer._runs import Run
+from executor.trainer._token_spans import Run
 from executor.trainer.spec import TrainerConfig
 
 MAX_ERROR: Final = 0.02

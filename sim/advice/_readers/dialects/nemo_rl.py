@@ -161,7 +161,7 @@ def read(settings: Settings) -> Job:
         objective=_objective(settings, estimator),
         assumptions=holding(
             {
-                f"{backend} generation is priced as vLLM": backend != "vllm",
+                f"{backend} generation is modelled as vLLM": backend != "vllm",
                 jobs.PIPELINE_AS_TP: settings.peek(f"{_VLLM}pipeline_parallel_size") not in ("", "1"),
             }
         ),

@@ -152,7 +152,7 @@ def read(settings: Settings) -> Job:
     deployment = _deployment(settings)
     estimator = settings.text("--advantage-estimator", "grpo")
     facts = {
-        "SGLang is priced as vLLM": True,
+        "SGLang is modelled as vLLM": True,
         jobs.PIPELINE_AS_TP: any(
             settings.peek(f"--sglang-{name}-size") not in ("", "1") for name in ("pp", "pipeline-parallel")
         ),
@@ -161,7 +161,7 @@ def read(settings: Settings) -> Job:
         "a rollout function of your own may take several turns (--mean-turns)": _has(
             settings, "--rollout-function-path"
         ),
-        "the fully asynchronous rollout is priced with a staleness bound of 2": deployment.mode.in_flight,
+        "the fully asynchronous rollout is modelled with a staleness bound of 2": deployment.mode.in_flight,
     }
     micro = MicroBatch(settings.count("--micro-batch-size", 0) or 1, deployment.trainer.tokens_per_gpu)
     longest = context or max_new_tokens + (prompt or _DEFAULT_PROMPT_TOKENS)

@@ -20,9 +20,9 @@ from libra._frameworks.files import is_file, locate, program_file, read_text, ro
 from libra._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
 from libra._frameworks.options import SET, VERSION, setting
 from libra._frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
-from libra._frameworks.words import Word
+from libra._frameworks.shell_expansion import Word
 from libra.config._trl.table import ADAM, GRPO, ONLY, SETTINGS
-from libra.core._parts import option
+from libra.core._error_parts import option
 from libra.core.errors import UserError
 from sim.advice._readers.dialects.trl_program import SIZES, TRAINER_KEY, TRAINERS
 from sim.advice._readers.trainers import trainer_files
@@ -300,7 +300,7 @@ def _per_node(num_gpus: int) -> int:
 
 def _assumptions(settings: Settings, backend: str) -> tuple[str, ...]:
     facts = {
-        "transformers' generation is priced as vLLM without CUDA graphs": backend == "transformers",
+        "transformers' generation is modelled as vLLM without CUDA graphs": backend == "transformers",
         f"the vLLM server has 1 GPU of its own (--set {_SERVER_GPUS[2:]}=N)": backend == "server"
         and _SERVER_GPUS not in settings,
         "the trainer is plain data-parallel (--set zero_stage=N)": not _zero_stage(settings),

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from libra._frameworks.files import read_text
 from libra._frameworks.settings import Changes, Entry, Settings
-from libra._frameworks.words import Span, Word, edited
+from libra._frameworks.shell_expansion import Span, Word, edited
 from libra.config._trl.table import SETTINGS
 from sim.advice._readers.syntax.values import REST, Fields, Open, Values, left_open
 from sim.advice._readers.trainers import parse_python, trainer_files

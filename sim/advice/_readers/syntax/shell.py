@@ -19,7 +19,7 @@ from typing import Final
 from tree_sitter import Node
 
 from libra._frameworks.files import locate, read_text, roots_of, search
-from libra._frameworks.words import ANY, Code, Expander, Span, Word
+from libra._frameworks.shell_expansion import ANY, Code, Expander, Span, Word
 from libra.core.errors import UserError
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "

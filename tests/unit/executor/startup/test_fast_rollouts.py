@@ -158,7 +158,7 @@ def test_a_draft_that_is_not_whole_is_refused(tmp_path, name):
             [extra("-q", "fp8"), "executor.trainer.grpo.importance_cap=null"],
             "has -q, but no importance weights",
         ),
-        ([extra("--kv_cache_dtype=fp8")], "has --kv_cache_dtype, but Libra neither prices it"),
+        ([extra("--kv_cache_dtype=fp8")], "has --kv_cache_dtype, but Libra neither models it"),
         ([extra("--kv-cache-dtype", "auto")], ""),
     ],
 )

@@ -15,7 +15,7 @@ import pytest
 from executor.engines._http.client import ModelInfo
 from executor.engines.errors import EngineUnreachable
 from executor.engines.vllm_plugins._adapter import AdapterLoader
-from executor.runtime.results._gap import GapWatch
+from executor.runtime.results._logprob_gap import GapWatch
 from executor.runtime.world.weights import PublishedWeights
 from executor.trainer._models.any_family import probe_tokens
 from libra.core.errors import UserError

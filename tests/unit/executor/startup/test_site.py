@@ -17,7 +17,7 @@ from executor.runtime.batch_job import job_script
 from executor.runtime.store.run_folder import RunFolder
 from executor.runtime.store.run_state import RunState
 from executor.startup._checks.preflight import check_settings
-from executor.startup._freezing import submitted_folder
+from executor.startup._submission_copies import submitted_folder
 from executor.startup.plan import make_plan
 from executor.system.launchers._containers import step_command
 from executor.system.launchers.base import Program
@@ -156,7 +156,7 @@ sys.path += [{str(tmp_path)!r}]
 from executor._calls.job_code import reward_key
 from executor.config import resolve_for_executor
 from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.startup._freezing import freeze
+from executor.startup._submission_copies import freeze
 from executor.startup.plan import make_plan
 from libra.config.document import load_document
 if sys.argv[1] == "submit":

@@ -95,7 +95,7 @@ def play(environment, turns, task=None, rng=None):
             return asyncio.run(outcome.final_reward()), seen
         assert outcome.name == "calculator"
         seen.append(episode.observe(asyncio.run(outcome.call())))
-    raise AssertionError("the episode goes on")
+    raise AssertionError("the episode continues")
 
 
 def test_expressions_go_to_the_calculator_and_the_last_turn_answers(calls):
@@ -117,7 +117,7 @@ def test_rewards_lie_between_0_and_1_whatever_is_written(turns):
         if isinstance(outcome, End):
             assert 0 <= outcome.reward <= 1
             return
-    raise AssertionError("the episode goes on")
+    raise AssertionError("the episode continues")
 
 
 def tool_call(**call):

@@ -183,7 +183,7 @@ def test_blocking_code_that_swallows_every_interrupt_ends_with_the_driver(tmp_pa
     process = ended(NEVER_INTERRUPTED, str(tmp_path / "state.json"))
     assert process.returncode == -signal.SIGKILL
     assert "swallowed" in process.stdout
-    assert "no sign of life for 0.5 s during step 1" in process.stderr
+    assert "no progress for 0.5 s during step 1" in process.stderr
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -111,7 +111,7 @@ def test_a_layout_that_cannot_run_is_refused(shape, config, gpus, facts, message
 def test_a_mixture_of_experts_needs_sequence_parallelism_with_tp(shape):
     moe = dataclasses.replace(shape, num_experts=4, experts_per_token=2)
     check_trainer(TrainerConfig(train_tp_size=2, train_ep_size=2, sequence_parallel=True), 2, moe)
-    with pytest.raises(UserError, match="sequence_parallel: a mixture of experts with TP above 1 needs it"):
+    with pytest.raises(UserError, match="sequence_parallel: a MoE model with TP above 1 needs it"):
         check_trainer(TrainerConfig(train_tp_size=2), 2, moe)
 
 

@@ -15,9 +15,9 @@ import pytest
 
 from benchmarks.frameworks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
+from executor.verl._compatibility import HOOKS, MANAGER_KEY, TESTED_VERSIONS
 from executor.verl._job import plan_job
 from executor.verl._record import job_file
-from executor.verl._support import HOOKS, MANAGER_KEY, TESTED_VERSIONS
 from libra._frameworks.hosted import stored_job
 from tests.support.verl_stand_in import FAULTY
 
@@ -157,7 +157,7 @@ def test_common_jobs_are_recorded_and_priced(capsys, changed):
 def test_no_estimate_stops_a_job_that_is_only_recorded(capsys, changed, settings, said):
     assert said in refusal(capsys, changed, policy="srpt", **settings)
     assert MANAGER_KEY in start(changed, **settings)[1]
-    assert re.search(f"WARNING: the job is recorded, but cannot be priced.*{said}", capsys.readouterr().err)
+    assert re.search(f"WARNING: the job is recorded, but cannot be modelled.*{said}", capsys.readouterr().err)
 
 
 def test_a_fault_of_libras_stops_only_a_job_that_it_is_to_route(capsys, monkeypatch):

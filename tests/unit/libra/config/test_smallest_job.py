@@ -110,7 +110,11 @@ def test_without_a_gpu_it_runs_on_the_cpu(tmp_path, machine):
             40.0,
             {"base": "A100", "name": "NVIDIA A100-SXM4-40GB", "memory_gib": 40.0},
         ),
-        ("NVIDIA L4", 22.5, {"base": "RTX4090", "name": "NVIDIA L4, priced as RTX4090", "memory_gib": 22.5}),
+        (
+            "NVIDIA L4",
+            22.5,
+            {"base": "RTX4090", "name": "NVIDIA L4, modelled as RTX4090", "memory_gib": 22.5},
+        ),
     ],
 )
 def test_a_gpu_is_priced_by_its_name_and_its_real_memory(name, total_gib, wanted):

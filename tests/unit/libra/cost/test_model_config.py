@@ -90,7 +90,7 @@ def test_published_configs_give_the_shapes_of_the_catalogue(tmp_path, config, na
         (
             QWEN3,
             {"architectures": ["JambaForCausalLM"]},
-            "architectures: JambaForCausalLM is not supported; to price the nearest",
+            "architectures: JambaForCausalLM is not supported; to simulate the nearest",
         ),
         (QWEN3, {"architectures": None}, "architectures: is missing"),
         (QWEN3, {"head_dim": None}, "head_dim: is missing; use a complete config.json"),

@@ -297,7 +297,7 @@ def test_more_expert_parallelism_needs_less(layout, ep):
         ("Qwen3-4B", {"ep": 2, "dp": 2}, "train_ep_size: Qwen3-4B has no experts; set 1"),
         ("Qwen3-30B-A3B", {"ep": 3, "dp": 3}, "train_ep_size: 3 does not divide the 128 experts"),
         ("Qwen3-30B-A3B", {"etp": 5, "dp": 5}, "expert_tensor_parallel_size: 5 does not divide"),
-        ("Qwen3-30B-A3B", {"tp": 2, "sequence_parallel": False}, "sequence_parallel: a mixture of experts"),
+        ("Qwen3-30B-A3B", {"tp": 2, "sequence_parallel": False}, "sequence_parallel: a MoE model"),
     ],
 )
 def test_layouts_that_cannot_be_built(model, changes, message):

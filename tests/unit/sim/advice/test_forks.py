@@ -255,7 +255,7 @@ def trainer(*lines):
 def test_a_key_that_multiplies_the_samples_in_a_forks_code_is_named():
     trainer("count = self.config.actor_rollout_ref.rollout.n * self.config.data.views")
     warning = inputs_of(f"{MAIN} {GRPO} +data.views=2").source.warnings[0]
-    assert "views is not priced, and changes the number of samples in" in warning
+    assert "views is not modelled, and changes the number of samples in" in warning
     assert "ray_trainer.py:5" in warning
 
 
@@ -385,7 +385,7 @@ def test_an_argument_chooses_files_of_a_hydra_group():
 def test_a_trainer_that_takes_more_samples_than_its_key_says_is_named():
     n = "self.config.actor_rollout_ref.rollout.n"
     trainer(f"times = 2 * {n} if self.config.data.twins else {n}", "batch.repeat(repeat_times=times)")
-    assert "twins is not priced, and changes the number of samples" in str(
+    assert "twins is not modelled, and changes the number of samples" in str(
         inputs_of(f"{MAIN} {GRPO} +data.twins=true").source.warnings
     )
     assert not inputs_of(f"{MAIN} {GRPO} +data.twins=false").source.warnings
@@ -417,7 +417,7 @@ def test_a_search_loop_that_is_switched_off_takes_one_turn():
 
 def test_one_sample_for_an_algorithm_that_compares_samples_is_doubted():
     script = f"{MAIN} {GRPO} {ROLLOUT}n=1"
-    assert "one is priced" in inputs_of(script).source.warnings[0]
+    assert "one is modelled" in inputs_of(script).source.warnings[0]
     with pytest.raises(UserError, match=rf"data.group_size .* --set {ROLLOUT}n=VALUE"):
         job_of(f"{script} +data.group_size=8")
     assert job_of(f"{script} +data.group_size=8", sets={f"{ROLLOUT}n": "1"}).n_samples == 1

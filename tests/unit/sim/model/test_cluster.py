@@ -77,7 +77,7 @@ def test_a_replica_that_cannot_be_is_refused_in_one_line():
 def test_a_degree_is_priced_by_the_source_of_the_others_or_not_at_all():
     measured = {"hardware_config": "H200", "model_arch_config": "Qwen3-14B", **instances(2, 1)}
     with pytest.raises(
-        UserError, match=r"^tp 4 has no cost from the source that prices tp 1 \(.*allow_mixed"
+        UserError, match=r"^tp 4 has no cost from the source that models tp 1 \(.*allow_mixed"
     ):
         cluster_of(**measured).replica(ReplicaId(9), 4, NodeId(0))
     mixed = cluster_of(**measured, cost={"rollout": {"allow_mixed": True}})

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libra.core.errors import UserError
-from libra.workloads._real_job import EpisodeSlots
+from libra.workloads._job_load import EpisodeSlots
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.world._slots import SlotQueues
 from tests.support.examples import examples

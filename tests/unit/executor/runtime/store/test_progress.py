@@ -124,7 +124,7 @@ def test_the_id_of_an_earlier_job_says_that_the_run_went_on(tmp_path, monkeypatc
     assert main(["status", "8"]) == 0
     assert capsys.readouterr().err == ""
     assert main(["status", "7"]) == 0
-    assert capsys.readouterr().err == f"note: job 7 was an earlier job of {root}, which went on as job 8\n"
+    assert capsys.readouterr().err == f"note: job 7 was an earlier job of {root}, which continued as job 8\n"
 
 
 def test_the_status_of_a_finished_run_names_its_model_if_there_is_one(tmp_path, capsys):

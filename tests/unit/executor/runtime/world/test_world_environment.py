@@ -7,7 +7,7 @@ import pytest
 
 from executor.engines._http.wire import GenerateResult, VersionSpan
 from executor.runtime.store.checkpoints import Progress
-from executor.runtime.world._ahead import AheadPort
+from executor.runtime.world._prewarm_port import AheadPort
 from executor.runtime.world.environment import RealEnvironment
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig

@@ -55,7 +55,7 @@ def play(environment, turns, task=0):
             if isinstance(outcome, End):
                 return await outcome.final_reward(), calls, seen
             seen.append(outcome)
-        raise AssertionError("the episode goes on")
+        raise AssertionError("the episode continues")
 
     return asyncio.run(body())
 

@@ -83,3 +83,18 @@ def test_a_program_that_does_not_start_is_an_error(program):
 def test_a_program_that_is_always_killed_gives_no_answer_at_all():
     with pytest.raises(UserError, match="was killed twice"):
         asking(lambda programs: programs.ask("a"), "echo ready; read line; kill -9 $$", limit_s=30)
+
+
+def test_a_worker_that_is_busy_during_close_is_killed_after_its_answer(tmp_path):
+    asked, released = tmp_path / "asked", tmp_path / "released"
+    program = f"echo ready; read line; touch {asked}; until [ -e {released} ]; do sleep 0.01; done; echo $$; read line"
+
+    async def body(programs):
+        call = asyncio.create_task(programs.ask("a"))
+        while not asked.exists():
+            await asyncio.sleep(0.01)
+        await programs.close()
+        released.touch()
+        return is_alive(int(await call))
+
+    assert asking(body, program, limit_s=60) is False

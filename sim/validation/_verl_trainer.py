@@ -58,7 +58,7 @@ def require_fittable(record: Path) -> None:
         return
     fix = "give it to `libra advise`, which fits its whole steps"
     if not hosted.is_priced:
-        raise UserError("its engines could not be priced when it was recorded", place=record, fix=fix)
+        raise UserError("its engines could not be modelled when it was recorded", place=record, fix=fix)
     if hosted.job().deployment.mode.staleness:
         raise UserError(
             "is of an asynchronous job, whose rollouts overlap its training", place=record, fix=fix

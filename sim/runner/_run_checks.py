@@ -12,7 +12,7 @@ from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.policies._answers import place_of
+from libra.policies._user_code_checks import place_of
 from libra.workloads._shaping.groups import size_range
 from libra.workloads._shaping.limits import LimitedSource
 from libra.workloads._shaping.shared_prefixes import SharedPrefixes

@@ -59,7 +59,7 @@ def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
     )
     faults = Faults()
     faults.add(errors[0], len(np.unique(owners[is_malformed])))
-    warnings = faults.excused(int(owners.max()) + 1, "rollouts have a spoilt length, and are left out")
+    warnings = faults.excused(int(owners.max()) + 1, "rollouts have an invalid length, and are left out")
     return table.take(np.flatnonzero(~np.isin(owners, owners[is_malformed]))), notes, warnings
 
 

@@ -6,7 +6,7 @@ from statistics import fmean
 
 from libra.record.reader import Run
 from sim.results._cost_range import CostRange, Effect, differ_in_policy, effect_of
-from sim.sweeps._moved_costs import Moved, key_of
+from sim.sweeps._cost_sensitivity import Moved, key_of
 
 
 def range_of_pairs(

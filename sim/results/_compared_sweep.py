@@ -14,6 +14,7 @@ from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
 from libra.record.results._arguments import refuse
 from sim.results._cost_range import ONLY_SEEDS, CostRange
+from sim.results._cost_sensitivity import range_of_pairs
 from sim.results._data.conditions import (
     largest_error,
 )
@@ -22,13 +23,12 @@ from sim.results._data.sweep import RunT, SweepData
 from sim.results._data.sweep_files import (
     CellKey,
 )
-from sim.results._moved_effects import range_of_pairs
 from sim.results._naming import Arm, points_of
 from sim.results._verdicts import DataDifference, as_one_seed, final_verdict, seeds_are_copies
 from sim.results.labels import label
 from sim.results.stats import DECIDED, PairedDifference, paired_difference
 from sim.results.work import Work, unequal_work
-from sim.sweeps._moved_costs import Moved, read_moved
+from sim.sweeps._cost_sensitivity import Moved, read_moved
 
 
 class JudgedSweep(SweepData[RunT]):

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from libra.config._sources.arguments import say
 from libra.config.document import Document
-from libra.core._parts import ANOTHER_OUT
+from libra.core._error_parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.own_files import remove, report_files
@@ -24,7 +24,6 @@ from libra.system import atomic
 from libra.system._usercode.reads import is_input, is_unchanged
 from libra.system.locks import is_in_use, wait_until_free
 from sim.runner.locks import BusyError, only_writer, wait_for_writer
-from sim.sweeps._adopting import adopted_stamps
 from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, OBEYS_NAMES, PRESETS_FOLLOW_TASKS
 from sim.sweeps._identity import (
     AUTHORS_RULES,
@@ -36,6 +35,7 @@ from sim.sweeps._identity import (
     read_description,
 )
 from sim.sweeps._jobs import job_files
+from sim.sweeps._legacy_fingerprints import adopted_stamps
 from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
 from sim.sweeps.config import CELLS, EARLIER, SWEEP_FILE
 from sim.sweeps.execute import FAILED

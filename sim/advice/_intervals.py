@@ -1,6 +1,7 @@
 """The 80 % prediction intervals for step times and their ratios (docs/how-to/advice.md).
 
-`python -m benchmarks.frameworks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, leaving out each data source in turn.
+`python -m benchmarks.frameworks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, leaving out each data source
+in turn.
 """
 
 import math
