@@ -87,7 +87,8 @@ def test_a_program_that_is_always_killed_gives_no_answer_at_all():
 
 def test_a_worker_that_is_busy_during_close_is_killed_after_its_answer(tmp_path):
     asked, released = tmp_path / "asked", tmp_path / "released"
-    program = f"echo ready; read line; touch {asked}; until [ -e {released} ]; do sleep 0.01; done; echo $$; read line"
+    wait = f"until [ -e {released} ]; do sleep 0.01; done"
+    program = f"echo ready; read line; touch {asked}; {wait}; echo $$; read line"
 
     async def body(programs):
         call = asyncio.create_task(programs.ask("a"))
