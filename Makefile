@@ -26,13 +26,11 @@ DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 .PHONY: test test-all test-rest test-fast test-essential test-real test-engines test-slurm test-newest test-emulated test-compiled
 .PHONY: test-emulated-oldest test-costs test-faults check lint types unit notebooks bench bench-timed docs soak soak-tests soak-newest soak-verl clean
 
-quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of an example job
-	$(PY) -m sim search coding_agent --fresh
+quickstart: $(STAMPS)/base  ## install, and search for the fastest setup of SkyRL's R2E-Gym recipe
+	$(PY) -m sim search skyrl_r2e_gym --keep concurrency --no-choices --candidates 8 --seeds 3 --fresh
 	@echo
-	@echo "To train with the winner on 8 H100, on generated toy repositories, run:"
-	@echo "  make install-gpu && $(GPU_VENV)/bin/libra executor run runs/coding_agent-search/best.yaml"
-	@echo "To train on R2E-Gym's repositories instead: docs/how-to/containers.md"
-	@echo "To search your own job, describe it in four lines: docs/workloads.md"
+	@echo "To use the libra command, run: source $(VENV)/bin/activate"
+	@echo "To search a job of your own, follow the tutorial: docs/start.md"
 
 train: train-$(DEVICE)  ## install, then train SmolLM2-135M-Instruct on real vLLM and Megatron; ARGS go to `executor run`
 

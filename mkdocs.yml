@@ -33,11 +33,16 @@ plugins:
       redirect_maps:
         repository/notebooks/04_cmlfq_and_mixed_tp.md: repository/notebooks/04_mechanisms.md
         repository/notebooks/06_shared_pool.md: repository/notebooks/04_mechanisms.md
+        repository/CHANGELOG.md: reference/upgrading.md
+        benchmark.md: how-to/benchmark.md
+        comparing.md: how-to/comparing.md
+        mechanisms.md: reference/mechanisms.md
+        training.md: how-to/training.md
         advise.md: how-to/advice.md
         agents.md: how-to/agents.md
         api.md: reference/api.md
         cluster_manual.md: reference/cluster_manual.md
-        colocation.md: mechanisms.md
+        colocation.md: reference/mechanisms.md
         configuration_reference.md: reference/configuration.md
         costs.md: reference/costs.md
         environment.md: reference/environment.md
@@ -49,12 +54,12 @@ plugins:
         models.md: reference/models.md
         operations.md: clusters.md
         planner.md: reference/planner.md
-        results.md: mechanisms.md
+        results.md: reference/mechanisms.md
         routing.md: reference/routers.md
-        simulator.md: comparing.md
-        speculation.md: mechanisms.md
+        simulator.md: how-to/comparing.md
+        speculation.md: reference/mechanisms.md
         status.md: reference/status.md
-        sweeps.md: comparing.md
+        sweeps.md: how-to/comparing.md
         tasks.md: reference/tasks.md
         how-to/tasks.md: reference/tasks.md
         tutorial.md: start.md
@@ -62,7 +67,7 @@ plugins:
         verl.md: how-to/verl.md
         paper.md: studies/published_methods.md#the-libra-paper
         reference/advice.md: how-to/advice.md#how-your-file-is-read
-        reference/jobs.md: workloads.md#what-libra-chooses
+        reference/jobs.md: reference/workloads.md#what-libra-chooses
         reference/pools.md: reference/fleet.md
         reference/sites.md: reference/operations.md#site-options
         reference/verl.md: how-to/verl.md#what-a-policy-can-do
@@ -91,14 +96,16 @@ nav:
       - start.md
       - concepts.md
       - workloads.md
-      - comparing.md
       - policies.md
-      - mechanisms.md
-      - benchmark.md
-      - training.md
       - clusters.md
       - evidence.md
   - How to:
+      - how-to/README.md
+      - how-to/comparing.md
+      - how-to/policies.md
+      - how-to/benchmark.md
+      - how-to/training.md
+      - how-to/slurm.md
       - how-to/calibrate.md
       - how-to/advice.md
       - how-to/verl.md
@@ -109,6 +116,7 @@ nav:
       - how-to/fleets.md
   - Studies:
       - studies/README.md
+      - studies/checks.md
       - studies/search.md
       - studies/benchmark.md
       - studies/asynchrony.md
@@ -125,6 +133,8 @@ nav:
       - reference/interface.md
       - reference/configuration.md
       - reference/defaults.md
+      - reference/workloads.md
+      - reference/mechanisms.md
       - reference/executor.md
       - reference/fleet.md
       - reference/environment.md
@@ -145,7 +155,7 @@ nav:
       - reference/operations.md
       - reference/cluster_manual.md
       - reference/upgrading.md
-      - repository/CHANGELOG.md
+      - reference/glossary.md
   - Notebooks:
       - repository/notebooks/01_first_sweep.md
       - repository/notebooks/02_own_policy.md

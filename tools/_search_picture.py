@@ -1,5 +1,5 @@
 # pyright: standard
-"""Draws the README's picture of the quickstart's search, in words that a newcomer knows."""
+"""Draws the picture of the search on `coding_agent`, in words that a newcomer knows."""
 
 from typing import Any, Final
 
@@ -31,7 +31,7 @@ def draw(search: Result) -> Figure:
     head, *cells = search.tables["choices"]
     by_choice = {each[0]: dict(zip(head, each, strict=True)) for each in cells}
     if search.values["main_change"] != _CAUSE or by_choice.keys() != _LABELS.keys():
-        raise ValueError(f"the search has another answer; rewrite the labels in {__file__}, and the README")
+        raise ValueError(f"the search has another answer; rewrite the labels in {__file__}, and its study")
     rows = [by_choice[name] for name in _LABELS]
     colours = {
         "Baseline": style.muted(),

@@ -1,6 +1,6 @@
 """Draws the manual's plots, by running the examples that they illustrate: `python -m tools.pictures`.
 
-The README's picture comes from its study's result. `python -m benchmarks.quality.suite write` draws the benchmark's.
+The search's picture comes from its study's result. `python -m benchmarks.quality.suite write` draws the benchmark's.
 """
 
 import shutil
@@ -14,10 +14,10 @@ from tools._examples import ROOT, follow, section
 from tools._search_picture import draw
 
 _EXAMPLES: Final = (
-    ("README.md", ["Write a policy"], "steps.png", "steps.png"),
-    ("docs/start.md", ["2.", "3.", "4."], "gpu_time.png", "gpu_time.png"),
+    ("docs/how-to/policies.md", ["Move a long response"], "steps.png", "steps.png"),
+    ("docs/policies.md", ["An admission policy"], "steps.png", "admission.png"),
     ("docs/reference/mechanisms.md", [None], "mechanisms.png", "mechanisms.png"),
-    ("docs/evidence.md", ["Repeat a check"], "turns.png", "turns.png"),
+    ("docs/studies/checks.md", ["Repeat a check"], "turns.png", "turns.png"),
 )
 """A page, its sections to follow, the picture that they write, and its name in the manual."""
 
@@ -25,6 +25,7 @@ _EXAMPLES: Final = (
 def _draw(folder: Path) -> None:
     for package in ("libra", "benchmarks"):  # One example reads files of the checkout.
         (folder / package).symlink_to(ROOT / package)
+    follow(section("docs/start.md", "1."), folder)
     for page, headings, picture, name in _EXAMPLES:
         for heading in headings:
             follow(section(page, heading), folder)

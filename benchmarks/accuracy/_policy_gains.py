@@ -7,7 +7,8 @@ examples/train/thunder_agent), for which `kv_aware` stands in, and whose lengths
 """
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -36,6 +37,20 @@ class Gain(NamedTuple):
     name: str
     measured: float
     simulated: CostRange
+
+
+class Pair(NamedTuple):
+    """A published comparison of a policy with its baseline.
+
+    Attributes:
+        measured_s: The measured time per step, of the baseline and of the policy.
+        simulate: Returns the same two times, by name, from a simulation under the given settings.
+    """
+
+    name: str
+    job: dict[str, Any]
+    measured_s: tuple[float, float]
+    simulate: Callable[[dict[str, Any]], Mapping[str, float]]
 
 
 class _LongPrompts(NamedTuple):
@@ -98,6 +113,7 @@ _THUNDER: Final = {
     },
 }
 _THUNDER_HOURS: Final = (26.58, 8.84)
+_THUNDER_STEPS: Final = 40
 
 
 @dataclass(frozen=True)
@@ -127,10 +143,14 @@ class ByGroup:
 
 
 def _ranges(
-    experiment: ExperimentConfig, seconds: Callable[[dict[str, Any]], Mapping[str, float]], baseline: str
+    experiment: ExperimentConfig, seconds: Callable[[dict[str, Any]], Mapping[str, float]], baseline: str = ""
 ) -> dict[str, CostRange]:
-    """Return each arm's range. `seconds` returns the time of every arm under some settings."""
+    """Return each arm's range. `seconds` returns the time of every arm under some settings.
+
+    The baseline is the first arm, unless another is named.
+    """
     given = seconds({})
+    baseline = baseline or next(iter(given))
     moved = [(cost, seconds(settings)) for cost, settings in moves_of(experiment, ())]
     effects = {
         arm: [each for cost, times in moved if (each := effect_of(cost, [1 / given[arm]], [1 / times[arm]]))]
@@ -170,7 +190,8 @@ def _rollouts(workload: _LongPrompts) -> pd.DataFrame:
     return pd.DataFrame({"prompt_id": ids, "prompt_tokens": np.repeat(prompt, 8), "output_tokens": output})
 
 
-def _long_prompts(name: str, workload: _LongPrompts) -> Gain:
+@contextmanager
+def _llm_d(name: str) -> Generator[Pair]:
     def seconds(settings: dict[str, Any]) -> dict[str, float]:
         runs = {
             arm: sim.run(job, router, set=settings) for arm, router in (("verl", "verl"), (name, ByGroup))
@@ -178,24 +199,35 @@ def _long_prompts(name: str, workload: _LongPrompts) -> Gain:
         return {arm: run.summary.to_dict()["step_rollout_wait_s"] for arm, run in runs.items()}
 
     with tempfile.TemporaryDirectory() as folder:
-        _rollouts(workload).to_csv(table := Path(folder, "rollouts.csv"), index=False)
+        _rollouts(_LONG_PROMPTS[name]).to_csv(table := Path(folder, "rollouts.csv"), index=False)
         job = _LLM_D | {"workload": {"kind": "turns", "path": str(table)}}
-        found = _ranges(_experiment(Document(job).copy()), seconds, "verl")[name]
-    return Gain(f"llm-d, {name}", workload.seconds[0] / workload.seconds[1], found)
+        yield Pair(f"llm-d, {name}", job, _LONG_PROMPTS[name].seconds, seconds)
 
 
-def _thunder() -> Gain:
+def _thunder() -> Pair:
     def seconds(settings: dict[str, Any]) -> dict[str, float]:
+        kinds = ("concurrency_and_staleness", "kv_aware")
         runs = {kind: sim.run(_THUNDER, set={"policies.admission.kind": kind, **settings}) for kind in kinds}
         return {kind: run.train_steps.finished_s.diff().mean() for kind, run in runs.items()}
 
-    kinds = ("concurrency_and_staleness", "kv_aware")
-    found = _ranges(_experiment(Document(_THUNDER).copy()), seconds, kinds[0])["kv_aware"]
-    return Gain("ThunderAgent", _THUNDER_HOURS[0] / _THUNDER_HOURS[1], found)
+    before, after = (hours * 3600 / _THUNDER_STEPS for hours in _THUNDER_HOURS)
+    return Pair("ThunderAgent", _THUNDER, (before, after), seconds)
+
+
+def published_pairs() -> Iterator[Pair]:
+    """Yield the comparisons of llm-d and ThunderAgent. Each can be simulated until the next one is requested."""
+    for name in _LONG_PROMPTS:
+        with _llm_d(name) as pair:
+            yield pair
+    yield _thunder()
+
+
+def _gain_of(pair: Pair) -> Gain:
+    (found,) = _ranges(_experiment(Document(pair.job).copy()), pair.simulate).values()
+    return Gain(pair.name, pair.measured_s[0] / pair.measured_s[1], found)
 
 
 def policy_gains() -> Iterator[Gain]:
     """Yield the six gains."""
     yield from _training_loop()
-    yield from (_long_prompts(*each) for each in _LONG_PROMPTS.items())
-    yield _thunder()
+    yield from map(_gain_of, published_pairs())

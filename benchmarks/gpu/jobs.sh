@@ -117,10 +117,10 @@ attention() {
 job_onesplit() { attention onesplit --attention-config.flash_attn_max_num_splits_for_cuda_graph=1; }
 job_triton() { attention triton --attention-backend=TRITON_ATTN; }
 
-job_readme() {  # its last example
+job_readme() {  # the first example of docs/how-to/training.md
   mkdir -p "$OUT/readme"
-  awk '/^```python/ {code = ""; inside = 1; next} /^```/ {inside = 0} inside {code = code $0 "\n"}
-    END {printf "%s", code}' README.md | sed "s#$HUB_ID#$MODEL#" >"$OUT/readme/mine.py"
+  awk '/^```python/ {inside = 1; next} inside && /^```/ {exit} inside' docs/how-to/training.md |
+    sed "s#$HUB_ID#$MODEL#" >"$OUT/readme/mine.py"
   (cd "$OUT/readme" && TAIL=14 limited 200 readme "$PY" mine.py)
 }
 

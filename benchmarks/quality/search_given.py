@@ -1,6 +1,6 @@
 """Checks on small drawn jobs that a search's winner is never slower than the job that it was given.
 
-    python -m benchmarks.quality.search_given [--jobs N] [--count N]
+    python -m benchmarks.quality.search_given [--jobs N] [--count N] [--first N]
 
 Each job names a drawn layout and concurrency, and is searched with few candidates. The job and `best.yaml` then run
 on the search's fresh seeds, and on as many seeds that the search never saw. The exit status is 1 if a winner misses
@@ -97,13 +97,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.search_given", description=__doc__)
     add_jobs(parser)
     parser.add_argument("--count", type=int, default=20, metavar="N", help="how many jobs (default: 20)")
+    parser.add_argument(
+        "--first", type=int, default=0, metavar="N", help="the first job's number (default: 0)"
+    )
     args = parser.parse_args()
     if args.count < 1:
         parser.error("give a --count of 1 or more")
     logging.disable(logging.WARNING)
     ratios: list[list[float]] = []
+    numbers = range(args.first, args.first + args.count)
     with ProcessPoolExecutor(args.jobs) as pool:
-        for number, (winner, own) in enumerate(pool.map(measure, range(args.count))):
+        for number, (winner, own) in enumerate(pool.map(measure, numbers), args.first):
             print(f"job {number}: {own[0]:.3f} fresh, {own[1]:.3f} unseen; {winner}", flush=True)
             ratios.append(own)
     fresh, unseen = map(min, zip(*ratios, strict=True))

@@ -22,15 +22,19 @@ from benchmarks.studies import (
     _h200_runs,
     _length_prediction,
     _real_fleet,
+    _recipe,
     _search,
     _sweeps,
+    _unseen,
     fleet_sharing,
     planner_accuracy,
 )
 from libra.core.errors import ResultWarning
 
 _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
+    "recipe": _recipe.recipe,
     "search": _search.search,
+    "unseen": lambda _folder, _jobs: _unseen.unseen(),
     "asynchrony": _asynchrony.asynchrony,
     "streaming": _sweeps.streaming,
     "routing": _sweeps.routing,

@@ -1,4 +1,4 @@
-"""The search of `make quickstart`, on a coding agent's job."""
+"""The default search on `coding_agent`, a small agent job."""
 
 from collections.abc import Mapping
 from pathlib import Path

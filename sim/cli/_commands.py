@@ -4,8 +4,10 @@ from typing import Final
 
 from libra.system._command_line import Command, command_list
 
-FIRST_JOB: Final = "coding_agent"
+FIRST_JOB: Final = "skyrl_r2e_gym"
 """The example with which the help, the README and `make quickstart` begin."""
+QUICKSTART: Final = f"{FIRST_JOB} --keep concurrency --no-choices --candidates 8 --seeds 3"
+"""The arguments of that first search."""
 
 _GROUPS: Final = {
     "Simulate": (
@@ -19,15 +21,15 @@ _GROUPS: Final = {
         Command(
             "run",
             "simulate one job, and show its step time and bottleneck",
-            f"{FIRST_JOB} --set total_steps=2",
+            "coding_agent --set total_steps=2",
             "--set --out --fresh --metrics --details",
             is_main=True,
         ),
         Command(
             "search",
             "find a job's fastest setup, and write it as a job file",
-            FIRST_JOB,
-            "--set --out --keep --seeds --candidates --jobs --fresh --details",
+            QUICKSTART,
+            "--set --out --keep --seeds --candidates --no-choices --jobs --fresh --details",
             is_main=True,
         ),
         Command(
@@ -38,7 +40,7 @@ _GROUPS: Final = {
             is_main=True,
         ),
         Command("benchmark", "rank your policy among published methods", "--policy my.py:Router --suite v2"),
-        Command("plan", "estimate the best GPU split from formulas, in seconds", f"{FIRST_JOB} --gpus 16"),
+        Command("plan", "estimate the best GPU split from formulas, in seconds", "coding_agent --gpus 16"),
         Command("fleet", "simulate several pipelines that share a GPU pool", "two_pipelines --seeds 3"),
         Command(
             "advise",
@@ -98,7 +100,8 @@ def help_page(prog: str, *, show_all: bool) -> str:
         "",
         command_list(_GROUPS, show_all=show_all),
         "",
-        f"Start with `{prog} search {FIRST_JOB}`. `{prog} COMMAND --help` explains a command.",
+        f"Start with `{prog} search {QUICKSTART}`.",
+        f"`{prog} COMMAND --help` explains a command.",
         f"`{prog} --version` prints the version." if show_all else f"`{prog} --help-all` lists all commands.",
     ]
     if prog != "libra":

@@ -6,12 +6,12 @@ from libra.config._reading import examples
 from sim.cli._commands import FIRST_JOB
 
 MAIN_EXAMPLES: Final = {
-    FIRST_JOB: "What is the fastest setup for a coding agent on 8 H100? (search)",
-    "tutorial": "How do I simulate a job from a table of my own rollouts? (run)",
+    FIRST_JOB: "How much faster could a published recipe on 40 H100 be? (search)",
+    "coding_agent": "What is the fastest setup for a small coding agent on 8 H100? (search)",
+    "agent_tutorial": "How do I simulate my agent from a table of its turns? (copy, run)",
     "reasoning": "Does my policy speed up long-tailed answers? (sweep)",
     "quickstart_methods": "What do the planner, the router and the elastic pool each add? (sweep)",
-    "train/lookup_cpu": "Does real training work on my CPU? (executor run)",
-    "train/lookup_gpu": "Does real training work on my GPU? (executor run)",
+    "train/lookup_cpu": "Does real training work here? (executor run; train/lookup_gpu on a GPU)",
     "own_reward": "How do I train on my own data and reward? (copy, executor run)",
 }
 """The question that each example answers, and the command to use it with."""

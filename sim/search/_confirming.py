@@ -4,11 +4,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import Any, Final
+
+import numpy as np
 
 from libra.record.reader import Run
+from sim.results._verdicts import NEGLIGIBLE_PERCENT
+from sim.results.stats import difference_of_pairs
 from sim.search._batching import together
 from sim.search.trials import Measurement, Trial, Trials, throughput
+
+_CLEAR_LEAD_PERCENT: Final = 5.0
+"""A setup with this lead replaces the given job even if a few noisy seeds cannot confirm the lead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,3 +90,14 @@ class FreshSeeds:
     def first(self, count: int) -> "FreshSeeds":
         """Return a copy with only the first `count` seeds."""
         return replace(self, seeds=self.seeds[:count])
+
+
+def beats(rates: Sequence[float], given_rates: Sequence[float]) -> bool:
+    """Return whether a setup should replace the given job, from their throughputs on the same seeds.
+
+    A small lead counts only if its interval excludes zero, because the setup may otherwise be the slower one.
+    """
+    difference = difference_of_pairs(np.array(given_rates), np.array(rates), "higher")
+    lead_percent = difference["relative_percent"]
+    could_be_noise = lead_percent < _CLEAR_LEAD_PERCENT and difference["low"] <= 0
+    return lead_percent > NEGLIGIBLE_PERCENT and not could_be_noise

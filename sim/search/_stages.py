@@ -18,7 +18,7 @@ from sim.search._batching import together
 from sim.search._changes import changes_of
 from sim.search._choice_rows import overview_of
 from sim.search._choices import Choice, Chooser
-from sim.search._confirming import Confirmed, FreshSeeds
+from sim.search._confirming import Confirmed, FreshSeeds, beats
 from sim.search._cost_range import GainRange, gain_range
 from sim.search._files import write_result, write_setup
 from sim.search._given import AS_GIVEN, GivenSetup, given_setup, is_static
@@ -168,7 +168,7 @@ class Stages:
         # A static search must return a setup without optimizations, so an experiment that has some cannot
         # win.
         may_win = not given.error and (not self.scope.static or is_static(self.space.given, self.scope.keep))
-        if may_win and (best.error or best.rate <= (1 + NEGLIGIBLE_PERCENT / 100) * given.rate):
+        if may_win and (best.error or not beats(best.rates, given.rates)):
             setup, best = given_setup(self.space.given), given
         if error := next((each.cause or each.error for each in best.measurements if each.error), ""):
             raise UserError((f"the winner ({setup}) failed on a fresh seed: ", error))
@@ -205,6 +205,8 @@ def _no_gain_message(found: Found, baseline: str) -> str:
     standings, leader, _ = found.raced
     change = 100 * (leader.rate / found.given.rate - 1)
     nearest = "failed on a fresh seed" if leader.error else f"has {change:+z.1f} %"
+    if not leader.error and change > NEGLIGIBLE_PERCENT:
+        nearest += ", which its seeds do not confirm"
     count = len(standings.measured)
     others = f"the best of {count} setup{'s' * (count > 1)} {nearest}"
     return f"no gain: nothing beats {baseline}, so keep it; {others}"

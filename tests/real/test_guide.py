@@ -3,6 +3,7 @@
 import ast
 
 import pytest
+import yaml
 
 import executor
 from tools._examples import follow, section
@@ -10,16 +11,19 @@ from tools._examples import follow, section
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
 
-def test_the_tutorials_router_runs_on_real_engines_and_calibrates(tmp_path):
-    printed = follow([each for step in "236" for each in section("docs/start.md", f"{step}.")], tmp_path)
+def test_the_tutorials_agent_trains_under_its_policies_and_calibrates(tmp_path):
+    follow([*section("docs/start.md", "1."), *section("docs/start.md", "5.")], tmp_path)
+    assert executor.reopen(tmp_path / "runs/cpu").summary["num_train_steps"] == 4
+    follow(section("docs/evidence.md", "Calibrate"), tmp_path)
+    assert "cost" in yaml.safe_load((tmp_path / "costs.yaml").read_text())
+
+    classes = [section("docs/policies.md", heading)[0] for heading in ("A router", "An admission policy")]
+    printed = follow([*classes, *section("docs/policies.md", "Run it")], tmp_path)
     assert "all actions equal" in printed
-    real = executor.reopen(tmp_path / "runs/real")
-    assert real.summary["num_train_steps"] == 6
-    submitted = real.record.actions.query("type == 'SubmitTurn'")
-    assert (set(submitted.reason), set(submitted.replica_id)) == ({"fewest requests"}, {0, 1})
-    assert len(submitted) > 6 * 16
-    before, after = (line.split()[3:5] for line in printed.splitlines() if line.startswith("step time [s]"))
-    assert (before[0] != after[0], before[1] == after[1]) == (True, True)
+    actions = executor.reopen(tmp_path / "runs/policies").record.actions
+    submitted = actions.query("type == 'SubmitTurn'")
+    assert (set(submitted.policy), set(submitted.replica_id)) == ({"Sticky"}, {0, 1})
+    assert set(actions.query("type == 'StartTrajectory'").policy) == {"FillSlots"}
 
 
 @pytest.mark.soak  # test_calibrate_real_run.py makes the same call on a tiny model

@@ -1,4 +1,4 @@
-"""The recipes of docs/policies.md and docs/how-to/environments.md work as written."""
+"""The recipes of docs/how-to/policies.md and docs/how-to/environments.md work as written."""
 
 import os
 import re
@@ -17,8 +17,10 @@ from tests.support.fake_run import run_fake
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).resolve().parents[3]
-TEXT = (ROOT / "docs" / "policies.md").read_text() + (ROOT / "docs/how-to/environments.md").read_text()
-ROUTER, ADMISSION, PLANNER, CHECK, ENVIRONMENT = re.findall(r"```python title=.*?\n(.*?)```", TEXT, re.DOTALL)
+TEXT = (ROOT / "docs/how-to/policies.md").read_text() + (ROOT / "docs/how-to/environments.md").read_text()
+ROUTER, _, ADMISSION, PLANNER, CHECK, ENVIRONMENT = re.findall(
+    r"```python title=.*?\n(.*?)```", TEXT, re.DOTALL
+)
 
 
 def test_the_example_policy_runs_and_replays(tmp_path):

@@ -69,8 +69,11 @@ def test_the_cause_is_where_the_gpu_time_went(arm, metric, expected):
     assert cause([(spent(generation=60, trainer_wait=40), arm)], metric) == expected
 
 
-def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_path, monkeypatch, capsys):
-    code = re.search(r"```python\n(.*?print\(sweep\))", (ROOT / "README.md").read_text(), re.DOTALL)[1]
+def test_the_manuals_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_path, monkeypatch, capsys):
+    router, script, _ = blocks = section("docs/how-to/policies.md", "Move a long response")
+    code = script.text.replace("from rebalance import Rebalance", router.text).partition("sweep.plot_steps")[
+        0
+    ]
     (tmp_path / "short_example.py").write_text(code)
     monkeypatch.syspath_prepend(tmp_path)
     sweep = __import__("short_example").sweep
@@ -80,7 +83,7 @@ def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     ending += r" It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
     ending += r" The gain may not last on a better layout: [^:]* of a search\."
     assert re.search(f"{ending}$", squeezed(out))
-    assert missing_output(section("README.md", "Write a policy"), out) == []
+    assert missing_output(blocks, out) == []
     assert re.search(f"{ending}</p>$", sweep._repr_html_())
     assert ("hit rate" in out, "regret" in out) == (False, False)
 

@@ -153,7 +153,9 @@ def test_a_study_has_no_file_for_the_executor(tmp_path):
 
 
 def test_a_class_of_a_script_trains_in_another_process_and_replays(tmp_path):
-    recipe = (Path(__file__).parents[3] / "docs/policies.md").read_text().partition('"my_admission.py"')[2]
+    recipe = (
+        (Path(__file__).parents[3] / "docs/how-to/policies.md").read_text().partition('"my_admission.py"')[2]
+    )
     script = recipe.partition("```")[0] + (
         "from pathlib import Path\nfrom tests.system.sweeps.test_sweep_cells import swept\n"
         f"print(swept(Path({str(tmp_path)!r}), admissions=[SlowStart], seeds=1).job_file())"

@@ -192,7 +192,7 @@ def test_the_manuals_job_asks_for_two_nodes_of_eight_gpus(tmp_path, monkeypatch,
     monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: False)
     monkeypatch.chdir(tmp_path)
     yaml_block = re.compile(r"```yaml[^\n]*\n(.*?)```", re.DOTALL)
-    job, _ = yaml_block.findall((ROOT / "docs/clusters.md").read_text())
+    job, _ = yaml_block.findall((ROOT / "docs/how-to/slurm.md").read_text())
     (containers,) = yaml_block.findall((ROOT / "docs/reference/operations.md").read_text())
     Path("job.yaml").write_text(job.replace("Qwen/Qwen3-4B", str(write_full_model(tmp_path, "Qwen3-4B"))))
     Path("train.jsonl").write_text('{"prompt": "Hi.", "answer": "a"}\n' * 100)
