@@ -23,11 +23,22 @@ class Work:
 
 @dataclass
 class EpisodeEntry:
-    """An episode of `Chores`. is_disturbed: it met a fault, or ran out of context."""
+    """An episode of `Chores`.
+
+    Attributes:
+        turns: The tokens of each turn. An empty turn means that the context was full.
+        version: The oldest weights that it met. It is set when its reward has been computed.
+        failure: The fault that made a tool call or the reward raise, or "".
+        is_disturbed: Whether it hung, or ran out of context.
+    """
 
     prompt: int
     sample: int
     is_held_out: bool
+    reset_s: float
+    turns: list[tuple[int, ...]] = field(default_factory=list)
+    version: int | None = None
+    failure: str = ""
     start: Work | None = None
     calls: list[Work] = field(default_factory=list)
     reward: Work | None = None
@@ -36,7 +47,12 @@ class EpisodeEntry:
 
 @dataclass
 class RequestEntry:
-    """A training turn, or a part of one, as an engine served it. versions: of each token that it generated."""
+    """A training turn, or a part of one, as an engine served it.
+
+    Attributes:
+        cut_s: When the driver closed the connection, if the engine had not ended the request by then.
+        versions: The version of each generated token.
+    """
 
     trajectory_id: int
     turn: int
@@ -46,6 +62,7 @@ class RequestEntry:
     started_s: float | None = None
     first_token_s: float | None = None
     finished_s: float | None = None
+    cut_s: float | None = None
     versions: list[int] = field(default_factory=list)
     waited_for_pause: bool = False
     num_cache_resets: int = 0
@@ -72,6 +89,7 @@ class Books:
         loads: The replica, the version and the end of each weight load.
         saved: The versions of which the trainer wrote a checkpoint.
         engine_faults: The faults that struck an engine.
+        errors: The time and text of each error that an engine returned during a weight load.
     """
 
     zero_s: float = 0.0
@@ -82,3 +100,4 @@ class Books:
     loads: list[tuple[int, int, float]] = field(default_factory=list)
     saved: list[int] = field(default_factory=list)
     engine_faults: list[str] = field(default_factory=list)
+    errors: list[tuple[float, str]] = field(default_factory=list)

@@ -44,7 +44,7 @@ class Cluster:
             content = SimpleNamespace(iter_any=lambda: _events(answer))
             yield SimpleNamespace(status=200, content_type="text/event-stream", content=content)
         finally:  # vLLM drops a request whose connection closes.
-            engine.scheduler.remove(answer)
+            engine.scheduler.close(answer)
 
 
 def _whole_response(status, answer):

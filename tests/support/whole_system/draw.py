@@ -46,9 +46,48 @@ UNORDERED_ADMISSIONS = [
     {"kind": "tail_batching", "tail_quantile": 0.5},
     {"kind": METHODS + "rollpacker:RollPacker", "eta": 1.5},
 ]
+PLAIN_PLACEMENTS = [
+    (kind, mode) for kind in ("split", "colocated", "partly colocated") for mode in ("disk", "direct")
+]
+"""Pairs of a placement and a mode of weight sync. A mode of None is drawn."""
+PLACEMENTS = [
+    *PLAIN_PLACEMENTS,
+    *[("planned", "disk"), ("planned", "direct"), ("own extension", "direct")],
+    *[("colocated", None), ("lending", None), ("open", None)],
+]
 
 
 class _Dice(random.Random):
+    """The random choices for one seed.
+
+    `deal` and `hand` are stratified. They spread their values over a block of 16 seeds that starts at a multiple
+    of 16: over its 4 jobs that must agree with their simulation, and separately over the other 12.
+    """
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.must_agree, self._block = seed % 4 == 0, seed // 16
+        peers = [each for each in range(16) if (each % 4 == 0) == self.must_agree]
+        self._num_peers, self._place = len(peers), peers.index(seed % 16)
+
+    def deal(self, name, *values):
+        """Return one of `values`, such that the jobs of a block get each about equally often."""
+        rng = self._block_rng(name)
+        deck = (rng.sample(values, len(values)) * self._num_peers)[: self._num_peers]
+        return rng.sample(deck, len(deck))[self._place]
+
+    def one_in(self, name, count):
+        """Return True for one in `count` jobs of a block."""
+        return self.deal(name, True, *[False] * (count - 1))
+
+    def hand(self, name, values):
+        """Return this job's part of `values`, each of which goes to one random job of the block."""
+        rng = self._block_rng(name)
+        return [each for each in values if rng.randrange(self._num_peers) == self._place]
+
+    def _block_rng(self, name):
+        return random.Random(f"{name} {self._block} {self.must_agree}")
+
     def maybe(self, chance):
         return self.random() < chance
 
@@ -62,8 +101,9 @@ class _Dice(random.Random):
 
 def draw(seed):
     """Return the job of a seed. Every fourth has no faults, and must agree with its simulation."""
-    dice, must_agree = _Dice(seed), seed % 4 == 0
-    group_size, reads_actions = dice.pick(2, 2, 3, 4), not must_agree and dice.maybe(0.4)
+    dice = _Dice(seed)
+    must_agree, group_size = dice.must_agree, dice.deal("group size", 2, 2, 3, 4)
+    reads_actions = not must_agree and dice.one_in("actions", 3)
     num_prompts = 60 if must_agree else dice.pick(5, 20)
     job = plain_job(draw_scripts(dice, num_prompts, group_size, has_actions=reads_actions), {"seed": seed})
     job.seed, job.must_agree = seed, must_agree
@@ -96,15 +136,15 @@ def draw_scripts(dice, num_prompts, group_size, *, has_actions=False):
 
 
 def _sizes(job, dice):
-    batch_size, bound = job.get("n_samples") * dice.pick(1, 2, 2, 3), dice.pick(0, 0, 1, 1, 2, 3)
+    batch_size, bound = job.get("n_samples") * dice.pick(1, 2, 2, 3), dice.deal("bound", 0, 0, 1, 1, 2, 3)
     job.set(
         {
             "batch_size": batch_size,
             "total_steps": dice.randint(2, 6),
             "max_head_offpolicyness": bound,
             "max_concurrent_rollouts": dice.pick(3, batch_size, batch_size * (bound + 1), 24),
-            "partial_rollout": dice.maybe(0.7),
-            "stream_training": dice.maybe(0.35),
+            "partial_rollout": not dice.one_in("whole turns", 3),
+            "stream_training": dice.one_in("streaming", 3),
         }
     )
     if job.must_agree:  # In a smaller job, a single token is more than the tolerance.
@@ -114,14 +154,15 @@ def _sizes(job, dice):
 
 
 def _placement(job, dice):
-    kinds = ["split", "split", "colocated", "colocated", "partly colocated"]
-    kind = dice.choice(kinds if job.must_agree else [*kinds * 2, "planned", "lending", "open"])
+    kind, mode = dice.deal("placement", *(PLAIN_PLACEMENTS if job.must_agree else PLACEMENTS))
     rollout, singles = job.get("heterogeneous_rollout"), {"tp": 1, "count": 2}
-    job.set({"executor.weight_sync.mode": dice.pick("disk", "direct")})
+    job.set({"executor.weight_sync.mode": mode or dice.pick("disk", "direct")})
+    if kind == "own extension":  # The engines then lack Libra's, and receive their weights one at a time.
+        job.set({"executor.engines.extra_args": ["--worker-extension-cls", "users.Extension"]})
     if kind == "open":
         del rollout["instances"], job.config["train_gpus"]
     elif "colocated" in kind:
-        job.set({"colocate": True, "colocated_engines": dice.pick("auto", "sleep", "pause")})
+        job.set({"colocate": True, "colocated_engines": dice.deal("idle engines", "auto", "sleep", "pause")})
         if kind == "partly colocated":
             rollout["instances"] = [singles, dice.pick(singles, {"tp": 2})]
         elif not job.get("stream_training") and dice.maybe(0.3):
@@ -132,7 +173,7 @@ def _placement(job, dice):
         job.set({"rollout_weight_reload_strategy": dice.pick("parallel", "parallel", "serial")})
         if job.get("max_head_offpolicyness") and dice.maybe(0.3):
             job.set({"sync_interval": 2})
-        if kind == "split":
+        if kind in ("split", "own extension"):
             rollout["instances"] = [dice.pick(singles, singles, {"tp": 2})]
         else:
             rollout["instances"] = [{"tp": 2, "count": 2}, singles]
@@ -169,26 +210,30 @@ def _loans():
 
 
 def _engines(job, dice):
-    job.has_weight_versions, job.reports_queue_time = job.must_agree or dice.maybe(0.6), dice.maybe(0.5)
+    job.has_weight_versions = job.must_agree or dice.one_in("stamps", 2)
+    job.reports_queue_time = dice.one_in("queue time", 2)
     job.set(
         {
-            "heterogeneous_rollout.engine.max_num_seqs": dice.pick(2, 8, 64),
-            "executor.weight_sync.verify_after_sync": dice.maybe(0.3),
+            "heterogeneous_rollout.engine.max_num_seqs": dice.deal("sequences", 2, 8, 64),
+            "executor.weight_sync.verify_after_sync": dice.one_in("verification", 3),
             # Without stamps, the version of a token is exact only if each has a message of its own.
             "executor.engines.stream_interval_tokens": dice.pick(1, 4, 16) if job.has_weight_versions else 1,
         }
     )
     if not job.must_agree:
         job.set({"heterogeneous_rollout.engine.kv_transfer": dice.pick("none", "none", "copy")})
-        if dice.maybe(0.25):  # The mock engines accept no draft.
+        if dice.one_in("speculation", 4):
+            job.tokens_per_step = dice.pick(1, 2, 3)
             rows = {"num_speculative_tokens": 3, "num_speculative_tokens_per_batch_size": [[1, 1, 3]]}
             job.set({"heterogeneous_rollout.engine.speculation": {"enabled": True, **rows}})
 
 
 def _policies(job, dice):
-    starts_ahead = dice.maybe(0.35)
+    starts_ahead = dice.one_in("start_ahead", 3)
     admissions = [*ADMISSIONS, *([] if starts_ahead else UNORDERED_ADMISSIONS)]
     admission = dict(dice.choice(PLAIN_ADMISSIONS if job.must_agree else admissions))
+    if admission["kind"] == "over_provision" and not job.get("max_head_offpolicyness"):
+        admission["surplus"] = "drop"  # Libra rejects carrying it over in an on-policy job.
     if "RollPacker" in admission["kind"]:
         job.set({"max_concurrent_rollouts": 24})
     else:
@@ -201,7 +246,7 @@ def _policies(job, dice):
         "min_group_size": dice.pick(1, 2, 2, job.get("n_samples")),
         "dynamic_sampling": dice.maybe(0.25) and _has_unequal_rewards(job),
     }
-    router = dict(dice.choice(PLAIN_ROUTERS if job.must_agree else ROUTERS))
+    router = dict(dice.deal("router", *(PLAIN_ROUTERS if job.must_agree else ROUTERS)))
     if not job.must_agree and job.get("stream_training") and dice.maybe(0.3):
         training["kind"] = METHODS + dice.pick("overlap:OverlapTraining", "pace:PaceTraining")
     if not job.must_agree and dice.maybe(0.04):
@@ -218,22 +263,22 @@ def _has_unequal_rewards(job):
 
 
 def _environment(job, dice):
-    has_judge = dice.maybe(0.25)
+    has_judge = dice.one_in("judge", 4)
     job.set(
         {
-            "workload.environment.async_reset": dice.maybe(0.3),
+            "workload.environment.async_reset": dice.one_in("async reset", 3),
             "workload.environment.has_judge": has_judge,
             "workload.simulated.num_epochs": 20,
             "sim": {"group_reward_s": speeds.JUDGE_S * has_judge, "max_sim_s": 20_000},
         }
     )
-    if calls := dice.pick(0, 1, 3):
+    if calls := dice.deal("slots", 0, 1, 3):
         rewards = dice.pick({}, {"rewards": 1}, {"rewards_are_calls": True})
         job.set({"workload.slots": {"calls": calls, "limits_starts": dice.maybe(0.5), **rewards}})
 
 
 def _evaluation(job, dice):
-    if not dice.maybe(0.45):
+    if not dice.one_in("evaluation", 2):
         return
     num_tasks = dice.pick(2, 5)
     evaluation = {"max_tasks": num_tasks, "interval_steps": dice.pick(0, 1, 1, 2)}
@@ -252,8 +297,8 @@ def _limits(job, dice):
     job.set(
         {
             "workload.shuffle": dice.maybe(0.5),
-            "heterogeneous_rollout.max_model_len": dice.pick(96, 256, 256),
-            "executor.sampling.max_new_tokens": dice.pick(12, 48),
+            "heterogeneous_rollout.max_model_len": dice.deal("context", 96, 256),
+            "executor.sampling.max_new_tokens": dice.deal("new tokens", 12, 48),
             "executor.tool_timeout_s": 20,
             "executor.score_timeout_s": 40,
             "executor.limit_reward": -1,
@@ -268,11 +313,12 @@ def _limits(job, dice):
             "sim.tool_timeout_s": 20,
         }
     )
-    if dice.maybe(0.25):
+    if dice.one_in("request timeout", 4):
         job.set({"executor.engines.request_timeout_s": dice.pick(1, 5)})
-    if dice.maybe(0.25):
+    length = dice.deal("length", *["few prompts"] * 3, "extended", *["as planned"] * 8)
+    if length == "few prompts":
         job.set({"workload.max_prompts": dice.randint(groups + 2, groups * job.get("total_steps") + 3)})
-    elif dice.maybe(0.1):
+    elif length == "extended":
         job.further_steps = 2
     if job.get("executor.evaluation") and dice.maybe(0.3):
         job.set({"executor.evaluation.max_new_tokens": 8})
@@ -281,22 +327,21 @@ def _limits(job, dice):
 def _outputs(job, dice):
     job.set({"executor.checkpoint.interval_steps": dice.pick(0, 1, 1, 2)})
     job.set({"executor.logging.samples": dice.pick(1, 3)})
-    if dice.maybe(0.4):
-        overlong = dice.pick({"mask": True}, {"mask_endings": ["turns", "context"]}, {"penalty": 0.25})
+    rules = {"mask": True}, {"mask_endings": ["turns", "context"]}, {"penalty": 0.25}
+    if overlong := dice.deal("overlong", *rules, *[None] * 3):
         job.set({"executor.overlong": overlong})
     else:
         job.set({"executor.trainer.grpo.max_empty_batches": 2})
 
 
 def _faults(job, dice):
-    if dice.maybe(0.15):
-        return
-    kinds = dice.choices(faults.ENGINE_FAULTS, k=dice.pick(0, 2, 3, 4))
-    kinds += dice.choices(faults.RUN_FAULTS, k=dice.pick(0, 1, 3, 4))
-    num_ticks = 6 * job.get("total_steps") * job.get("batch_size") + 40
+    kinds = dice.hand("faults", [*faults.ENGINE_FAULTS * 2, *faults.RUN_FAULTS])
+    num_ticks = 5 * job.get("total_steps") * job.get("batch_size") + 20
     job.faults = sorted((dice.randint(1, num_ticks), kind) for kind in kinds)
-    job.episode_faults = tuple(dice.sample(faults.EPISODE_FAULTS, dice.pick(0, 1, 1, 3)))
-    if dice.maybe(0.2):
+    job.episode_faults = tuple(dice.hand("episode faults", faults.EPISODE_FAULTS))
+    if "slow" not in kinds and dice.maybe(0.7):  # A healthy engine sends a message at least once a second.
+        job.set({"executor.engines.silence_timeout_s": 2})
+    if dice.one_in("copies", 4):
         _copy_first_turns(job)
     losses = {"mean_time_between_losses_s": dice.pick(0, 60, 200)}
     job.set({"sim.faults": {"replica_loss": losses, "slow_tool": {"hang_fraction": dice.pick(0, 0.05)}}})

@@ -14,13 +14,13 @@ _ROUTES = [
     *("/init_weight_transfer_engine", "/start_weight_update", "/update_weights", "/finish_weight_update"),
 ]
 _VERSION_ROUTES = ["/weight_info", "/update_weight_version"]
+_EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension"
 _NEEDED_FLAGS = {
     "/sleep": "--enable-sleep-mode",
     "/start_weight_update": "--weight-transfer-config",
-    "libra_empty_cache": "--worker-extension-cls",
-    "libra_join_group": "--worker-extension-cls",
-    "libra_load_handover": "--worker-extension-cls",
+    **dict.fromkeys(("libra_empty_cache", "libra_join_group", "libra_load_handover"), _EXTENSION),
 }
+_TRANSFER_CALLS = ("libra_join_group", "libra_end_transfer", "libra_open_handover")
 _LONG_CONTEXT_TOKENS = 45
 _TOKENS_BEFORE_A_BREAK = 4
 
@@ -55,13 +55,17 @@ class Engine:
     def _check_flags(self):
         """An engine gets no machinery that its job does not use."""
         job = self.scene.job
-        may_sleep = job.get("colocate") or job.get("global_resource_planner") or not job.get("train_gpus")
+        self.scene.require(
+            any(each.startswith("vllm.") for each in self.argv), "an engine is not vLLM's server"
+        )
+        is_colocated = job.get("colocate") and min(self.gpus) < job.get("train_gpus")
+        may_sleep = is_colocated or job.get("global_resource_planner") or not job.get("train_gpus")
         rows = job.get("heterogeneous_rollout.engine.speculation.num_speculative_tokens_per_batch_size")
         is_direct = job.get("executor.weight_sync.mode") == "direct"
         for flag, is_needed in (
             ("--enable-sleep-mode", may_sleep),
-            ("--worker-extension-cls", may_sleep or is_direct),
-            ("--weight-transfer-config", is_direct),
+            (_EXTENSION, (may_sleep or is_direct) and not job.get("executor.engines.extra_args")),
+            ("--weight-transfer-config", is_direct and not is_colocated),
             ("--speculative-config", rows),
             ("--enforce-eager", False),
         ):
@@ -111,6 +115,10 @@ class Engine:
         await self._work(None if self.fault == "hangs" else 0)
         if path == "/collective_rpc":
             path, body = body["method"], body["kwargs"]
+        if path in _VERSION_ROUTES:
+            self.scene.require(self.scene.job.has_weight_versions, f"an engine lacks the route {path}")
+        if path in _TRANSFER_CALLS and self.fault == "worker_fails":
+            return {"results": [{"error": self._note_error("the worker was made to fail")}]}
         if path in _NEEDED_FLAGS:
             self.scene.require(_NEEDED_FLAGS[path] in self.argv, f"an engine lacks the flag for {path}")
         if path == "/inference/v1/generate":
@@ -153,10 +161,13 @@ class Engine:
             case "/weight_info":
                 return {"weight_version": self.stamp}
             case "/metrics":
+                per_step = self.scene.job.tokens_per_step
+                num_steps = self.scheduler.num_generated // per_step
                 return (
                     f"vllm:num_requests_running {len(self.scheduler.running)}\n"
                     f"vllm:num_requests_waiting {len(self.scheduler.waiting)}\n"
-                    f"vllm:generation_tokens_total {self.scheduler.num_generated}\n"
+                    f"vllm:generation_tokens_total {num_steps * per_step}\n"
+                    f"vllm:spec_decode_num_accepted_tokens_total {num_steps * (per_step - 1)}\n"
                     "vllm:kv_cache_usage_perc 0.1\n"
                     'vllm:cache_config_info{block_size="16",num_gpu_blocks="4096"} 1\n'
                 )
@@ -190,9 +201,13 @@ class Engine:
                 self.stamp = body["new_version"]
             case "/finish_weight_update":
                 self.stamp = body["weight_version"]
-            case "libra_join_group" | "/init_weight_transfer_engine":
+            case "libra_join_group":
                 self._cluster.trainer.join(self, json.loads(body["init_info"]))
+            case "/init_weight_transfer_engine":
+                self._cluster.trainer.join(self, body["init_info"])
             case "/update_weights":
+                size = body["update_info"].get("packed_buffer_size_bytes", 0)
+                self.scene.require(size == self._cluster.trainer.bucket_bytes, "weights are packed otherwise")
                 await self._load(lambda: self._cluster.trainer.pushed)
             case "libra_load_handover":
                 await self._load(lambda: self._cluster.trainer.version)
@@ -210,9 +225,13 @@ class Engine:
         )
         if self.fault == "load_fails":
             self.fault = ""
-            raise Refusal("the load was made to fail")
+            raise Refusal(self._note_error("the load was made to fail"))
         self.weights = read_version()
         self.scene.books.loads.append((self.replica_id, self.weights, asyncio.get_running_loop().time()))
+
+    def _note_error(self, text):
+        self.scene.books.errors.append((asyncio.get_running_loop().time(), text))
+        return text
 
     async def _work(self, seconds):
         """Take so long, or for ever with None. Raises ConnectionError once the process has exited."""

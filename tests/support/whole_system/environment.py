@@ -23,6 +23,11 @@ def held_out_reward(version):
     return (7 * version % 10) / 10
 
 
+def source_of(prompt):
+    """Return the name of a prompt's data source."""
+    return "rare" if prompt % 3 == 2 else "common"
+
+
 @dataclass(frozen=True)
 class ChoresConfig:
     """has_judge: a reward for the whole group follows the episodes' own. task_seed: 1 for held-out tasks."""
@@ -40,7 +45,12 @@ class Chores:
     def __init__(self, config: ChoresConfig):
         self.config, self.scene = config, CURRENT.get()
         job = self.scene.job
-        self.tasks = [Task(each, job.prompt_text(each, config.task_seed)) for each in range(config.num_tasks)]
+        self.tasks = [
+            Task(each, job.prompt_text(each, config.task_seed), meta={"data_source": source_of(each)})
+            for each in range(config.num_tasks)
+        ]
+        if config.task_seed:  # Another seed can draw a training task again, which Libra must leave out.
+            self.tasks.append(Task(0, job.prompt_text(0)))
         if self.scene.has_other_tasks:
             self.tasks.reverse()
         self._num_resets = 0
@@ -55,7 +65,7 @@ class Chores:
         is_held_out = self.config.task_seed > 0
         sample = 0 if is_held_out else self._num_resets % self.scene.job.get("n_samples")
         self._num_resets += 1
-        entry = EpisodeEntry(task.prompt_id, sample, is_held_out)
+        entry = EpisodeEntry(task.prompt_id, sample, is_held_out, _now())
         self.scene.books.episodes.append(entry)
         self.scene.on_tick()
         if self.scene.strikes_episode("reset_fails"):
@@ -105,6 +115,7 @@ class _Chore(ActionReader):
         start = self._entry.start
         self._scene.require(start and start.ended_s is not None, "a turn comes before its sandbox's start")
         self._versions |= {tokens.version_of(each) for each in turn_token_ids if tokens.is_word(each)}
+        self._entry.turns.append(tuple(turn_token_ids))
         self._entry.is_disturbed |= not turn_token_ids
         self._num_turns += bool(turn_token_ids)
         if turn_token_ids and self._num_turns < len(self._script.turns):
@@ -131,10 +142,11 @@ class _Chore(ActionReader):
         await self._work(
             "grader", self._entry.reward, self._chores.reward_slots, self._script.turns[-1].wait_s
         )
+        self._entry.version = min(self._versions)
         if self._entry.is_held_out:
             self._scene.require(len(self._versions) == 1, "a held-out episode mixes weights", self._versions)
         reward = Reward(
-            held_out_reward(min(self._versions)) if self._entry.is_held_out else self._script.reward
+            held_out_reward(self._entry.version) if self._entry.is_held_out else self._script.reward
         )
         reward.parts = {}
         return reward
@@ -149,8 +161,10 @@ class _Chore(ActionReader):
             await asyncio.sleep(_FOR_EVER_S if hangs else seconds)
         work.ended_s = _now()
         if fails:
+            self._entry.failure = f"{kind}_fails"
             raise EnvironmentFailed(f"the {kind} was made to fail")
         if kind != "start" and scene.strikes_episode("node_lost"):
+            self._entry.failure = "node_lost"
             raise NodeLost("the node was made to fail")
 
 

@@ -23,7 +23,7 @@ from libra.core.errors import RunFinished, UserError
 from libra.record.results._attempts import last_attempt
 from sim.results.run import RunResult
 from tests.support.fake_run import host_of
-from tests.support.whole_system import environment, tokens  # noqa: F401  (for a job's task.py)
+from tests.support.whole_system import environment, speeds, tokens  # noqa: F401  (for a job's task.py)
 from tests.support.whole_system.books import Books
 from tests.support.whole_system.cluster import Cluster
 from tests.support.whole_system.loop import JumpingLoop
@@ -242,7 +242,7 @@ def _parts(cluster):
         yield cluster.trainer
 
     async def solve_in_process(solve, action):
-        await asyncio.sleep(1)
+        await asyncio.sleep(speeds.SOLVE_S)
         return solve(action)
 
     class World(RealWorld):

@@ -7,6 +7,7 @@ ENGINE_FAULTS = [
     "dies",  # Its process exits.
     "hangs",  # It answers nothing.
     "silent",  # It answers health checks and aborts, and generates nothing.
+    "stalls",  # One of its streams stops after the first token.
     "refuses",  # It rejects every turn.
     "refuses_long",  # It rejects long contexts, and passes a short trial.
     "breaks",  # It ends each stream with an error after a few tokens.
@@ -15,6 +16,7 @@ ENGINE_FAULTS = [
     "load_fails",
     "load_is_slow",
     "load_hangs",
+    "worker_fails",  # Its workers report an error in each direct transfer of weights.
     "launch_fails",  # The next engine that is launched exits at once.
 ]
 HARMLESS = {"hiccup", "slow", "breaks", "load_is_slow"}

@@ -54,6 +54,8 @@ class Job:
         has_weight_versions: Whether the engines stamp their tokens, which older vLLM releases do not.
         reports_queue_time: Whether the engines report how long a request was queued.
         samples_copies: Whether the engines share one random stream, so that a group's first turns are copies.
+        tokens_per_step: The tokens per engine step that the engines' metrics report. More than 1 means accepted
+            drafts, which do not change the engines' speed.
         must_agree: Whether the simulator models all that the job does, so that both sides must agree.
         further_steps: By how many steps the user extends the finished run.
     """
@@ -65,6 +67,7 @@ class Job:
     has_weight_versions: bool = True
     reports_queue_time: bool = False
     samples_copies: bool = False
+    tokens_per_step: int = 1
     must_agree: bool = False
     further_steps: int = 0
     seed: int = 0

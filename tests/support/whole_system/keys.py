@@ -27,7 +27,7 @@ NOT_DRAWN = {
         *_under(_ENGINE, "num_redundant_experts"),
         *_under(f"{_ENGINE}.speculation", "method prompt_lookup_min prompt_lookup_max acceptance"),
         *_under(f"{_ENGINE}.speculation", "group_drafts draft_model"),
-        *_under("executor.engines", "dtype extra_args omp_threads sleeping_gib transport"),
+        *_under("executor.engines", "dtype omp_threads sleeping_gib transport"),
     ],
     "The mock engines have no KV cache.": [
         *_under(_ENGINE, "block_size enable_prefix_caching kv_watermark_fraction keep_prefix_cache_on_load"),

@@ -8,16 +8,18 @@ from dataclasses import dataclass, field
 
 import sim
 from libra.core.errors import UserError
+from libra.record.derived.curves import read_curve
 from libra.record.reader import Run
 from libra.record.results._attempts import last_attempt
 from sim.results.run import RunResult
 from tests.support.whole_system.executor_run import ExecutorRun, StuckError
 from tests.support.whole_system.job import Job
 from tests.support.whole_system.properties.agreement import check_agreement
+from tests.support.whole_system.properties.commands import check_later_commands
 from tests.support.whole_system.properties.engines import check_engines
 from tests.support.whole_system.properties.evaluations import check_evaluations
 from tests.support.whole_system.properties.folder import check_folder, check_plans, trained_batches
-from tests.support.whole_system.properties.messages import check_endings, check_messages
+from tests.support.whole_system.properties.messages import check_endings, check_messages, check_speculation
 from tests.support.whole_system.properties.record import Record, check_replay, check_tables
 from tests.support.whole_system.properties.simulation import check_batch_sizes, check_simulation
 from tests.support.whole_system.scene import Scene
@@ -100,7 +102,7 @@ def _play(scene, file, played, said, always_simulates):
         run.complete()
     check_messages(scene, said.getvalue())
     check_endings(scene, run.endings)
-    records = _check_executor(scene, run)
+    records = _check_executor(scene, run, said.getvalue())
     played.executed = Run.open(last_attempt(run.root))
     if job.must_agree:
         played.simulated = simulate_at_mock_speed(file, out)
@@ -112,7 +114,7 @@ def _play(scene, file, played, said, always_simulates):
         _use_results(job, run.root, out)
 
 
-def _check_executor(scene, run):
+def _check_executor(scene, run, said):
     """Check all that the run has stored, and return the records of the attempts that were not killed."""
     for path in sorted(run.root.glob("attempts/[0-9]*")):
         check_replay(scene, path)
@@ -125,7 +127,11 @@ def _check_executor(scene, run):
     check_folder(scene, run.root, records)
     check_plans(scene, run.plans)
     if scene.job.get("executor.evaluation"):
-        check_evaluations(scene, run.root, len(trained_batches(run.root)))
+        check_evaluations(scene, run.root, len(trained_batches(run.root)), said)
+    if len(scene.attempts) == 2:  # The first holds only what happened before the run began.
+        check_speculation(scene, read_curve(run.root / "steps.jsonl"), said)
+    if scene.job.seed % 2:
+        check_later_commands(scene, run.root, run.plans[-1].resolved)
     return records
 
 

@@ -1,6 +1,7 @@
 """The inside of a mock engine: vLLM's continuous batching with steps of one fixed duration, and the mock model."""
 
 import asyncio
+import math
 import re
 
 from libra.core.ids import REQUEUE_ID_STEP
@@ -19,12 +20,14 @@ class Sequence:
     Attributes:
         prompt: The number of its prompt, or None if the context is none of the environment's.
         entry: Its row in the books, which only a training turn has.
+        sent_s: The time of its last message, or of its arrival.
     """
 
     def __init__(self, body, scene, replica_id):
         self.name, self.context = f"generate-tokens-{body['request_id']}", body["token_ids"]
         self.messages = asyncio.Queue()
         self.generated, self.stamps, self.num_sent = [], [], 0
+        self.sent_s, self.is_stalled = _now(), False
         self._max_tokens = body["sampling_params"]["max_tokens"]
         ids = _TURN_ID.match(body["request_id"])
         trajectory_id, turn = map(int, ids.groups()) if ids else (0, 0)
@@ -67,6 +70,7 @@ class Scheduler:
         self.waiting, self.running, self._aborted = [], [], []
         self.is_going_to_sleep = False
         self.is_paused, self.num_generated = False, 0
+        self._sent_s = self._resumed_s = 0.0
         self.at_rest = asyncio.Event()
         self.at_rest.set()
 
@@ -75,7 +79,19 @@ class Scheduler:
         sequence.entry.waited_for_pause = self.is_paused
         self._wake()
 
-    def remove(self, sequence):
+    def close(self, sequence):
+        """Drop a sequence whose connection has closed, and check that the driver did not wait too long for it."""
+        scene = self._engine.scene
+        if sequence.entry.finished_s is None:
+            sequence.entry.cut_s = _now()
+        # Before its first token a request may be queued, so any message of the engine is a sign of life.
+        quiet_s = _now() - max(sequence.sent_s, self._resumed_s, 0 if sequence.num_sent else self._sent_s)
+        limit_s = scene.job.get("executor.engines.silence_timeout_s", math.inf)
+        may_be_loading = self.is_paused or self._engine.fault == "hangs"
+        scene.require(quiet_s < 1.25 * limit_s or may_be_loading, "a silent stream is not cut", quiet_s)
+        self._remove(sequence)
+
+    def _remove(self, sequence):
         for queue in (self.waiting, self.running):
             if sequence in queue:
                 queue.remove(sequence)
@@ -99,6 +115,7 @@ class Scheduler:
 
     def resume(self):
         self.is_paused = self.is_going_to_sleep = False
+        self._resumed_s = _now()
         self._wake()
 
     def disconnect(self):
@@ -126,6 +143,10 @@ class Scheduler:
         engine = self._engine
         self.num_generated += len(self.running)
         for sequence in list(self.running):
+            if engine.fault == "stalls" and sequence.num_sent:
+                engine.fault, sequence.is_stalled = "", True
+            if sequence.is_stalled:
+                continue
             if error := engine.stream_error(sequence):
                 self._end(sequence, {"error": {"message": error, "code": 500}})
             elif reason := sequence.generate(engine.weights, engine.stamp):
@@ -140,7 +161,7 @@ class Scheduler:
         asyncio.get_running_loop().call_later(_SETTLE_S, self._begin_step)
 
     def _end(self, sequence, message):
-        self.remove(sequence)
+        self._remove(sequence)
         sequence.entry.finished_s = _now()
         sequence.messages.put_nowait(message)
         sequence.messages.put_nowait(None)
@@ -148,6 +169,7 @@ class Scheduler:
     def _message(self, sequence, finish_reason):
         job, entry, first = self._engine.scene.job, sequence.entry, sequence.num_sent
         new, sequence.num_sent = sequence.generated[first:], len(sequence.generated)
+        sequence.sent_s = self._sent_s = _now()
         logprobs = {"token_logprobs": [tokens.logprob(each) for each in new]}
         choice = {"token_ids": new, "logprobs": logprobs, "finish_reason": finish_reason}
         if job.has_weight_versions:

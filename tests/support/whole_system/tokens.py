@@ -39,6 +39,11 @@ def version_of(token):
     return (token - _FIRST_WORD) // _WORDS_PER_VERSION + NO_WEIGHTS
 
 
+def versions_in(samples):
+    """Return the version of each word in the trainer's samples."""
+    return [version_of(each) for sample in samples for each in sample.tokens.tolist() if is_word(each)]
+
+
 def logprob(token, version=0):
     """Return a token's log-prob. Only scored sequences, and not sampled ones, depend on the version."""
     return -(token % 8 + 1) / 4 - version

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 
@@ -24,12 +25,13 @@ class Trainer(StandInCore):
     Attributes:
         trained: For each step so far, the size of each group by its id.
         pushed: The version that it last broadcast.
+        bucket_bytes: The size of the buckets in which it broadcasts.
     """
 
     def __init__(self, cluster, experiment, checkpoint):
         super().__init__()
         self._cluster, self._scene, self._experiment = cluster, cluster.scene, experiment
-        self.pushed = tokens.NO_WEIGHTS
+        self.pushed, self.bucket_bytes = tokens.NO_WEIGHTS, 0
         self._groups = {}
         self._restore(checkpoint)
 
@@ -84,9 +86,17 @@ class Trainer(StandInCore):
         result = await super().step(batch, version)
         self.trained = [*self.trained, groups]
         scene.books.steps.append(StepEntry(version, batch.samples, started_s, clock(), self.signal))
-        # An on-policy job explains the rounding of bfloat16, and no more.
-        is_far = not self._experiment.max_head_offpolicyness and self.signal and scene.strikes("gap_jumps")
-        return dataclasses.replace(result, lr=1e-6, logprob_diff_mean=0.5 if is_far else 0.02)
+        entropy = min(version, 8)
+        gap = self._logprob_gap(batch.samples, version, entropy)
+        return dataclasses.replace(result, lr=1e-6, entropy=entropy, logprob_diff_mean=gap)
+
+    def _logprob_gap(self, samples, version, entropy):
+        """Return a gap that rounding and staleness explain, unless `gap_jumps` strikes in an on-policy step."""
+        staleness = fmean(version - 1 - each for each in tokens.versions_in(samples))
+        if not staleness and self.signal and self._scene.strikes("gap_jumps"):
+            return 0.5
+        # Libra takes an attempt's first gap for rounding, and after steps without a signal that step can be stale.
+        return 0.01 * entropy + (0 if "no_signal" in self._scene.happened else 0.1 * staleness)
 
     def _check_gpus(self):
         experiment = self._experiment
@@ -119,14 +129,17 @@ class Trainer(StandInCore):
         weights_folder(folder, version).mkdir(parents=True, exist_ok=True)
         (weights_folder(folder, version) / "model.safetensors").write_text(str(version))
 
-    async def init_direct(self, replica_id, host, port, world_size, *_, **__):
-        self._groups[port] = world_size
+    async def init_direct(
+        self, replica_id, host, port, world_size, backend, timeout_s, bucket_bytes, *_, **__
+    ):
+        self._groups[port], self.bucket_bytes = world_size, bucket_bytes
 
     def join(self, engine, info):
         """Let an engine's workers join a broadcast group."""
         size, first = info["world_size"], info["rank_offset"]
         is_right = self._groups.get(info["master_port"], size) == size and 1 <= first <= size - engine.tp
         self._scene.require(is_right, "an engine joins a broadcast with wrong ranks", info)
+        self._scene.require("packed" not in info, "an engine gets an option that its vLLM lacks", info)
 
     async def push(self, replica_id, version):
         self.pushed = version

@@ -5,7 +5,8 @@ from tests.support.whole_system.faults import HARMLESS
 
 def check_engines(scene, books, record):
     """Check an attempt that was not killed."""
-    num_lost = sum(type(each).__name__ == "ReplicaLost" for each in record.events)
+    _check_cuts(scene, books, record)
+    num_lost = len(record.events_of("ReplicaLost"))
     # A slow engine may send nothing for as long as a job's limit on a request.
     harmless = HARMLESS - {"slow"} if scene.job.get("executor.engines.request_timeout_s") else HARMLESS
     num_faults = sum(each not in harmless for each in books.engine_faults)
@@ -18,6 +19,19 @@ def check_engines(scene, books, record):
         for row in record.trajectories:
             if row.drop_reason == "too_many_failures" and "trainer_dies" not in scene.happened:
                 scene.require(scene.job.is_bad(row.prompt_id), "an engine's fault costs a trajectory", row)
+
+
+def _check_cuts(scene, books, record):
+    """The driver closes a healthy engine's stream only at a request's time limit, or when the run ends."""
+    job = scene.job
+    may_be_quiet = not {"silent", "hangs", "stalls"}.isdisjoint(books.engine_faults)
+    if may_be_quiet or job.get("executor.engines.request_timeout_s") or job.get("global_resource_planner"):
+        return
+    lost = {each.replica_id for each in record.events_of("ReplicaLost")}
+    for request in books.requests:
+        if request.cut_s and request.replica_id not in lost:
+            is_at_end = all(step.started_s <= request.cut_s for step in books.steps)
+            scene.require(is_at_end, "a healthy stream is cut", request)
 
 
 def _is_clear(books, record):

@@ -35,6 +35,9 @@ def check_folder(scene, root, records):
     if "kill" not in scene.happened:
         _check_prompts(scene, trained, records)
         _check_progress(scene, root, trained, records)
+    if any(record.events_of("TrainerResized") for record in records):
+        entries = json.loads((root / "plans.json").read_text())["entries"]
+        scene.require(entries, "plans.json has no entry for a change of the trainer")
     if len(scene.attempts) == 2:  # The first holds only what happened before the run began.
         _check_only_attempt(scene, rows, records[0])
 
@@ -52,7 +55,6 @@ def check_plans(scene, plans):
 
 
 def _check_step_row(scene, row, books, step):
-    words = [each for sample in step.samples for each in sample.tokens.tolist() if tokens.is_word(each)]
     expected = {
         "num_trajectories": len(step.samples),
         "started_s": step.started_s - books.zero_s,
@@ -65,7 +67,7 @@ def _check_step_row(scene, row, books, step):
     if scene.job.is_playback:
         del expected["num_mixed_groups"], expected["group_reward_s"]
     if "tokens_per_engine_step" in row:
-        expected["tokens_per_engine_step"] = 1
+        expected["tokens_per_engine_step"] = scene.job.tokens_per_step
     for name, value in expected.items():
         scene.require_close(row[name], value, f"{name} in steps.jsonl")
     if not row["masked_fraction"]:
@@ -73,7 +75,7 @@ def _check_step_row(scene, row, books, step):
         before_actions = row["output_tokens_mean"] - row["after_action_tokens_mean"]
         scene.require_close(before_actions, trained, "output_tokens_mean less the tokens after actions")
     # A stop token does not name its weights, but it is never older than the word before it.
-    oldest = step.version - 1 - min(map(tokens.version_of, words))
+    oldest = step.version - 1 - min(tokens.versions_in(step.samples))
     scene.require(0 <= row["staleness_mean"] <= oldest, "staleness_mean in steps.jsonl is wrong", row)
 
 
@@ -82,8 +84,7 @@ def _check_samples_file(scene, root, step):
     texts = {tokens.Tokenizer().decode(each.tokens.tolist()) for each in step.samples}
     rows = [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
     if count := scene.job.get("executor.logging.samples"):
-        is_whole = len(rows) == min(count, len(step.samples))
-        scene.require(is_whole or "kill" in scene.happened, "samples/ lacks episodes of a step", path)
+        scene.require(len(rows) == min(count, len(step.samples)), "samples/ lacks episodes of a step", path)
     for row in rows:
         text = "".join(turn["input"] + turn["output"] for turn in row["turns"])
         scene.require(text in texts, "samples/ has a text that was not trained on", text)

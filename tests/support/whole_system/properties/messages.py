@@ -9,6 +9,8 @@ from tests.support.whole_system.faults import ENGINE_FAULTS
 
 _EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails", "grader_hangs", "node_lost"}
 _ENOUGH_COPIES, _SURE_TOKENS = 3, 12
+_RETRY_S = 2.0
+"""How long Libra may retry a transfer before it reports the error. The run can end meanwhile."""
 _CAUSES = {
     "no prediction": set(),
     "began as copies": {"copies"},
@@ -23,13 +25,14 @@ _CAUSES = {
     "cannot be continued exactly": set(),
     "running into a limit can pay": set(),
     "are also training tasks": set(),
-    "cannot be shared in memory": set(),
+    "cannot be shared in memory": {"worker_fails"},
     "did not end within": set(),
     "an episode failed and was dropped": _EPISODE_FAILURES,
     "skipped as too long": {"long_prompt"},
     "a turn failed": {*ENGINE_FAULTS, "bad_prompt"} - {"load_is_slow"},
     "a turn broke off": {*ENGINE_FAULTS},
-    "weight sync failed": {"load_fails", "publish_fails", "trainer_dies"},
+    "it has sent no token": {"silent", "hangs", "stalls"},
+    "weight sync failed": {"load_fails", "worker_fails", "publish_fails", "trainer_dies"},
 }
 """For a part of each warning, the faults that can cause it. Many warn of what the mocks never do."""
 
@@ -48,6 +51,16 @@ def check_endings(scene, endings):
     scene.require(
         not any(re.search(f"0{{{most}}}.", each) for each in signals), "a run goes on without a signal"
     )
+
+
+def check_speculation(scene, rows, said):
+    """In a run of one attempt, a speedup below 1 is warned of, and again whenever it has fallen by 0.1."""
+    due, threshold = [], 1.0
+    for row in rows:
+        if row.get("speculation_speedup", 1.0) < threshold:
+            due, threshold = [*due, str(row["version"])], row["speculation_speedup"] - 0.1
+    warned = re.findall(r"warning: step (\d+): speculation does not pay", said)
+    scene.require(warned == due, "the warnings of slow speculation are wrong", warned, due)
 
 
 def _num_sure_copies(books):
@@ -82,6 +95,10 @@ def check_messages(scene, said):
         scene.require(not is_missing, f"a missing warning: {warning}")
     if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
         scene.require(job.is_playback or "began as copies" in said, "a missing warning: began as copies")
+    for books in scene.attempts:
+        for at_s, text in books.errors if books.record and books.steps else ():
+            is_late = at_s > books.steps[-1].started_s - _RETRY_S
+            scene.require(text in said or is_late, "an engine's error is not shown", text)
     has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
     is_due = bool(has_slow_resets and not job.is_playback)
     scene.require(("async reset" in said) == is_due, "the warning of an async reset is missing or false")

@@ -2,10 +2,11 @@
 
 from collections import defaultdict
 
-from libra.core._endings import Ending
 from libra.record.reader import Run
 from sim.validation.replay import replay
-from tests.support.whole_system import speeds
+from tests.support.whole_system import speeds, tokens
+
+_FAILED_ENDINGS = {"tool_fails": "failed", "grader_fails": "no_verdict", "node_lost": "node_lost"}
 
 
 class Record:
@@ -15,6 +16,9 @@ class Record:
         self.run = Run.open(path)
         self.trajectories = _rows(self.run.trajectories)
         self.events = [step.event for step in self.run.steps()]
+
+    def events_of(self, name):
+        return [each for each in self.events if type(each).__name__ == name]
 
     @property
     def trained(self):
@@ -38,8 +42,14 @@ def check_tables(scene, books, record):
     _check_turns(scene, books, turns)
     _check_samples(scene, books, record)
     _check_steps(scene, books, _rows(record.run.train_steps))
+    for event in record.events_of("PlanReady"):
+        scene.require_close(event.solve_s, speeds.SOLVE_S, "PlanReady.solve_s")
+    for event in record.events_of("ReplicaReady"):
+        limit = scene.job.get("heterogeneous_rollout.engine.max_num_seqs", event.max_num_seqs)
+        scene.require(event.max_num_seqs == limit, "ReplicaReady.max_num_seqs is wrong", event)
     if not scene.job.is_playback:
         _check_episodes(scene, books, record, turns)
+        _check_endings(scene, books, record)
 
 
 def _check_turns(scene, books, turns):
@@ -162,10 +172,35 @@ def _check_episodes(scene, books, record, turns):
             if not scene.job.get("start_ahead.enabled"):
                 expected["life_s"] = entry.reward.ended_s - entry.start.asked_s
         _compare(scene, "trajectories", row, expected)
-        scene.require(row.ending in set(Ending), "trajectories.ending is unknown", row)
         for number, work in enumerate(works):
             expected = {"tool_latency_s": work.own_s, "slot_wait_s": work.waited_s}
             _compare(scene, "turns", turns_of[row.trajectory_id][number], expected)
+
+
+def _check_endings(scene, books, record):
+    """Each episode has the ending that the environment saw, and `executor.overlong` acts on that ending."""
+    job, entries = scene.job, _entries_by_trajectory(books, record)
+    for event in record.events_of("TrajectoryFinished"):
+        if expected := _FAILED_ENDINGS.get(entries[event.trajectory_id].failure):
+            scene.require(event.ending == expected, "a failed episode has another ending", event, expected)
+    samples = {each.trajectory_id: each for step in books.steps for each in step.samples}
+    overlong = job.get("executor.overlong", {})
+    for row in record.trained:
+        entry, sample = entries[row.trajectory_id], samples[row.trajectory_id]
+        if entry.turns[-1] and not tokens.is_word(entry.turns[-1][-1]):
+            ending = "answer"
+        else:
+            has_room = entry.turns[-1] and len(sample.tokens) < job.get("heterogeneous_rollout.max_model_len")
+            ending = "tokens" if has_room else "context"
+        scene.require(row.ending == ending, "trajectories.ending is wrong", row, ending)
+        is_masked = (overlong.get("mask") and ending != "answer") or ending in overlong.get(
+            "mask_endings", ()
+        )
+        scene.require(sample.loss_mask.any() != is_masked, "executor.overlong masks other samples", row)
+        if ending != "answer":
+            scene.require_close(
+                row.reward - sample.reward, overlong.get("penalty", 0), "a length penalty", row
+            )
 
 
 def _entries_by_trajectory(books, record):
@@ -174,7 +209,7 @@ def _entries_by_trajectory(books, record):
     for entry in books.episodes:
         if not entry.is_held_out:
             waiting[entry.prompt, entry.sample].append(entry)
-    arrivals = [each for each in record.events if type(each).__name__ == "TrajectoryArrived"]
+    arrivals = record.events_of("TrajectoryArrived")
     return {each.trajectory_id: waiting[each.prompt_id, each.sample_index].pop(0) for each in arrivals}
 
 
