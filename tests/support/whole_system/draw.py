@@ -81,9 +81,10 @@ class _Dice(random.Random):
         return self.deal(name, True, *[False] * (count - 1))
 
     def hand(self, name, values):
-        """Return this job's part of `values`, each of which goes to one random job of the block."""
+        """Return this job's part of `values`, each of which goes to one job of the block. Two jobs never get any."""
+        takers = self._block_rng("takers").sample(range(self._num_peers), self._num_peers - 2)
         rng = self._block_rng(name)
-        return [each for each in values if rng.randrange(self._num_peers) == self._place]
+        return [each for each in values if rng.choice(takers) == self._place]
 
     def _block_rng(self, name):
         return random.Random(f"{name} {self._block} {self.must_agree}")
@@ -222,7 +223,7 @@ def _engines(job, dice):
     )
     if not job.must_agree:
         job.set({"heterogeneous_rollout.engine.kv_transfer": dice.pick("none", "none", "copy")})
-        if dice.one_in("speculation", 4):
+        if dice.one_in("speculation", 3):
             job.tokens_per_step = dice.pick(1, 2, 3)
             rows = {"num_speculative_tokens": 3, "num_speculative_tokens_per_batch_size": [[1, 1, 3]]}
             job.set({"heterogeneous_rollout.engine.speculation": {"enabled": True, **rows}})
@@ -313,7 +314,9 @@ def _limits(job, dice):
             "sim.tool_timeout_s": 20,
         }
     )
-    if dice.one_in("request timeout", 4):
+    if dice.one_in("exact context", 3):
+        _fill_context_exactly(job)
+    if dice.one_in("request timeout", 3):
         job.set({"executor.engines.request_timeout_s": dice.pick(1, 5)})
     length = dice.deal("length", *["few prompts"] * 3, "extended", *["as planned"] * 8)
     if length == "few prompts":
@@ -324,8 +327,26 @@ def _limits(job, dice):
         job.set({"executor.evaluation.max_new_tokens": 8})
 
 
+def _fill_context_exactly(job):
+    """Choose a context length that an early tool result fills to the last token, if any is long enough."""
+    for prompt, group in enumerate(job.scripts[:4]):
+        for script in group:
+            length = len(job.prompt_text(prompt))
+            for turn in script.turns[:-1]:
+                length += min(turn.output_tokens, job.get("executor.sampling.max_new_tokens"))
+                length += turn.payload_tokens
+                if length > 60:  # Every first prompt must fit.
+                    job.set({"heterogeneous_rollout.max_model_len": length})
+                    return
+
+
 def _outputs(job, dice):
-    job.set({"executor.checkpoint.interval_steps": dice.pick(0, 1, 1, 2)})
+    job.set(
+        {
+            "executor.checkpoint.interval_steps": dice.pick(0, 1, 1, 2),
+            "executor.checkpoint.keep": dice.pick(2, 8, 8),
+        }
+    )
     job.set({"executor.logging.samples": dice.pick(1, 3)})
     rules = {"mask": True}, {"mask_endings": ["turns", "context"]}, {"penalty": 0.25}
     if overlong := dice.deal("overlong", *rules, *[None] * 3):
@@ -337,7 +358,10 @@ def _outputs(job, dice):
 def _faults(job, dice):
     kinds = dice.hand("faults", [*faults.ENGINE_FAULTS * 2, *faults.RUN_FAULTS])
     num_ticks = 5 * job.get("total_steps") * job.get("batch_size") + 20
-    job.faults = sorted((dice.randint(1, num_ticks), kind) for kind in kinds)
+    for kind in kinds:  # One engine fault in three comes early, to meet the first evaluation or weight sync.
+        is_early = kind in faults.ENGINE_FAULTS and dice.maybe(1 / 3)
+        job.faults.append((dice.randint(1, 40 if is_early else num_ticks), kind))
+    job.faults.sort()
     job.episode_faults = tuple(dice.hand("episode faults", faults.EPISODE_FAULTS))
     if "slow" not in kinds and dice.maybe(0.7):  # A healthy engine sends a message at least once a second.
         job.set({"executor.engines.silence_timeout_s": 2})

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import re
 from pathlib import Path
 
@@ -43,7 +44,7 @@ class Engine:
         self.name, self.log_path, self.node, self.gpus = program.name, program.log_path, node, program.gpus
         self.replica_id, self.argv = int(program.name.split()[-1]), list(program.argv)
         self.weights, self.stamp, self.discarded, self.fault = 0, "default", set(), ""
-        self.returncode, self._exited = None, asyncio.Event()
+        self.returncode, self.exited_s, self._exited = None, math.inf, asyncio.Event()
         self._up_s = asyncio.get_running_loop().time() + speeds.LAUNCH_S
         limits = int(self.flag("--max-num-seqs")), int(self.flag("--stream-interval"))
         self.scheduler = Scheduler(self, speeds.engine_step_s(self.replica_id), *limits)
@@ -97,7 +98,7 @@ class Engine:
         self.kill()
 
     def kill(self):
-        self.returncode = 1
+        self.returncode, self.exited_s = 1, min(self.exited_s, asyncio.get_running_loop().time())
         self._exited.set()
         self.scheduler.disconnect()
 

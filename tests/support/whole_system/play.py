@@ -19,7 +19,12 @@ from tests.support.whole_system.properties.commands import check_later_commands
 from tests.support.whole_system.properties.engines import check_engines
 from tests.support.whole_system.properties.evaluations import check_evaluations
 from tests.support.whole_system.properties.folder import check_folder, check_plans, trained_batches
-from tests.support.whole_system.properties.messages import check_endings, check_messages, check_speculation
+from tests.support.whole_system.properties.messages import (
+    check_drops,
+    check_endings,
+    check_messages,
+    check_speculation,
+)
 from tests.support.whole_system.properties.record import Record, check_replay, check_tables
 from tests.support.whole_system.properties.simulation import check_batch_sizes, check_simulation
 from tests.support.whole_system.scene import Scene
@@ -124,6 +129,7 @@ def _check_executor(scene, run, said):
             records.append(record := Record(books.record))
             check_tables(scene, books, record)
             check_engines(scene, books, record)
+            check_drops(scene, record, said)
     check_folder(scene, run.root, records)
     check_plans(scene, run.plans)
     if scene.job.get("executor.evaluation"):

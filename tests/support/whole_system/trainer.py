@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import json
+from collections import defaultdict
 from pathlib import Path
 from statistics import fmean
 
@@ -32,7 +33,7 @@ class Trainer(StandInCore):
         super().__init__()
         self._cluster, self._scene, self._experiment = cluster, cluster.scene, experiment
         self.pushed, self.bucket_bytes = tokens.NO_WEIGHTS, 0
-        self._groups = {}
+        self._groups, self._members = {}, defaultdict(list)
         self._restore(checkpoint)
 
     def _restore(self, checkpoint):
@@ -52,6 +53,7 @@ class Trainer(StandInCore):
 
     async def launch(self, ranks):
         self.death.clear()
+        self._members.clear()
         self._restore(ranks.checkpoint)
         await asyncio.sleep(speeds.LAUNCH_S)
 
@@ -72,6 +74,8 @@ class Trainer(StandInCore):
     async def step(self, batch, version):
         scene, clock = self._scene, asyncio.get_running_loop().time
         self._check_gpus()
+        is_stale = any(each.exited_s < clock() - 1 for group in self._members.values() for each in group)
+        scene.require(not is_stale, "the trainer keeps a broadcast group with an engine that has exited")
         groups = check_batch(scene, batch.samples, version, self.trained)
         rewards = {each.trajectory_id: each.reward for each in batch.samples}
         scene.require(
@@ -136,10 +140,14 @@ class Trainer(StandInCore):
 
     def join(self, engine, info):
         """Let an engine's workers join a broadcast group."""
+        self._members[info["master_port"]].append(engine)
         size, first = info["world_size"], info["rank_offset"]
         is_right = self._groups.get(info["master_port"], size) == size and 1 <= first <= size - engine.tp
         self._scene.require(is_right, "an engine joins a broadcast with wrong ranks", info)
         self._scene.require("packed" not in info, "an engine gets an option that its vLLM lacks", info)
+
+    async def abort_direct(self, port):
+        self._members.pop(port, None)
 
     async def push(self, replica_id, version):
         self.pushed = version

@@ -1,11 +1,20 @@
 """A healthy engine stays in service, and a faulty one costs no trajectory."""
 
-from tests.support.whole_system.faults import HARMLESS
+from tests.support.whole_system.faults import ENGINE_FAULTS, HARMLESS
+
+_CAUSES = {
+    "PROMPT_TOO_LONG": {"long_prompt"},
+    "ENGINE_ERROR": {*ENGINE_FAULTS, "bad_prompt"},
+    "TIMEOUT": {"slow", "silent", "hangs", "stalls"},
+    "REPLICA_LOST": {"dies", "hangs", "load_fails", "worker_fails", "trainer_dies"},
+}
+"""For each kind of failure that counts against a trajectory, the faults that can cause it."""
 
 
 def check_engines(scene, books, record):
     """Check an attempt that was not killed."""
     _check_cuts(scene, books, record)
+    _check_failures(scene, record)
     num_lost = len(record.events_of("ReplicaLost"))
     # A slow engine may send nothing for as long as a job's limit on a request.
     harmless = HARMLESS - {"slow"} if scene.job.get("executor.engines.request_timeout_s") else HARMLESS
@@ -19,6 +28,17 @@ def check_engines(scene, books, record):
         for row in record.trajectories:
             if row.drop_reason == "too_many_failures" and "trainer_dies" not in scene.happened:
                 scene.require(scene.job.is_bad(row.prompt_id), "an engine's fault costs a trajectory", row)
+
+
+def _check_failures(scene, record):
+    """A turn or an action fails only if a fault explains it."""
+    faults = {*scene.happened, *scene.job.episode_faults}
+    for event in record.events_of("TurnFailed"):
+        is_explained = event.kind.name not in _CAUSES or _CAUSES[event.kind.name] & faults
+        scene.require(is_explained, "a turn fails without a cause", event)
+    for event in record.events_of("ActionFailed"):
+        may_fail = faults and event.kind.name != "REFUSED"
+        scene.require(may_fail, "an action fails without a cause", event)
 
 
 def _check_cuts(scene, books, record):

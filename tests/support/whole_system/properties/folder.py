@@ -32,6 +32,9 @@ def check_folder(scene, root, records):
         _check_step_row(scene, row, *steps[row["version"]])
         _check_samples_file(scene, root, steps[row["version"]][1])
     _check_final_model(scene, root, len(trained))
+    for path in root.glob("checkpoints/step-*"):
+        later = {int(each) for step in trained[int(path.name.removeprefix("step-")) :] for each in step}
+        scene.require(later.isdisjoint(_done_prompts(path)), "a checkpoint marks a live prompt as done", path)
     if "kill" not in scene.happened:
         _check_prompts(scene, trained, records)
         _check_progress(scene, root, trained, records)
@@ -112,8 +115,7 @@ def _check_prompts(scene, trained, records):
 
 def _check_progress(scene, root, trained, records):
     """The last checkpoint marks a prompt as done only if it was trained on, or all its samples were dropped."""
-    progress = json.loads((max(root.glob("checkpoints/step-*")) / "progress.json").read_text())
-    done = {*range(progress["watermark"]), *progress["beyond"]}
+    done = _done_prompts(max(root.glob("checkpoints/step-*")))
     gone = {int(each) for step in trained for each in step}
     scene.require(gone <= done, "a resume would train on a prompt again", gone - done)
     for record in records:
@@ -121,6 +123,11 @@ def _check_progress(scene, root, trained, records):
         gone |= {row.group_id for row in record.trajectories} - alive
     if "long_prompt" not in scene.job.episode_faults:  # Those are skipped without a row.
         scene.require(done <= gone, "a resume would skip a prompt", done - gone)
+
+
+def _done_prompts(checkpoint):
+    progress = json.loads((checkpoint / "progress.json").read_text())
+    return {*range(progress["watermark"]), *progress["beyond"]}
 
 
 def _check_only_attempt(scene, rows, record):

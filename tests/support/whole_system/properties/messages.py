@@ -2,7 +2,7 @@
 
 import itertools
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from tests.support.whole_system import tokens
 from tests.support.whole_system.faults import ENGINE_FAULTS
@@ -45,12 +45,27 @@ def check_endings(scene, endings):
     scene.require(
         all("all rewards were equal" in each for each in whys), "a run ends for a wrong reason", whys
     )
+    percents = [int(each) for each in re.findall(r"(\d+)% of the turns were cut off", " ".join(whys))]
+    scene.require(all(each >= 50 for each in percents), "a run blames turns that were not cut off", whys)
     scene.require(
         not whys or any("0" * most in each for each in signals), "a run ends although it has a signal"
     )
     scene.require(
         not any(re.search(f"0{{{most}}}.", each) for each in signals), "a run goes on without a signal"
     )
+
+
+def check_drops(scene, record, said):
+    """An attempt's summary counts its dropped trajectories, and the first failed episode is warned of."""
+    drops = Counter(row.drop_reason for row in record.trajectories if row.place == "dropped")
+    for reason in drops.keys() - {
+        "skipped",
+        "prompt_too_long",
+    }:  # The record and the summary differ on these.
+        is_shown = re.search(rf"dropped in this attempt:.* {drops[reason]:,} {reason}\b", said)
+        scene.require(is_shown, "the summary has other drops than the record", drops)
+    if drops["environment_failed"]:
+        scene.require("was dropped (1 so far)" in said, "a missing warning: an episode failed")
 
 
 def check_speculation(scene, rows, said):
@@ -90,6 +105,8 @@ def check_messages(scene, said):
     for warning, causes in _CAUSES.items():
         line = next((each for each in said.splitlines() if warning in each), "")
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
+    defect = re.search(r".*(TypeError|AttributeError|KeyError|IndexError).*", said)
+    scene.require(not defect, "an exception of Libra's own is only logged", defect and defect[0])
     for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults
         scene.require(not is_missing, f"a missing warning: {warning}")
