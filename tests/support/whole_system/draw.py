@@ -55,6 +55,8 @@ PLACEMENTS = [
     *[("planned", "disk"), ("planned", "direct"), ("own extension", "direct")],
     *[("colocated", None), ("lending", None), ("open", None)],
 ]
+_KEYS_AGAINST_LORA = ("stream_training", "executor.engines.extra_args", "global_resource_planner")
+"""Libra rejects most jobs that combine LoRA with one of these."""
 
 
 class _Dice(random.Random):
@@ -223,6 +225,10 @@ def _engines(job, dice):
     )
     if not job.must_agree:
         job.set({"heterogeneous_rollout.engine.kv_transfer": dice.pick("none", "none", "copy")})
+        allows_lora = not any(map(job.get, _KEYS_AGAINST_LORA))
+        if allows_lora and dice.one_in("LoRA", 4):  # Libra first probes the engines with a trial adapter.
+            job.set({"trainer.lora": {"rank": 8}})
+            job.faults += [(1, "adapter_ignored")] * dice.maybe(0.7)
         if dice.one_in("speculation", 3):
             job.tokens_per_step = dice.pick(1, 2, 3)
             rows = {"num_speculative_tokens": 3, "num_speculative_tokens_per_batch_size": [[1, 1, 3]]}

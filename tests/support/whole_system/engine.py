@@ -45,6 +45,7 @@ class Engine:
         self.replica_id, self.argv = int(program.name.split()[-1]), list(program.argv)
         self.weights, self.stamp, self.discarded, self.fault = 0, "default", set(), ""
         self.returncode, self.exited_s, self._exited = None, math.inf, asyncio.Event()
+        self._has_adapter = False
         self._up_s = asyncio.get_running_loop().time() + speeds.LAUNCH_S
         limits = int(self.flag("--max-num-seqs")), int(self.flag("--stream-interval"))
         self.scheduler = Scheduler(self, speeds.engine_step_s(self.replica_id), *limits)
@@ -63,9 +64,10 @@ class Engine:
         may_sleep = is_colocated or job.get("global_resource_planner") or not job.get("train_gpus")
         rows = job.get("heterogeneous_rollout.engine.speculation.num_speculative_tokens_per_batch_size")
         is_direct = job.get("executor.weight_sync.mode") == "direct"
+        needs_extension = may_sleep or is_direct or job.get("trainer.lora")
         for flag, is_needed in (
             ("--enable-sleep-mode", may_sleep),
-            (_EXTENSION, (may_sleep or is_direct) and not job.get("executor.engines.extra_args")),
+            (_EXTENSION, needs_extension and not job.get("executor.engines.extra_args")),
             ("--weight-transfer-config", is_direct and not is_colocated),
             ("--speculative-config", rows),
             ("--enforce-eager", False),
@@ -149,7 +151,8 @@ class Engine:
         return sequence
 
     def _score(self, body):
-        scores = [{each: {"logprob": tokens.logprob(each, self.weights)}} for each in body["token_ids"]]
+        version = self.weights + tokens.ADAPTER_EFFECT * self._has_adapter
+        scores = [{each: {"logprob": tokens.logprob(each, version)}} for each in body["token_ids"]]
         return {"prompt_logprobs": scores}
 
     def _read(self, path):
@@ -214,6 +217,8 @@ class Engine:
                 await self._load(lambda: self._cluster.trainer.version)
             case "reload_weights":
                 await self._load(lambda: _version_in(Path(body["weights_path"])))
+            case "libra_try_adapter":
+                self._has_adapter = bool(body["folder"]) and not self.scene.strikes("adapter_ignored")
             case "libra_keep_draft":
                 raise Refusal("the engine has no draft model")
 

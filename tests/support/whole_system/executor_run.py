@@ -208,7 +208,14 @@ class ExecutorRun:
             case "no_signal":
                 scene.arm(fault)
                 scene.arm(fault)
-            case "trainer_dies" | "publish_fails" | "launch_fails" | "gap_jumps" | "gain_lost":
+            case (
+                "trainer_dies"
+                | "publish_fails"
+                | "launch_fails"
+                | "gap_jumps"
+                | "gain_lost"
+                | "adapter_ignored"
+            ):
                 scene.arm(fault)
             case _:
                 engines = [each for each in self._cluster.alive if replica_id in ("", str(each.replica_id))]

@@ -35,6 +35,7 @@ RUN_FAULTS = [
     "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]
+"""A job with LoRA can also have `adapter_ignored`: one engine scores the first probe without the trial adapter."""
 
 EPISODE_FAULTS = [
     "reset_fails",

@@ -11,6 +11,8 @@ PAYLOAD = "r"
 """A tool's result repeats this character."""
 NO_WEIGHTS = -1
 """The version of an engine that has discarded its weights."""
+ADAPTER_EFFECT = 0.5
+"""How much the trial adapter lowers each scored log-prob."""
 _FIRST_WORD = 1000
 _WORDS_PER_VERSION = 1000
 

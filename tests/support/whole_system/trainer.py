@@ -109,7 +109,10 @@ class Trainer(StandInCore):
             self._scene.require(is_free, "the trainer computes on the GPU of an engine that is awake")
 
     async def logprobs(self, samples, trial_adapter=""):
-        return [tokens.logprob(each.tokens, self.version).astype(np.float32) for each in samples]
+        if trial_adapter:
+            Path(trial_adapter).mkdir(parents=True, exist_ok=True)
+        version = self.version + tokens.ADAPTER_EFFECT * bool(trial_adapter)
+        return [tokens.logprob(each.tokens, version).astype(np.float32) for each in samples]
 
     async def score_written(self, folder, samples):
         for each in samples:

@@ -38,9 +38,15 @@ _CAUSES = {
 
 
 def check_endings(scene, endings):
-    """A run ends for lack of a signal exactly if `max_empty_batches` steps in a row had none."""
+    """A run ends for lack of a signal exactly if `max_empty_batches` steps in a row had none.
+
+    An engine that ignores the trial adapter ends the run too.
+    """
     most = scene.job.get("executor.trainer.grpo.max_empty_batches")
     signals = ["".join(str(int(step.has_signal)) for step in books.steps) for books in scene.attempts]
+    is_rejected = any(each and "does not apply an adapter" in each.why for each in endings)
+    is_ignored = "adapter_ignored" in scene.struck
+    scene.require(is_rejected == is_ignored or "kill" in scene.happened, "the adapter probe is misjudged")
     whys = [each.why for each in endings if each and "nothing to learn from" in each.why]
     scene.require(
         all("all rewards were equal" in each for each in whys), "a run ends for a wrong reason", whys
