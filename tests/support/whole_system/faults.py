@@ -7,6 +7,7 @@ ENGINE_FAULTS = [
     "dies",  # Its process exits.
     "hangs",  # It answers nothing.
     "silent",  # It answers health checks and aborts, and generates nothing.
+    "stalls",  # One of its streams stops after the first token.
     "refuses",  # It rejects every turn.
     "refuses_long",  # It rejects long contexts, and passes a short trial.
     "breaks",  # It ends each stream with an error after a few tokens.
@@ -15,6 +16,7 @@ ENGINE_FAULTS = [
     "load_fails",
     "load_is_slow",
     "load_hangs",
+    "worker_fails",  # Its workers report an error in each direct transfer of weights.
     "launch_fails",  # The next engine that is launched exits at once.
 ]
 HARMLESS = {"hiccup", "slow", "breaks", "load_is_slow"}
@@ -33,6 +35,7 @@ RUN_FAULTS = [
     "gain_lost",  # The final model keeps only half of what was learned.
     *["report"] * 2,  # Someone reads the run's result while it runs.
 ]
+"""A job with LoRA can also have `adapter_ignored`: one engine scores the first probe without the trial adapter."""
 
 EPISODE_FAULTS = [
     "reset_fails",

@@ -11,6 +11,8 @@ PAYLOAD = "r"
 """A tool's result repeats this character."""
 NO_WEIGHTS = -1
 """The version of an engine that has discarded its weights."""
+ADAPTER_EFFECT = 0.5
+"""How much the trial adapter lowers each scored log-prob."""
 _FIRST_WORD = 1000
 _WORDS_PER_VERSION = 1000
 
@@ -37,6 +39,11 @@ def is_generated(token):
 def version_of(token):
     """Return the version of the weights that generated a word."""
     return (token - _FIRST_WORD) // _WORDS_PER_VERSION + NO_WEIGHTS
+
+
+def versions_in(samples):
+    """Return the version of each word in the trainer's samples."""
+    return [version_of(each) for sample in samples for each in sample.tokens.tolist() if is_word(each)]
 
 
 def logprob(token, version=0):

@@ -3,7 +3,9 @@
 import asyncio
 import dataclasses
 import json
+from collections import defaultdict
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 
@@ -24,13 +26,14 @@ class Trainer(StandInCore):
     Attributes:
         trained: For each step so far, the size of each group by its id.
         pushed: The version that it last broadcast.
+        bucket_bytes: The size of the buckets in which it broadcasts.
     """
 
     def __init__(self, cluster, experiment, checkpoint):
         super().__init__()
         self._cluster, self._scene, self._experiment = cluster, cluster.scene, experiment
-        self.pushed = tokens.NO_WEIGHTS
-        self._groups = {}
+        self.pushed, self.bucket_bytes = tokens.NO_WEIGHTS, 0
+        self._groups, self._members = {}, defaultdict(list)
         self._restore(checkpoint)
 
     def _restore(self, checkpoint):
@@ -50,6 +53,7 @@ class Trainer(StandInCore):
 
     async def launch(self, ranks):
         self.death.clear()
+        self._members.clear()
         self._restore(ranks.checkpoint)
         await asyncio.sleep(speeds.LAUNCH_S)
 
@@ -70,6 +74,8 @@ class Trainer(StandInCore):
     async def step(self, batch, version):
         scene, clock = self._scene, asyncio.get_running_loop().time
         self._check_gpus()
+        is_stale = any(each.exited_s < clock() - 1 for group in self._members.values() for each in group)
+        scene.require(not is_stale, "the trainer keeps a broadcast group with an engine that has exited")
         groups = check_batch(scene, batch.samples, version, self.trained)
         rewards = {each.trajectory_id: each.reward for each in batch.samples}
         scene.require(
@@ -84,9 +90,17 @@ class Trainer(StandInCore):
         result = await super().step(batch, version)
         self.trained = [*self.trained, groups]
         scene.books.steps.append(StepEntry(version, batch.samples, started_s, clock(), self.signal))
-        # An on-policy job explains the rounding of bfloat16, and no more.
-        is_far = not self._experiment.max_head_offpolicyness and self.signal and scene.strikes("gap_jumps")
-        return dataclasses.replace(result, lr=1e-6, logprob_diff_mean=0.5 if is_far else 0.02)
+        entropy = min(version, 8)
+        gap = self._logprob_gap(batch.samples, version, entropy)
+        return dataclasses.replace(result, lr=1e-6, entropy=entropy, logprob_diff_mean=gap)
+
+    def _logprob_gap(self, samples, version, entropy):
+        """Return a gap that rounding and staleness explain, unless `gap_jumps` strikes in an on-policy step."""
+        staleness = fmean(version - 1 - each for each in tokens.versions_in(samples))
+        if not staleness and self.signal and self._scene.strikes("gap_jumps"):
+            return 0.5
+        # Libra takes an attempt's first gap for rounding, and after steps without a signal that step can be stale.
+        return 0.01 * entropy + (0 if "no_signal" in self._scene.happened else 0.1 * staleness)
 
     def _check_gpus(self):
         experiment = self._experiment
@@ -95,7 +109,10 @@ class Trainer(StandInCore):
             self._scene.require(is_free, "the trainer computes on the GPU of an engine that is awake")
 
     async def logprobs(self, samples, trial_adapter=""):
-        return [tokens.logprob(each.tokens, self.version).astype(np.float32) for each in samples]
+        if trial_adapter:
+            Path(trial_adapter).mkdir(parents=True, exist_ok=True)
+        version = self.version + tokens.ADAPTER_EFFECT * bool(trial_adapter)
+        return [tokens.logprob(each.tokens, version).astype(np.float32) for each in samples]
 
     async def score_written(self, folder, samples):
         for each in samples:
@@ -119,14 +136,21 @@ class Trainer(StandInCore):
         weights_folder(folder, version).mkdir(parents=True, exist_ok=True)
         (weights_folder(folder, version) / "model.safetensors").write_text(str(version))
 
-    async def init_direct(self, replica_id, host, port, world_size, *_, **__):
-        self._groups[port] = world_size
+    async def init_direct(
+        self, replica_id, host, port, world_size, backend, timeout_s, bucket_bytes, *_, **__
+    ):
+        self._groups[port], self.bucket_bytes = world_size, bucket_bytes
 
     def join(self, engine, info):
         """Let an engine's workers join a broadcast group."""
+        self._members[info["master_port"]].append(engine)
         size, first = info["world_size"], info["rank_offset"]
         is_right = self._groups.get(info["master_port"], size) == size and 1 <= first <= size - engine.tp
         self._scene.require(is_right, "an engine joins a broadcast with wrong ranks", info)
+        self._scene.require("packed" not in info, "an engine gets an option that its vLLM lacks", info)
+
+    async def abort_direct(self, port):
+        self._members.pop(port, None)
 
     async def push(self, replica_id, version):
         self.pushed = version

@@ -2,13 +2,15 @@
 
 import itertools
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from tests.support.whole_system import tokens
 from tests.support.whole_system.faults import ENGINE_FAULTS
 
 _EPISODE_FAILURES = {"reset_fails", "start_fails", "tool_fails", "grader_fails", "grader_hangs", "node_lost"}
 _ENOUGH_COPIES, _SURE_TOKENS = 3, 12
+_RETRY_S = 2.0
+"""How long Libra may retry a transfer before it reports the error. The run can end meanwhile."""
 _CAUSES = {
     "no prediction": set(),
     "began as copies": {"copies"},
@@ -23,31 +25,63 @@ _CAUSES = {
     "cannot be continued exactly": set(),
     "running into a limit can pay": set(),
     "are also training tasks": set(),
-    "cannot be shared in memory": set(),
+    "cannot be shared in memory": {"worker_fails"},
     "did not end within": set(),
     "an episode failed and was dropped": _EPISODE_FAILURES,
     "skipped as too long": {"long_prompt"},
     "a turn failed": {*ENGINE_FAULTS, "bad_prompt"} - {"load_is_slow"},
     "a turn broke off": {*ENGINE_FAULTS},
-    "weight sync failed": {"load_fails", "publish_fails", "trainer_dies"},
+    "it has sent no token": {"silent", "hangs", "stalls"},
+    "weight sync failed": {"load_fails", "worker_fails", "publish_fails", "trainer_dies"},
 }
 """For a part of each warning, the faults that can cause it. Many warn of what the mocks never do."""
 
 
 def check_endings(scene, endings):
-    """A run ends for lack of a signal exactly if `max_empty_batches` steps in a row had none."""
+    """A run ends for lack of a signal exactly if `max_empty_batches` steps in a row had none.
+
+    An engine that ignores the trial adapter ends the run too.
+    """
     most = scene.job.get("executor.trainer.grpo.max_empty_batches")
     signals = ["".join(str(int(step.has_signal)) for step in books.steps) for books in scene.attempts]
+    is_rejected = any(each and "does not apply an adapter" in each.why for each in endings)
+    is_ignored = "adapter_ignored" in scene.struck
+    scene.require(is_rejected == is_ignored or "kill" in scene.happened, "the adapter probe is misjudged")
     whys = [each.why for each in endings if each and "nothing to learn from" in each.why]
     scene.require(
         all("all rewards were equal" in each for each in whys), "a run ends for a wrong reason", whys
     )
+    percents = [int(each) for each in re.findall(r"(\d+)% of the turns were cut off", " ".join(whys))]
+    scene.require(all(each >= 50 for each in percents), "a run blames turns that were not cut off", whys)
     scene.require(
         not whys or any("0" * most in each for each in signals), "a run ends although it has a signal"
     )
     scene.require(
         not any(re.search(f"0{{{most}}}.", each) for each in signals), "a run goes on without a signal"
     )
+
+
+def check_drops(scene, record, said):
+    """An attempt's summary counts its dropped trajectories, and the first failed episode is warned of."""
+    drops = Counter(row.drop_reason for row in record.trajectories if row.place == "dropped")
+    for reason in drops.keys() - {
+        "skipped",
+        "prompt_too_long",
+    }:  # The record and the summary differ on these.
+        is_shown = re.search(rf"dropped in this attempt:.* {drops[reason]:,} {reason}\b", said)
+        scene.require(is_shown, "the summary has other drops than the record", drops)
+    if drops["environment_failed"]:
+        scene.require("was dropped (1 so far)" in said, "a missing warning: an episode failed")
+
+
+def check_speculation(scene, rows, said):
+    """In a run of one attempt, a speedup below 1 is warned of, and again whenever it has fallen by 0.1."""
+    due, threshold = [], 1.0
+    for row in rows:
+        if row.get("speculation_speedup", 1.0) < threshold:
+            due, threshold = [*due, str(row["version"])], row["speculation_speedup"] - 0.1
+    warned = re.findall(r"warning: step (\d+): speculation does not pay", said)
+    scene.require(warned == due, "the warnings of slow speculation are wrong", warned, due)
 
 
 def _num_sure_copies(books):
@@ -77,11 +111,17 @@ def check_messages(scene, said):
     for warning, causes in _CAUSES.items():
         line = next((each for each in said.splitlines() if warning in each), "")
         scene.require(not line or causes & faults, f"a false warning: {warning}", line)
+    defect = re.search(r".*(TypeError|AttributeError|KeyError|IndexError).*", said)
+    scene.require(not defect, "an exception of Libra's own is only logged", defect and defect[0])
     for fault, warning in (("gap_jumps", "log-probs differ"), ("gain_lost", "of the gain is confirmed")):
         is_missing = fault in scene.struck and warning not in said and "kill" not in faults
         scene.require(not is_missing, f"a missing warning: {warning}")
     if any(_num_sure_copies(books) >= _ENOUGH_COPIES for books in scene.attempts if books.record):
         scene.require(job.is_playback or "began as copies" in said, "a missing warning: began as copies")
+    for books in scene.attempts:
+        for at_s, text in books.errors if books.record and books.steps else ():
+            is_late = at_s > books.steps[-1].started_s - _RETRY_S
+            scene.require(text in said or is_late, "an engine's error is not shown", text)
     has_slow_resets = job.get("workload.environment.async_reset") and not job.get("start_ahead.enabled")
     is_due = bool(has_slow_resets and not job.is_playback)
     scene.require(("async reset" in said) == is_due, "the warning of an async reset is missing or false")
