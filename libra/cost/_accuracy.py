@@ -1,7 +1,8 @@
-"""The expected error of the cost models for a setup, based on measurements (docs/evidence.md).
+"""The expected error of the cost models for a GPU, model and TP size (docs/evidence.md).
 
-Each error is the 80th percentile of the absolute percentage error, on held-out data if there is any. An
-engine counts as checked only if a model of similar size was measured at the same TP size on the same GPU.
+Each error is the 80th percentile of the absolute percentage error against measurements, on held-out data if
+there is any. A prediction counts as checked only if a model of similar size was measured at the same TP size
+on the same GPU.
 """
 
 from collections.abc import Iterable
@@ -14,7 +15,7 @@ from libra.cost.serving.analytic import GPUS_PER_NODE
 from libra.cost.serving.step_time import ReplicaCost
 
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
-"""The evidence for a cost: calibrated on a real engine, checked against published data, or neither."""
+"""How a cost was validated: calibrated on a real engine, checked against published data, or neither."""
 
 _MEASURED_PERCENT: Final = 3.0
 _ADJACENT_TP_PERCENT: Final = 15.0
@@ -31,11 +32,11 @@ _SIMILAR_SIZE: Final = 2.5
 
 
 class _Measurement(NamedTuple):
-    """A benchmarked model with its TP sizes, and the cost model's error for that model kind and GPU.
+    """A benchmarked model and GPU, with the cost model's percentage error for such setups.
 
     Attributes:
-        kind: `dense` and `moe` require standard attention and bfloat16. `any dense` allows any precision, and
-            `any moe` also any attention type.
+        kind: The models that the result covers. `dense` and `moe` cover only standard attention in bfloat16.
+            `any dense` covers any precision, and `any moe` any precision and attention type.
     """
 
     gpu: str
@@ -84,12 +85,12 @@ STEP_PERCENT: Final = 27.0
 
 @dataclass(frozen=True, slots=True)
 class CostError:
-    """The expected error of the times that the cost models predict for one setup.
+    """The expected percentage error of the times that the cost models predict for one setup.
 
     Attributes:
-        basis: The evidence for `engine_percent`.
+        basis: Whether engine step times were measured, checked against published data, or unchecked.
         engine_percent: The error of engine step times, at the least certain TP size.
-        unchecked: What was never compared with a measurement, such as `H800`.
+        unchecked: The part of the setup that was never compared with a measurement, such as `H800`.
         percent: The error of the overall time. With training, it is at least that of a training step.
     """
 
@@ -105,7 +106,7 @@ def cost_error(
     """Return the expected prediction error for a setup whose replicas have the given cost models.
 
     Args:
-        fitted: Whether the analytic cost model uses its fitted constants.
+        fitted: Whether the analytic cost model's constants are those fitted to benchmarks.
     """
     errors = (_replica_error(gpu, model, cost, fitted=fitted) for cost in costs)
     engine_percent, basis, unchecked = max(errors)
@@ -114,7 +115,7 @@ def cost_error(
 
 
 def _replica_error(gpu: Gpu, model: Model, cost: ReplicaCost, *, fitted: bool) -> tuple[float, Basis, str]:
-    """Return a replica's percentage error, the evidence for it, and what was never measured."""
+    """Return a replica's expected percentage error, how its cost was validated, and what was never measured."""
     if cost.method == "measured":
         return _MEASURED_PERCENT, "measured", ""
     if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
@@ -148,7 +149,7 @@ def _is_similar(model: Model, billions: float) -> bool:
 
 
 def _kinds_of(model: Model) -> list[str]:
-    """Return the values of `_Measurement.kind` that apply to a model."""
+    """Return the benchmark categories, such as `dense` or `any moe`, whose results apply to a model."""
     mixers = [layer.mixer for layer, _ in model.kinds]
     is_plain = all(mixer.kind == "attention" and not mixer.window for mixer in mixers)
     is_bf16 = (model.weight_dtype, model.kv_dtype) == ("bf16", "bf16")

@@ -1,6 +1,6 @@
-"""The matching of a custom GPU to the catalogue GPU whose measurements and fitted constants apply.
+"""The matching of a custom GPU to a similar GPU in the built-in catalogue.
 
-This keeps them in use after a small change to a GPU's specs.
+A GPU with slightly changed specs can then reuse the catalogue GPU's measurements and fitted constants.
 """
 
 import math

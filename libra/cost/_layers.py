@@ -289,5 +289,5 @@ def experts(
 
 
 def count_lookup_params(kinds: Iterable[tuple[Layer, int]]) -> int:
-    """Return the parameter count of the per-layer token embeddings, which are only looked up."""
+    """Return the parameter count of the per-layer token embeddings, which are looked up but never multiplied."""
     return sum(count * layer.lookup_params for layer, count in kinds)

@@ -1,14 +1,14 @@
 """The automatic choice of the trainer's memory settings, shared by simulator, planner and executor.
 
 The memory plan fills in what a job leaves unset: the micro-batch size, the recomputed layers, whether a
-colocated optimizer is offloaded, and whether colocated engines sleep or only pause. Among the choices that
-fit with a margin, it picks the shortest predicted step.
+colocated optimizer is offloaded, and whether colocated engines sleep (free their memory) or only pause. Among
+the choices that fit with a margin, it picks the shortest predicted step.
 
-A memory-saving option must lower peak memory, so the plan must not spend what the option frees. The choices
-are therefore made for a reference job without such options, and then applied to the actual job.
+If the user sets a memory-saving option, peak memory must drop, so the plan must not spend the freed memory.
+The choices are therefore made for a reference job without such options, and then applied to the actual job.
 
-The prediction ignores the job's trajectory lengths, which a real run does not know, and its `cost` section,
-because calibration must not change what runs. Each trajectory is assumed to fill half of the context.
+The prediction assumes that each trajectory fills half of the context, since a real run does not know the
+lengths in advance. It also ignores the job's `cost` section, because calibration must not change what runs.
 """
 
 from contextlib import suppress
@@ -73,7 +73,7 @@ class SharedEngines:
     """The inference engines that are colocated on the trainer's GPUs.
 
     Attributes:
-        sizes: The distinct GPU counts per engine.
+        sizes: The engine sizes in use, as GPUs per engine.
         trajectories_per_gpu: The in-flight trajectories, averaged over all rollout GPUs.
     """
 
@@ -97,9 +97,10 @@ class MemoryPlan:
     """The memory settings chosen for a trainer and its colocated engines.
 
     Attributes:
-        layout: The trainer's layout. Without colocation it may keep `recompute: auto`, since a later plan may
-            change the parallel sizes.
-        cache_bytes: The per-GPU KV cache of an engine that only pauses, or None if engines sleep.
+        layout: The trainer's layout. Without colocation it may keep `recompute: auto`, since the trainer may
+            later be resized.
+        cache_bytes: The per-GPU KV cache that engines keep while paused for training, or None if they sleep
+            and free it.
         engine_gib: The total memory that a paused engine keeps on each GPU.
         warning: A message about a setting that could not be honored.
     """
@@ -120,9 +121,9 @@ class _PauseDoesNotFit(UserError):
 
 
 def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
-    """Return the config with the optimizer offloaded to the host, if it is for Libra's own trainer.
+    """Return the config with CPU offload of the optimizer enabled, if `implementation` is `libra`.
 
-    A colocated trainer's unset parallel sizes are chosen under these settings.
+    The automatic choice of a colocated trainer's parallel sizes assumes this offload.
     """
     optimizer = config.optimizer
     if config.implementation != "libra" or optimizer.optimizer_cpu_offload:
@@ -139,9 +140,10 @@ def degrees_of(layout: TrainLayout) -> Degrees:
 def choose_degrees(
     config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str, engines: EngineMemory | None
 ) -> Degrees:
-    """Choose the smallest parallel sizes that fit in memory, for those that `config` leaves unset.
+    """Fill in the parallel sizes that `config` leaves unset with the smallest that fit in memory.
 
-    The config's memory-saving options are ignored, unless the result would not fit.
+    The choice ignores the config's memory-saving options, so that they lower peak memory. They are counted
+    only if nothing fits otherwise, or if `memory_plan_version` is 1.
 
     Args:
         place: The config key to report in an error that no specific setting caused.
@@ -186,7 +188,7 @@ def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> M
 
 @lru_cache(maxsize=4096)
 def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
-    """Return the memory plan with the shortest predicted step among those that fit."""
+    """Return the fastest memory plan that fits, or the one that needs the least memory if none fits."""
     if job.engines is not None and config.implementation == "libra":
         return _colocated(config, degrees, job, job.engines)
     return MemoryPlan(_with_micro_batch(config, degrees, job, job.pool.gpu))
@@ -196,7 +198,10 @@ def _fastest(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> Memo
 
 
 def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
-    """Return the config without the options that always save memory, whatever the plan chooses."""
+    """Return the config without optimizer offload, the precision-aware optimizer and chunked logits.
+
+    These options can only save memory, whatever the other settings are.
+    """
     optimizer = replace(config.optimizer, use_precision_aware_optimizer=False)
     if optimizer.optimizer_cpu_offload:
         optimizer = replace(optimizer, optimizer_cpu_offload=None, optimizer_offload_fraction=1.0)
@@ -204,11 +209,13 @@ def _without_memory_savings(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
 
 
 def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan | None:
-    """Return the fastest memory plan for the job with its memory-saving options removed.
+    """Return the fastest memory plan for the job as if the user had set no memory-saving options.
 
-    A value such as the micro-batch size counts as a saving only if it is below the plan's own choice. A
-    larger value is restored, and the job is planned again to make room for it. Return None if the engines
-    must pause but do not fit without the savings.
+    A user setting that needs more memory than the automatic choice, such as a larger micro-batch, is kept.
+    The job is then planned again to make room for that setting.
+
+    Returns:
+        The plan, or None if engines must keep their memory during training but would not fit.
     """
     # Version 1 is the plain search, which may use all available memory.
     reference = replace(
@@ -255,9 +262,11 @@ def _reference_plan(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) 
 def _plan_from_reference(
     reference: MemoryPlan | None, config: TrainerLayoutConfig, degrees: Degrees, job: Sizing
 ) -> MemoryPlan:
-    """Return the job's memory plan, copying each unset choice from the `reference` plan.
+    """Return the job's memory plan, copying the settings that `config` leaves unset from `reference`.
 
-    If `reference` is None, use the choices that need the least memory.
+    Args:
+        reference: The plan for the same job without memory-saving options. If None, unset settings take the
+            values that need the least memory.
     """
     fixed = replace(config, plan_memory=False)
     if config.recompute == "auto":
@@ -297,9 +306,10 @@ def _with_engine_memory(job: Sizing, memory: EngineMemory) -> Sizing:
 
 
 def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, gpu: Gpu) -> TrainLayout:
-    """Return the layout, growing an unset micro-batch size for as long as that shortens the step.
+    """Return the trainer's layout, choosing the micro-batch size if the config leaves it unset.
 
-    The search starts at one maximum-length sequence. `gpu` has only the memory available to the trainer.
+    The micro-batch starts at one maximum-length sequence, and grows while it fits and shortens the step. The
+    memory of `gpu` must already exclude a colocated engine's part.
     """
     longest = job.pool.longest_sequence_tokens
     best = layout_with(config, degrees, longest)
@@ -373,7 +383,13 @@ def _fitting_plans(
     engines: SharedEngines,
     leanest: MemoryPlan,
 ) -> list[MemoryPlan]:
-    """Return the plans that fit in memory, for each trainer config and allowed engine mode (sleep, pause)."""
+    """Return the plans that fit in memory, trying each trainer config with sleeping and paused engines.
+
+    Only the engine modes that the job allows are tried.
+
+    Args:
+        leanest: The plan that needs the least memory, which determines a paused engine's KV cache size.
+    """
     mode, gpu = engines.memory.mode, _gpu_left_by_engine(job.pool.gpu, engines.memory.sleeping_gib)
     plans: list[MemoryPlan] = []
     if mode != "pause":
@@ -394,9 +410,10 @@ def _trainer_budget_gib(gpu: Gpu, engine_gib: float) -> float:
 
 
 def _gpu_left_by_engine(gpu: Gpu, engine_gib: float) -> Gpu:
-    """Return a copy of `gpu` with its memory reduced to account for a colocated engine.
+    """Return a copy of `gpu` without the memory that a colocated engine keeps.
 
-    After the usual safety margin, exactly the memory available to the trainer remains.
+    The size is chosen so that `AUTO_MEMORY_SHARE` of it, the fraction a trainer may fill, equals the
+    trainer's budget.
     """
     room_gib = _trainer_budget_gib(gpu, engine_gib)
     return replace(gpu, memory_gib=min(gpu.memory_gib, room_gib / AUTO_MEMORY_SHARE))
@@ -413,7 +430,7 @@ def _sleep_plan(
 def _pause_plan(
     config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
 ) -> MemoryPlan | None:
-    """Return the plan in which paused engines keep their memory, or None if the trainer cannot fit too."""
+    """Return the plan in which engines keep their memory during training, or None if it does not fit."""
     engine_gib = _engine_gib(job, engines, cache_bytes)
     if _trainer_budget_gib(job.pool.gpu, engine_gib) <= 0 or cache_bytes < _min_cache_bytes(job, engines):
         return None
@@ -425,7 +442,10 @@ def _pause_plan(
 
 
 def _has_known_cache(job: Sizing) -> bool:
-    """Return whether engine memory is predictable, which needs a GPU and standard attention throughout."""
+    """Return whether the engines' memory use can be predicted before they start.
+
+    This is true only on a GPU, for identical layers of standard attention without data-parallel attention.
+    """
     model = job.model
     return not (model.layers or model.caveat or model.attention_dp or is_cpu(job.pool.gpu))
 
@@ -437,12 +457,18 @@ def _engine_gib(job: Sizing, engines: SharedEngines, cache_bytes: float) -> floa
 
 
 def _min_cache_bytes(job: Sizing, engines: SharedEngines) -> int:
-    """Return the smallest KV cache that vLLM accepts: one maximum-length sequence plus a reserved block."""
+    """Return the smallest per-GPU KV cache with which vLLM starts.
+
+    It must fit one maximum-length sequence, plus one block that vLLM never uses.
+    """
     return _cache_bytes_for(job, engines, trajectories_per_gpu=0.0)
 
 
 def _cache_bytes_for(job: Sizing, engines: SharedEngines, trajectories_per_gpu: float) -> int:
-    """Return the per-GPU KV cache bytes needed for this many full-context trajectories, at least one."""
+    """Return the per-GPU KV cache bytes for `trajectories_per_gpu` maximum-length trajectories.
+
+    The cache always fits at least one trajectory per attention rank.
+    """
     model, block = job.model, engines.memory.block_tokens
     needs: list[int] = []
     for size in engines.sizes:
@@ -475,9 +501,10 @@ def _has_cache(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> bool:
 
 
 def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
-    """Return the KV cache size for an engine that pauses instead of sleeping.
+    """Return the per-GPU KV cache size for an engine that keeps its memory during training.
 
-    Unless the job sets it, this is all that the engine could use if it slept, so rollouts are no slower.
+    Unless the job sets a size, the engine gets as much cache as it could use if it slept during training, so
+    rollouts are no slower.
     """
     usable = _cache_bytes_for(job, engines, engines.trajectories_per_gpu)
     return _given_cache_bytes(job, engines) or min(usable, _free_cache_bytes(leanest, job, engines))

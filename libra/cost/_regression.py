@@ -31,10 +31,11 @@ def least_squares(features: Floats, seconds: Floats) -> Floats:
 
 
 def near_prior(features: Floats, seconds: Floats, prior: Floats, noise_s: float) -> Floats:
-    """Fit positive coefficients, regularized toward the ratios between the coefficients in `prior`.
+    """Fit positive coefficients that keep the proportions of `prior` unless the data contradict them.
 
-    Changing a ratio by a factor of e is penalized like a residual of `noise_s`. The Huber loss keeps an
-    outlier or a poor prior from dominating. A term that is 0 in every row is scaled with the others.
+    Changing a proportion by a factor of e costs as much as one residual of `noise_s`. The Huber loss keeps an
+    outlier or a poor prior from dominating. If a feature is 0 in every row, its coefficient scales with the
+    other coefficients.
     """
     sizes = np.abs(features).sum(axis=0)
     least = _MIN_PRIOR_FRACTION * float(sizes @ prior) / np.where(sizes > 0, sizes, np.inf)
@@ -51,8 +52,12 @@ def near_prior(features: Floats, seconds: Floats, prior: Floats, noise_s: float)
 def overhead_and_factor(work_s: Floats, seconds: Floats, assumed_s: float) -> Floats:
     """Fit `seconds = overhead + factor * work_s` to measured train steps, and return both coefficients.
 
-    The modeled work is derived, while the overhead is only assumed, so the fit lowers the overhead first if
-    steps are faster than predicted.
+    If steps are faster than predicted, the fit lowers the overhead before the factor, because the overhead is
+    only a guess.
+
+    Args:
+        work_s: Each step's compute time according to the cost model.
+        assumed_s: The initial guess of the overhead.
     """
     seconds = np.maximum(seconds, _MIN_DURATION_S)
     features, noise_s = np.column_stack([np.ones(len(work_s)), work_s]), _NOISE * float(np.median(seconds))
@@ -69,7 +74,7 @@ def decorrelated(rows: Floats, started_s: Floats, ended_s: Floats, jitter_s: flo
     This is generalized least squares.
 
     Args:
-        jitter_s: The interval length whose error equals that of a timestamp.
+        jitter_s: The timestamp noise, expressed as the length of an interval with the same error variance.
     """
     order = np.argsort(started_s, kind="stable")
     parts: list[Any] = []
@@ -82,5 +87,8 @@ def decorrelated(rows: Floats, started_s: Floats, ended_s: Floats, jitter_s: flo
 
 
 def decorrelated_noise(seconds: Floats) -> float:
-    """Return the noise of a whitened row, given the assumed relative error on the median duration."""
+    """Return the expected error of a regression row after whitening by `decorrelated`.
+
+    The median of the durations in `seconds` is assumed to have a relative error of `_NOISE`.
+    """
     return _NOISE * float(np.sqrt(np.median(seconds)))

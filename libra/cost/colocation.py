@@ -1,10 +1,12 @@
 """The memory and time costs of colocation, in which a trainer and engines alternate on the same GPUs.
 
-Between steps, the trainer keeps its weights on the GPU and frees its gradients. The generic trainer also
-offloads its optimizer state to the host, while Libra's leaves it where the layout puts it. Engines use vLLM's
-sleep level 2, which discards weights and KV cache (level 1 with LoRA). When they wake, the trainer passes
-them the weights in buckets through GPU memory, unless the sync mode is `disk`. If both fit on a GPU, engines
-may just pause, and no memory is freed.
+Between steps, the trainer keeps its weights on the GPU and frees its gradients. Stock Megatron-Core
+(`generic`) also offloads its optimizer state to the host. Libra's trainer does so only if its layout
+specifies offload.
+
+During training, engines use vLLM's sleep level 2, which discards weights and KV cache (level 1 with LoRA).
+Waking engines receive the weights in buckets through GPU memory, unless the sync mode is `disk`. If trainer
+and engine fit on a GPU together, engines may just pause, and no memory is freed.
 """
 
 from dataclasses import dataclass
@@ -16,7 +18,10 @@ from libra.cost.transitions import TransitionCost
 
 
 def share_beside_trainer(utilization: float, gpu_gib: float, resident_gib: float) -> float:
-    """Return a colocated engine's GPU memory fraction: `utilization` of what the idle trainer leaves free."""
+    """Return the fraction of a GPU's total memory that a colocated engine may use.
+
+    The engine gets the fraction `utilization` of the memory left after the idle trainer's `resident_gib`.
+    """
     return round(utilization * max(0.0, 1.0 - resident_gib / gpu_gib), 4)
 
 
@@ -61,8 +66,8 @@ class ColocationCost:
     def offload_s(self) -> float:
         """Return the time per train step to copy optimizer state and reference model to the GPU and back.
 
-        State that the layout itself offloads is excluded, because the train step time already includes its
-        copies.
+        The time is 0 if engines only pause. Offloading configured in the trainer's layout is not counted,
+        because the train step time already includes it.
         """
         if self.pauses:
             return 0.0
@@ -72,10 +77,10 @@ class ColocationCost:
         return sum(moved_gib / sync.host_copy_gib_per_s(rate) for rate in rates)
 
     def publish_s(self) -> float:
-        """Return the time to publish new weights for all replicas.
+        """Return the time for the trainer to make new weights available to all replicas.
 
-        A handover in GPU memory needs no publication, and one copy on disk serves both colocated and
-        dedicated replicas.
+        The time is 0 if all replicas are colocated and receive the weights through GPU memory. One copy on
+        disk serves both colocated and dedicated replicas.
         """
         sync = self.transitions.sync
         return sync.publish_s(self.layout.num_gpus) if self.dedicated or not self.uses_ipc else 0.0
@@ -87,7 +92,7 @@ class ColocationCost:
     def wake_s(self, tp: int) -> float:
         """Return the time for a colocated replica to wake or resume and load the new weights.
 
-        Replicas that wake together share one weight handover.
+        Replicas that wake together share one weight transfer.
         """
         sync = self.transitions.sync
         load_s = sync.handover_s(self.layout) if self.uses_ipc else sync.load_s(tp)

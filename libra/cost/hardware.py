@@ -42,7 +42,9 @@ _EXPERT_BYTES: Final[dict[WeightDtype, float]] = {
 _VARIANTS: Final[dict[str, WeightDtype]] = {"FP8": "fp8", "INT4": "int4"}
 """The model name suffixes that select a weight precision."""
 _SHORT_WINDOW_TOKENS: Final = 1024
-"""The longest sliding window that engine costs model as always full. Longer ones count as full attention."""
+"""The longest sliding window that is modeled as a fixed cost per sequence in an engine. Longer windows count
+as full attention.
+"""
 
 
 def _sustained(h100_flops: float, peak_flops: float) -> float:
@@ -52,8 +54,6 @@ def _sustained(h100_flops: float, peak_flops: float) -> float:
 @dataclass(frozen=True, slots=True)
 class Gpu:
     """The specs of a GPU type. Bandwidths are per direction, and peak FLOP/s are for dense matrices.
-
-    If `architecture` and `base` are empty, a catalogue entry with similar specs is used instead.
 
     Attributes:
         memory_gib: The memory visible to software, which is below the nominal size.
@@ -65,8 +65,10 @@ class Gpu:
             depends on the engine's version and settings, so callers may override it.
         nvlink_domain_gpus: The GPUs in a multi-node NVLink domain, or 0 if NVLink is intra-node only.
         engine_bandwidth_factor: The memory bandwidth efficiency of engine kernels, relative to Hopper.
-        architecture: Selects the fitted kernel constants.
-        base: The catalogue entry that this GPU is derived from, whose measurements are scaled to it.
+        architecture: The GPU generation, such as `hopper`, which selects the fitted kernel constants. If
+            empty, it comes from the matching catalogue GPU.
+        base: The catalogue GPU whose measurements are scaled to this GPU. If empty, a catalogue GPU with
+            similar specs is used.
     """
 
     name: str
@@ -89,8 +91,9 @@ class Gpu:
     def sustained_factor(self) -> float:
         """The fraction of peak FLOP/s that the GPU sustains, relative to the fraction that an H100 sustains.
 
-        Faster GPUs are power-limited. The exponent gives the A100 the 1.26 of aiconfigurator's prefill
-        tables, and the cap keeps the sustained fraction below 1.
+        The factor falls as peak FLOP/s rise, because faster GPUs are power-limited. The curve is fitted to
+        give 1.26 for the A100, as in aiconfigurator's prefill timings, and is capped so that no GPU exceeds
+        its peak.
         """
         return _sustained(989e12, self.peak_bf16_flops)
 
@@ -260,7 +263,8 @@ class Model:
         """Return the model with this LoRA adapter, which all cost models then account for.
 
         Raises:
-            UserError: If a target module matches no adaptable layer.
+            UserError: If a target module matches no adaptable layer. Approximate architectures are not
+                checked.
         """
         names = target_names(layer for layer, _ in self.kinds)
         for target in lora.target_modules if lora and not self.caveat else ():
@@ -307,7 +311,10 @@ class Model:
         return (dense + count_lookup_params(self.kinds) * BF16_BYTES) / rank_tp + self.served_expert_bytes(tp)
 
     def _is_windowed(self, mixer: Mixer) -> bool:
-        """Return whether a layer's sliding window is modeled as a fixed cost per sequence, not per token."""
+        """Return whether a layer's sliding window is short enough to model as a fixed cost per sequence.
+
+        This applies only if another attention layer has a different window, or none.
+        """
         if not 0 < mixer.window <= _SHORT_WINDOW_TOKENS or mixer.is_sparse:
             return False
         return any(each.mixer.kv_width and each.mixer.window != mixer.window for each, _ in self.kinds)
@@ -329,7 +336,10 @@ class Model:
         return self._per_rank(on_its_rank, tp)
 
     def _per_rank(self, num_bytes: int, tp: int) -> int:
-        """Average over an engine's attention ranks the bytes that only one rank stores or reads."""
+        """Divide `num_bytes` by the engine's number of data-parallel attention ranks, rounding up.
+
+        Only one rank stores a given sequence, so this gives the mean per rank.
+        """
         return -(-num_bytes // self.dp_of(tp))
 
     def state_bytes(self, tp: int = 1) -> int:
@@ -344,7 +354,10 @@ class Model:
         return self._per_rank(on_its_rank, tp)
 
     def state_tokens(self, tp: int = 1) -> int:
-        """Return a sequence's fixed-size state as a number of KV cache tokens, since both share memory."""
+        """Return the size of a sequence's recurrent and sliding-window state, in KV cache tokens.
+
+        That state comes from the same memory as the KV cache.
+        """
         return -(-self.state_bytes(tp) // self.kv_bytes_per_token(tp))
 
     @property
@@ -360,9 +373,9 @@ class Model:
 
     @property
     def mixer_flops(self) -> int:
-        """The FLOPs per token of short sliding windows, sparse attention and recurrences.
+        """The FLOPs per token that do not grow with the context length, which `attention_flops` excludes.
 
-        `attention_flops` excludes these.
+        They come from short sliding windows, sparse attention and recurrent layers.
         """
 
         def per_token(layer: Layer) -> int:
@@ -394,7 +407,7 @@ class Model:
         return self._per_rank(context_bytes, tp), context_flops / self.dp_of(tp), self._per_rank(fixed, tp)
 
     def sequence_flops(self, tokens: float) -> float:
-        """Return the forward FLOPs per token of all attention and recurrent layers, for a causal sequence."""
+        """Return the mean forward FLOPs per token of attention and recurrences, in a causal sequence of `tokens`."""
         total = 0.0
         for layer, count in self.kinds:
             mixer = layer.mixer

@@ -63,7 +63,8 @@ def read_model_config(name: str) -> dict[str, Any]:
 def context_warnings(name: str | Mapping[str, Any], max_model_len: int) -> list[str]:
     """Return a warning if `max_model_len` exceeds the context length in the model's `config.json`.
 
-    `name` is the config's path, or a mapping of its keys. An invalid config raises `UserError`.
+    `name` is the config's path, or a mapping of its keys. Catalogue names are not checked. An invalid config
+    raises `UserError`.
     """
     if not isinstance(name, str):
         config = ModelConfig(dict(name), Path("model_arch_config"))

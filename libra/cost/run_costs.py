@@ -1,27 +1,29 @@
 """Pure functions that fit cost coefficients, with their errors, to the tables of a recorded run.
 
 For each TP size, an engine step takes `A + b * B + p * P` seconds, where B is the number of decoding turns
-and P the prompt tokens prefilled in the step. Records contain turns, not steps. A turn of n tokens spans n
-steps, since its first token comes from the step that completes its prefill. Its time from admission to last
-token, excluding weight loads, is therefore:
+and P the prompt tokens prefilled in the step. Records contain turns (generation requests), not steps. A turn
+of n tokens spans n steps, since its first token comes from the step that completes its prefill. Its time from
+admission to last token, excluding weight loads, is therefore:
 
     n A + b (turns decoding on the replica, summed over those steps)
         + p (tokens prefilled on the replica meanwhile, including its own)
 
-Each resubmission on the replica meanwhile, such as after a chunk, adds r seconds. Concurrent turns share
-their steps, so the fit counts each time interval once.
+Each request that is resubmitted to the replica meanwhile, to continue an interrupted turn, adds r seconds.
+Concurrent turns share their steps, so the fit counts each time interval once.
 
-A train step has a fixed and a per-token time. Weight publication is a mean, and weight loading a mean per TP
-size.
+A train step has a fixed and a per-token time. Weight publication and loading times are averaged, the latter
+per TP size.
 
-Turns are fitted as a whole because a real driver receives a short answer's first tokens together with its
-last, so time to first token cannot be separated from time per token.
+Limits of the fit:
 
-A real turn's time includes all its waiting (HTTP, the tokenizer, the driver's and engine's event loops, other
-load on the machine), which becomes part of the fitted step time. The result thus describes a software stack
-on a machine under a load, not a GPU, and predicts only similar runs. Context length and the minimum time of a
-prefill step have no coefficients, so A, b and p absorb their mean effect. If all turns ran at the same
-concurrency, A and b cannot be separated. Such terms keep the ratios that the cost models predict.
+- Turns are fitted as a whole. In a real run, a short answer's first and last tokens arrive together, so time
+  to first token cannot be separated from time per token.
+- The step time includes all waiting: HTTP, the tokenizer, the driver's and engine's event loops, and other
+  load on the machine. It therefore predicts only runs with the same software and a similar load.
+- Context length and the minimum time of a prefill step have no coefficients, so A, b and p absorb their mean
+  effect.
+- If all turns ran at the same concurrency, A and b cannot be separated. Such terms keep the ratios that the
+  cost models predict.
 """
 
 from collections.abc import Callable, Mapping
@@ -68,13 +70,16 @@ _PASSES: Final = 3
 class StepFit:
     """The fitted coefficients, in seconds, of the engine step time for one TP size.
 
-    A step takes `decode_base_s`, plus `decode_per_seq_s` per decoding sequence, `prefill_per_token_s` per
-    prefilled token and `resubmission_s` per resubmitted request. `mean_sequences`, `mean_prefill_tokens` and
-    `mean_resubmissions` are the mean counts per step.
-
     Attributes:
+        decode_base_s: The fixed time per step.
+        decode_per_seq_s: The time per decoding sequence.
+        prefill_per_token_s: The time per prefilled token.
+        resubmission_s: The time per request that continues an interrupted turn.
         num_turns: The number of turns in the fit.
         mean_error: The mean absolute residual of a turn's duration, as a fraction of the mean duration.
+        mean_sequences: The mean decoding sequences per step.
+        mean_prefill_tokens: The mean prefilled tokens per step.
+        mean_resubmissions: The mean resubmitted requests per step.
     """
 
     tp: int
@@ -167,8 +172,8 @@ def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | N
     """Fit the engine step time of the replicas with TP size `tp` to their recorded turns.
 
     Args:
-        modelled: The prior for ratios that the data cannot determine. If None, the prior gives each term an
-            equal part of a step.
+        modelled: The predicted cost, which sets the ratios between coefficients that the data cannot
+            separate. If None, each term is assumed to take an equal part of a step.
 
     Raises:
         UserError: If there are fewer than `MIN_TURNS` finished turns.
@@ -218,19 +223,20 @@ def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, contex
 
 
 def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
-    """Refit the resubmission cost on all rows, scaling the other three terms by one common factor.
+    """Return the step time coefficients with the cost of resubmitting an interrupted request refitted.
 
-    A resubmission waits for steps that its row does not count, so chunks would distort those terms' ratios.
+    The base, decode and prefill coefficients keep their ratios. Rows of resubmitted requests would distort
+    those ratios, because they include a wait for engine steps that the row does not count.
     """
     basis = np.column_stack([terms * [1, 1, 1, 0], terms * [0, 0, 0, 1]])
     return basis @ near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
 
 
 def _linearized_coefficients(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
-    """Linearize a cost model between batch size 1 and `batch`.
+    """Approximate a replica's step time as a linear function, between batch size 1 and `batch`.
 
     Returns:
-        The seconds per step, per decoding sequence, per prefilled token and per resubmission.
+        The seconds per step, per decoding sequence, per prefilled token and per resubmitted request.
     """
 
     def token_s(size: int) -> float:
@@ -249,8 +255,8 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
     """Fit the fixed and per-token time of a train step.
 
     Args:
-        modelled: The prior for splitting the time if all steps have similar sizes. If None, all of it then
-            counts as fixed.
+        modelled: The predicted cost, used as a prior for the split into fixed and per-token time. If it is
+            None and all steps have similar token counts, the whole time counts as fixed.
     """
     features, mean_tokens = np.column_stack([np.ones(len(seconds)), num_tokens]), float(num_tokens.mean())
     if modelled is not None and mean_tokens:
@@ -266,17 +272,17 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
 
 
 def _regression_rows(turns: Columns, loads: Columns, replica_id: int, known: StepFit) -> _Part:
-    """Return one regression row for each whole turn or resubmitted chunk on a replica.
+    """Return the data for fitting a replica's step time, with one row per generation request.
 
-    Time spent loading weights is excluded. Other attempts get no row, but count toward the concurrent
-    decoding and prefill.
+    A request gets a row if it finished its turn, or was resubmitted and then aborted again. Other requests
+    count only as concurrent load. Time spent loading weights is excluded.
 
     Args:
         known: The current estimate of the step time.
 
     Returns:
-        The rows (four features and the duration), their start times, their end times, and a mask of whole
-            turns.
+        The rows (four features and the duration), their start times, their end times, and a mask of the rows
+            that are whole turns.
     """
     mine = (np.asarray(turns["replica_id"]) == replica_id) & (_as_floats(turns["first_token_s"]) >= 0)
     if not mine.any():
@@ -312,11 +318,11 @@ def _regression_rows(turns: Columns, loads: Columns, replica_id: int, known: Ste
 
 
 def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Floats, Floats], Floats]:
-    """Return a function giving the base and per-sequence features of the mean step in a time interval.
+    """Return a function that gives the regression features of the mean engine step between two times.
 
-    At a constant batch size B, the features are 1 and B. Otherwise small batches account for more of the
-    steps than of the time, so the mean step time is a harmonic mean over time. The features are its
-    derivatives at `known`.
+    A step takes `A + b * B` seconds at batch size B, so the features are 1 and B if B is constant. If B
+    varies, small batches run more steps per second, so the mean step time is a harmonic mean over time. The
+    features are then that mean's derivatives by A and b, evaluated at the current fit `known`.
     """
 
     def per_s(batch: Floats) -> Floats:
@@ -339,7 +345,11 @@ def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Fl
 def _integral(
     started: Floats, ended: Floats, rate: Callable[[Floats], Floats] = np.sign
 ) -> Callable[[Floats], Floats]:
-    """Return a function of t that integrates `rate(number of open intervals)` up to time t."""
+    """Return a function of t that integrates `rate(n)` over time up to t.
+
+    Here n is the number of intervals [started, ended] that contain each instant. The default `rate` gives the
+    time covered by any interval.
+    """
     if not len(started):
         return np.zeros_like
     times = np.concatenate([started, ended])

@@ -177,7 +177,10 @@ class SyncCost:
         return 1 + (model.dp_of(tp) - 1) * (1 - routed_share)
 
     def trainer_wait_s(self, tp: int, layout: TrainLayout | None = None) -> float:
-        """Return how long the trainer is blocked while replicas with `tp` GPUs load weights together."""
+        """Return how long the trainer is blocked while replicas with `tp` GPUs load weights together.
+
+        Only a `direct` sync blocks the trainer.
+        """
         return self.load_s(tp, layout) if self.config.mode == "direct" else 0.0
 
     def handover_s(self, layout: TrainLayout) -> float:
@@ -187,10 +190,10 @@ class SyncCost:
         )
 
     def _direct_s(self, tp: int, layout: TrainLayout) -> float:
-        """Return the transfer time of a `direct` weight broadcast.
+        """Return the transfer time of a `direct` weight broadcast, which sends the weights in buckets.
 
-        The trainer gathers the next bucket while the engines load the previous one. Both then wait for the
-        link.
+        The trainer gathers the next bucket while the engines load the previous one. Sending a bucket overlaps
+        with neither.
         """
         fabric, num_bytes = Fabric(self.gpu, self.gpus_per_node), self.synced_bytes
         rate, gather_s = self.network_gib_per_s, 0.0

@@ -82,13 +82,13 @@ class DrainTime:
 
 
 def worthwhile_drain_s(remaining_s: Sequence[float], moving_s: float) -> float:
-    """Return the optimal time to let a replica drain before moving its remaining turns to others.
+    """Return the optimal time to let a replica drain before moving its remaining turns to other replicas.
 
     Waiting wastes the batch slots of finished turns, while moving a turn recomputes its context.
 
     Args:
         remaining_s: The expected remaining time of each turn.
-        moving_s: The cost of moving one turn, in seconds of such a replica's time.
+        moving_s: The replica-seconds that it costs to move one turn.
     """
     turns = sorted(remaining_s)
     best_s, least, lost, before_s = 0.0, moving_s * len(turns), 0.0, 0.0
@@ -191,8 +191,8 @@ class TransitionCost:
         """Return the time to add one data-parallel replica to a trainer with this layout.
 
         All new GPUs fetch weights and optimizer state in parallel over the network, each from the GPU with
-        the same shard. With the distributed optimizer, the new replica gets the weights and only its shard of
-        the repartitioned optimizer state.
+        the same shard. With the distributed optimizer, the new replica fetches only its part of the optimizer
+        state. Unless `decoupled` is set, the trainer restarts instead.
         """
         if not self.decoupled:
             return self.restart()
@@ -203,11 +203,11 @@ class TransitionCost:
         return JoinTime(self.config.join_boot_s, self.config.join_quorum_s + transfer_s)
 
     def resize(self, before: TrainLayout, after: TrainLayout) -> JoinTime:
-        """Return the time to change the trainer's layout, where `boot_s` applies only to new GPUs.
+        """Return the start-up time of any new GPUs, and the training stall, for a change of trainer layout.
 
-        If only DP changes, replicas join or leave while the others stay up. Equal layouts mean a move to
-        other GPUs, so some replicas leave and others join. Any other change reshards the model, so all ranks
-        restart from a checkpoint.
+        If only the DP size changes, replicas join or leave while the others stay up. Equal layouts mean a
+        move to other GPUs, so some replicas leave and others join. For any other change, or if `decoupled` is
+        False, all ranks restart from a checkpoint.
         """
         if not self.decoupled or not _differ_in_dp_only(before, after):
             return self.restart()
@@ -218,7 +218,7 @@ class TransitionCost:
         return JoinTime(joining.boot_s, joining.stall_s + leave_s)
 
     def resize_by_plan(self, before: TrainLayout, after: TrainLayout) -> JoinTime:
-        """Return the time for a trainer resize other than borrowing or returning rollout GPUs.
+        """Return the time to resize the trainer for a new resource plan, as opposed to a loan of rollout GPUs.
 
         Libra's own trainer restarts for every such change. For other trainers, this equals `resize`.
         """

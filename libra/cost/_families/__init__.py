@@ -61,7 +61,10 @@ def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False
 
 
 def has_mtp_head(text: ModelConfig) -> bool:
-    """Return whether the model has a multi-token prediction head. Qwen3-Next has an undeclared one."""
+    """Return whether the model has a multi-token prediction head.
+
+    Qwen3-Next has one, although its config does not say so.
+    """
     keys = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
     return any(map(text.fields.get, keys)) or text.fields.get("model_type") == "qwen3_next"
 
@@ -79,7 +82,7 @@ def text_part(config: ModelConfig) -> ModelConfig:
 
 
 def check_overrides(given: dict[str, Any], base: dict[str, Any]) -> None:
-    """Reject an override key that neither the base config nor Libra knows, as a probable typo."""
+    """Raise `UserError` for a probable typo: a key in `given` unknown to both the `base` config and Libra."""
     known = sorted({*base, *approximate.UNDERSTOOD, *QUANTIZATION_KEYS, "approximate", "layer_types"})
     for key in given:
         if key not in known:
@@ -147,7 +150,7 @@ def _weight_dtype(config: ModelConfig) -> str:
 
 
 def _quantizes_only_experts(config: ModelConfig, quantization: ModelConfig) -> bool:
-    """Return whether this is an MoE model whose attention compressed-tensors leaves unquantized."""
+    """Return whether this is an MoE model whose quantization config skips the attention layers."""
     has_experts = any(map(config.fields.get, ("n_routed_experts", "num_experts", "num_local_experts")))
     return has_experts and "self_attn" in str(quantization.fields.get("ignore"))
 
@@ -161,7 +164,8 @@ def _kv_dtype(config: ModelConfig) -> str:
 def _fields(config: ModelConfig, layers: list[Layer]) -> dict[str, Any]:
     """Return the arguments for `Model` from a list of layers.
 
-    The scalar fields describe the first attention layer, and the routed experts or else the widest FFN.
+    Head counts and sizes come from the first attention layer. The FFN width is that of a routed expert, or of
+    the widest FFN in a dense model.
     """
     mixer = next((layer.mixer for layer in layers if layer.mixer.kv_width), None)
     if mixer is None:

@@ -13,7 +13,7 @@ MODEL_TYPES = ("glm", "glm4", "glm4v", "glm4_moe", "glm4v_moe", "glm4_moe_lite",
 
 
 def layers(config: ModelConfig, model_type: str) -> list[Layer]:
-    """Return the decoder layers that the config describes."""
+    """Return the decoder layers of the GLM model that the config describes."""
     if "moe" not in model_type:
         mixer = _blocks.attention(config, bias=config.flag("attention_bias"))
         return _blocks.stack(

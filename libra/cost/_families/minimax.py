@@ -1,4 +1,4 @@
-"""The layers of MiniMax-M2 to M2.7: full attention with QK norm across all heads, and routed experts."""
+"""The layers of MiniMax-M2 to M2.7: each has full attention with QK norm across all heads, and routed experts."""
 
 from dataclasses import replace
 

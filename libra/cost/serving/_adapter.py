@@ -29,7 +29,7 @@ FUSED_WITH: Final = {
 
 
 def with_adapter(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Add the overhead of serving the model's LoRA adapter to a replica's base model cost."""
+    """Return a replica's step cost with the overhead of serving the model's LoRA adapter added."""
     if model.lora is None:
         return cost
     num_matmuls = num_elements = 0

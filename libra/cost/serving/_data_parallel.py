@@ -33,6 +33,7 @@ def across_ranks(
 
     Args:
         rank: The cost of an engine that has only one rank's GPUs and uses expert parallelism.
+        exchange_layer_s: The fixed time per MoE layer to send tokens to experts and back.
     """
     dp = model.dp_of(num_gpus)
     each = {name: getattr(rank, name) / dp for name in _DIVIDED_COEFFICIENTS}
@@ -63,7 +64,10 @@ def crosses_network(gpu: Gpu, num_gpus: int, gpus_per_node: int) -> bool:
 
 
 def _exchange_token_s(gpu: Gpu, model: Model, num_gpus: int, gpus_per_node: int) -> float:
-    """Return the communication time per token for expert dispatch and combine, with one link per GPU."""
+    """Return the time that one token adds to a step by being sent to its experts and back.
+
+    All GPUs send in parallel, each over its own link.
+    """
     far_share = max(0.0, 1 - max(gpu.nvlink_domain_gpus, gpus_per_node) / num_gpus)
     byte_s = max(far_share / gpu.network_bytes_per_s, 1 / gpu.node_bytes_per_s)
     numbers = model.num_expert_layers * model.experts_per_token * model.hidden

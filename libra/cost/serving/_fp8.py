@@ -26,9 +26,12 @@ _HOPPER_LAYER_S, _LAYER_S = 4.4e-6, 0.9e-6
 
 
 class Overheads(NamedTuple):
-    """The seconds that FP8 adds per engine step, per decoding sequence and per prefilled token.
+    """The overheads of FP8 kernels in an engine.
 
     Attributes:
+        step_s: The added time per step.
+        sequence_s: The added time per decoding sequence.
+        prefilled_s: The added time per prefilled token.
         weights_share: A multiplier on the bandwidth for reading weights.
         cache_byte_s: The minimum time to read one byte of KV cache.
     """
@@ -49,7 +52,7 @@ def has_fp8_products(gpu: Gpu, model: Model) -> bool:
 
 
 def overheads(gpu: Gpu, model: Model, tp: int) -> Overheads:
-    """Return the overheads of FP8 matmul kernels and of attention over an FP8 KV cache."""
+    """Return the extra time that an engine spends because its matmuls or its KV cache use FP8."""
     step_s = token_s = heads_s = byte_s = 0.0
     share = 1.0
     if has_fp8_products(gpu, model):
@@ -75,7 +78,10 @@ def _hopper_byte_s(model: Model) -> float:
 
 
 def _inputs(layer: Layer, hidden: int, tp: int) -> float:
-    """Return the input elements per token of a layer's matmuls on one GPU, at two matmuls per block."""
+    """Return the activations per token that one GPU must quantize to FP8 for a layer's matmuls.
+
+    Each attention or FFN block counts as two matmuls.
+    """
     ffn = layer.ffn
     mixed = hidden if layer.mixer.params else 0
     return layer.num_blocks * hidden + (mixed + ffn.width + ffn.experts_per_token * ffn.expert_width) / tp

@@ -39,7 +39,7 @@ def prefilled_params(model: Model) -> int:
 
 
 def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Return the cost with each coefficient raised to at least its roofline time on this GPU."""
+    """Return the cost with each coefficient raised to at least its roofline time. A CPU's cost is unchanged."""
     if is_cpu(gpu):
         return cost
     tp, bandwidth = cost.tp, gpu.memory_bytes_per_s
@@ -67,10 +67,10 @@ def within_peak(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
 
 
 def with_physical_slope(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
-    """Raise a fit's KV read time to the bandwidth limit, keeping its step time at a full cache unchanged.
+    """Correct a fitted cost whose KV cache reads are faster than the memory bandwidth allows.
 
-    A log of a saturated engine determines the sum of a step's fixed time and KV read time, but hardly their
-    split.
+    Time moves from a step's fixed part to its KV reads, so a step with a full cache takes as long as before.
+    The log of a saturated engine determines the sum of those two parts, but hardly their split.
     """
     slope_s = within_peak(cost, gpu, model).decode_per_context_token_s
     moved_s = (slope_s - cost.decode_per_context_token_s) * cost.kv_capacity_tokens

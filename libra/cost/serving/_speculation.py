@@ -1,10 +1,11 @@
 """Speculative decoding settings, the cost of a verification step, and draft lengths by batch size.
 
-A drafted token costs as much GPU time as a decoding sequence or a prefilled token, whichever is more. Before
-Blackwell, it shares its sequence's KV cache read until attention becomes compute-bound.
+Verifying a drafted token takes as much GPU time as decoding one more sequence or prefilling one token,
+whichever is more. On GPUs before Blackwell, drafted tokens need no extra KV cache reads, so they add
+attention time only once attention is compute-bound.
 
-Each constant states its source. Fitted ones use the `fit` rows of benchmarks/data/rollout_ratios.csv. `python
--m benchmarks.gpu --phases speculation` measures such steps.
+The fitted constants use the `fit` rows of benchmarks/data/rollout_ratios.csv. To measure speculative steps,
+run `python -m benchmarks.gpu --phases speculation`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -159,8 +160,8 @@ class SpeculationConfig:
     acceptance: AcceptanceConfig = field(default_factory=AcceptanceConfig)
     group_drafts: bool = False
     """Whether to also draft from the output of other rollouts: those of the same group on any replica, those
-    of the same prompt in the previous epoch, and those of other groups on the same replica. It requires
-    `enabled` and vLLM 0.32 to 0.36.
+    of the same prompt in the previous epoch, and those of other groups on the same replica. It has no effect
+    without `enabled`, and requires vLLM 0.32 to 0.36.
     """
     draft_model: str = ""
     """The directory of an EAGLE-3 draft model, relative to the experiment file. A simulation assumes a draft
@@ -205,7 +206,7 @@ class SpeculationConfig:
 
     @property
     def longest(self) -> int:
-        """The maximum draft length at any batch size, which is also a draft model's passes per step."""
+        """The maximum draft length at any batch size. A draft model runs this many forward passes per step."""
         if not self.is_trained:
             return self.num_speculative_tokens
         given = (length for _, _, length in self.num_speculative_tokens_per_batch_size)
@@ -218,7 +219,7 @@ class SpeculationConfig:
         return self.acceptance.accepted(length, self.group_drafts)
 
     def check_budget(self, max_num_seqs: int, max_num_batched_tokens: int) -> None:
-        """Raise `ValueError` if a batch with its drafted tokens would exceed `max_num_batched_tokens`."""
+        """Raise `ValueError` if the configured draft lengths would make a batch exceed `max_num_batched_tokens`."""
         for first, last, length in self.num_speculative_tokens_per_batch_size if self.enabled else ():
             batch = min(last, max_num_seqs)
             if first <= batch and batch * (length + 1) > max_num_batched_tokens:
@@ -249,7 +250,12 @@ class SpeculationConfig:
 
 
 class _Drafting(NamedTuple):
-    """The extra inputs for predicting a speculative step's time. `draft` is the draft model's cost, if any."""
+    """The inputs, besides the main model's cost, for predicting a speculative decoding step's time.
+
+    Attributes:
+        verification_s: The time of rejection sampling per step.
+        draft: The draft model's cost, or None for n-gram drafts.
+    """
 
     verification_s: float
     draft: ReplicaCost | None
@@ -270,7 +276,8 @@ def with_speculation(
         cost: The cost without speculation, with its CUDA graph settings already applied.
         max_num_seqs: The maximum batch size per attention rank.
         budget_tokens: The maximum tokens per step and attention rank.
-        served: The replica's GPU and model, which a draft model requires.
+        verification_s: The time of rejection sampling per step.
+        served: The replica's GPU and model, required if a draft model is used.
     """
     if cost.capture_tokens:
         each = captured_tokens(max_num_seqs * (config.longest + 1))
@@ -413,9 +420,9 @@ def _with_passes(
 
 
 def _with_group_drafts(step: DraftStep, batch: int, on_host: bool) -> DraftStep:
-    """Add the time to receive other rollouts' tokens and to look up drafts in them.
+    """Add to a speculative step the cost of drafting from other rollouts' output.
 
-    Tokens are received even at draft length 0.
+    The engine receives their tokens even at draft length 0, but searches them only when it drafts.
     """
     delivered = _DELIVERED_TOKENS * batch * (1 + step.accepted)
     device_s = host_s = delivered * (_DECODED_S + on_host * _INDEXED_S)

@@ -27,7 +27,10 @@ def require_head(model: Model, method: str) -> None:
 
 @lru_cache(maxsize=64)
 def draft_of(model: Model, method: str) -> Model:
-    """Return a typical one-layer draft model for `model`. Its tied embedding represents the output layer."""
+    """Return a typical one-layer draft model for speculative decoding with `model`.
+
+    Its embeddings are marked as tied, so that only the output layer is counted.
+    """
     hidden = model.hidden
     if method == "mtp":
         layer = next(each for each in reversed(model.layers or [model.kinds[0][0]]) if each.mixer.kv_width)
@@ -61,8 +64,12 @@ def pass_cost(gpu: Gpu, model: Model, method: str, tp: int) -> ReplicaCost:
 def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cache: bool) -> ReplicaCost:
     """Return the cost with its KV capacity reduced by the draft model's weights and KV cache.
 
+    Args:
+        has_fixed_cache: Whether the cache size in bytes is configured, so the draft's weights do not reduce
+            it.
+
     Raises:
-        UserError: If the model lacks the required head, or no KV cache remains.
+        UserError: If `mtp` is requested without a multi-token prediction head, or no KV cache remains.
     """
     require_head(model, method)
     draft, tp = draft_of(model, method), cost.tp

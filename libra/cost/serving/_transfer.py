@@ -1,7 +1,7 @@
-"""The scaling of a measured or tabulated engine cost to another precision or to a variant of its GPU.
+"""The scaling of measured or tabulated engine step times to another precision or a similar GPU.
 
-Otherwise, one setup would use the analytic model and the other a measurement, and the gap between those
-sources would look like a speedup or slowdown.
+Without scaling, comparing FP8 with bf16, for example, could compare an analytic estimate with a measurement.
+The gap between those sources would look like a speedup or slowdown.
 """
 
 from dataclasses import replace
@@ -28,9 +28,10 @@ def without_fp8(model: Model) -> Model:
 
 
 def transferred(cost: ReplicaCost, known: tuple[Gpu, Model], wanted: tuple[Gpu, Model]) -> ReplicaCost:
-    """Scale a cost from the `known` GPU and model to the `wanted` ones, by the analytic model's ratios.
+    """Scale a replica's step times from the `known` GPU and model to the `wanted` ones.
 
-    Only the GPU time coefficients are scaled.
+    Each GPU time is multiplied by the ratio that the analytic cost model predicts between the two setups. CPU
+    times are unchanged.
     """
     (known_gpu, known_model), (gpu, model) = known, wanted
     changes: list[str] = []

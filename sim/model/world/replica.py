@@ -1,7 +1,7 @@
 """The state of a simulated rollout replica across restarts.
 
-Between a replica's crash and the health check that detects it, requests hang. Each then ends with its own
-failure event, as invariant I6 requires.
+Requests to a crashed replica hang until a health check detects the crash. Each request then gets its own
+failure event, because every action must end with exactly one event (invariant I6).
 """
 
 from collections.abc import Callable
@@ -48,12 +48,12 @@ class Unnoticed:
 
 
 class Hold:
-    """An evaluation's lock on a replica's weights.
+    """A reservation that keeps a replica's weights unchanged while an evaluation runs on it.
 
     Attributes:
-        waiting: The actions that the lock blocks.
-        on_wanted: Called whenever an action is blocked.
-        on_down: Called if the replica goes down, which releases the lock.
+        waiting: The actions, such as weight loads, that are deferred until the reservation ends.
+        on_wanted: Called whenever an action is deferred.
+        on_down: Called if the replica goes down, which ends the reservation.
     """
 
     __slots__ = ("on_down", "on_wanted", "waiting")
@@ -103,9 +103,10 @@ class Replica:
         self.present: list[tuple[float, float]] = []
 
     def path_on_rank(self, episode: Episode) -> Path:
-        """Return a trajectory's prefix-cache path, with ids private to its data-parallel attention rank.
+        """Return the prefix-cache ids of a trajectory's context, for data-parallel attention.
 
-        Trajectories that are new to this replica are assigned to ranks round-robin.
+        Each attention rank has its own KV cache, so ids are renumbered to differ between ranks. Trajectories
+        that are new to this replica are assigned to ranks round-robin.
         """
         ranks = self.plan.cost.ranks
         if episode.ranked_on != self.plan.replica_id:
@@ -115,7 +116,7 @@ class Replica:
         return tuple([(chain * ranks + episode.rank, blocks) for chain, blocks in episode.path])
 
     def check_start(self, action: StartReplica) -> None:
-        """Raise `UserError` if the replica is running or starting, or `action` changes its TP size or node."""
+        """Raise `UserError` unless the replica is known to be down and `action` keeps its TP size and node."""
         if self.engine or self.starting or self.unnoticed:
             raise UserError("it is running or starting")
         if (action.tp, action.node_id) != (self.plan.tp, self.plan.node_id):

@@ -19,13 +19,15 @@ Opened: TypeAlias = tuple[float, ev.TrajectoryArrived, Episode]
 
 
 class SimSource:
-    """A prompt source that delivers a workload's trajectories to the controller in a simulation.
+    """A prompt source that feeds a workload's trajectories to the controller in a simulation.
 
-    Prompts are either pulled by the controller or pushed at their arrival times. The workload is read lazily,
-    in chunks, so a long run keeps only in-flight data in memory.
+    Depending on the workload, the controller requests prompts, or they arrive at preset times. The workload
+    is read lazily in chunks (batches of trajectory groups), so a long run keeps only in-flight data in
+    memory.
 
     Args:
-        live_groups: The groups that may still be requeued. If None, every chunk is kept.
+        live_groups: The groups that may still be requeued, whose chunks stay in memory. None keeps all
+            chunks.
         columns_of: Returns the dataset columns of a prompt id.
         max_prompts: The number of groups after which the source ends, excluding requeued groups.
         reshape: A transform applied to each chunk before it is simulated.
@@ -64,7 +66,10 @@ class SimSource:
         self.supply: Supply = workload.supply
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """Deliver whole groups until the requested number of trajectories is reached or the workload ends."""
+        """Emit arrivals for at least the requested number of trajectories, in whole groups.
+
+        Fewer arrive if the workload ends. The action fails if the workload has preset arrival times.
+        """
         if self.supply is Supply.PUSH:
             self._emit(
                 ev.ActionFailed(action_id, FailureKind.REFUSED, "this workload arrives at its own times")
@@ -82,14 +87,17 @@ class SimSource:
         self._emit(ev.PromptsFetched(action_id, count, self._exhausted and not self._arrivals))
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """Deliver a group again after its trajectories were dropped."""
+        """Emit arrivals for a new attempt at a group whose trajectories were dropped."""
         arrivals = self._open(self._resampler.again(action.group_id))
         for each in arrivals:
             self._arrive(each)
         self._emit(ev.PromptsFetched(action_id, len(arrivals), exhausted=False))
 
     def start_pushing(self) -> None:
-        """Schedule the first arrival if the workload pushes its prompts. Each arrival schedules the next."""
+        """Schedule the first prompt's arrival, if the workload has preset arrival times.
+
+        Each arrival schedules the next.
+        """
         if self.supply is Supply.PUSH:
             self._schedule_push()
 
@@ -126,7 +134,7 @@ class SimSource:
         return True
 
     def _within_limit(self, arrivals: list[Opened]) -> list[Opened]:
-        """Return the arrivals of as many of a chunk's groups as `max_prompts` still allows."""
+        """Drop the arrivals of any groups beyond the run's `max_prompts` limit."""
         if self._prompts_left is None:
             return arrivals
         kept = set([*dict.fromkeys(arrived.group_id for _, arrived, _ in arrivals)][: self._prompts_left])
@@ -148,7 +156,11 @@ class SimSource:
 
 
 def open_chunk(chunk: Chunk, block_size: int, tool_faults: ToolFaults) -> tuple[list[Opened], ChunkLists]:
-    """Return a workload chunk's trajectory arrivals in order, and its turns with tool faults injected."""
+    """Prepare a batch of workload trajectories for simulation.
+
+    Returns:
+        The trajectories' arrivals in order, and their per-turn data with simulated tool faults injected.
+    """
     columns = ChunkLists(chunk)
     tool_faults.apply(columns, int(chunk.trajectory_id[0]) if chunk.num_trajectories else 0)
     first_turn: list[int] = chunk.first_turn.tolist()

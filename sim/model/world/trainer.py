@@ -18,10 +18,11 @@ from sim.model.world.plan import Cluster, TrainerPlan
 class SimTrainer:
     """A simulated trainer that runs one train step at a time and then publishes the weights.
 
-    A resize waits until no work is in flight, and steps requested meanwhile start after it. A publication
-    requested before the resize starts goes first, because it is short and replicas are waiting for it. Unless
-    a resize only adds or removes borrowed rollout GPUs, it loses the accumulated gradients, which the step
-    then recomputes.
+    A resize waits until no work is in flight. Steps requested meanwhile run after the resize. A weight
+    publication runs before a waiting resize, because it is short and replicas need it.
+
+    A resize discards accumulated gradients, so the step recomputes them. Borrowing or returning rollout GPUs
+    is the exception, and keeps them.
 
     Weight broadcasts never overlap with steps or resizes, and have priority. One broadcast serves all waiting
     replicas.
@@ -29,7 +30,8 @@ class SimTrainer:
     Args:
         plan: The step and publication times from the cost model.
         cluster: The cluster's layouts and resize costs, or None if the trainer is never resized.
-        prompts: The groups' prompts, needed if `TrainerPlan.shared_s` predicts times from whole groups.
+        prompts: The groups' prompts, needed if step times are predicted from whole groups
+            (`TrainerPlan.shared_s`).
         view: The controller's cluster view, which provides each trajectory's length.
     """
 
@@ -216,7 +218,7 @@ class SimTrainer:
         self._resize_if_idle()
 
     def _finish_operation(self, event: ev.Event) -> None:
-        """Emit an operation's completion event, then start any waiting broadcast or resize.
+        """Emit the event that ends a step, accumulation or publication, then start any waiting broadcast or resize.
 
         The event's handlers may request more work synchronously.
         """

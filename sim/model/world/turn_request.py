@@ -30,7 +30,7 @@ class TurnRequest(Request):
 
 
 class AsideRequest(Request):
-    """An engine request for an evaluation turn, which is not reported to the controller."""
+    """An engine request for one turn of an evaluation, which runs without the controller's knowledge."""
 
     __slots__ = ("ended",)
 
@@ -67,7 +67,7 @@ def finished_event(request: TurnRequest) -> ev.TurnFinished:
 
 
 def failed_event(request: TurnRequest, kind: FailureKind) -> ev.TurnFailed:
-    """Return the `TurnFailed` event for a request, keeping its partial output in the episode's context."""
+    """Return the `TurnFailed` event for a request, and keep its partial output in the trajectory's context."""
     request.episode.num_generated += request.num_emitted
     return ev.TurnFailed(
         request.action_id,
