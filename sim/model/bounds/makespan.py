@@ -1,13 +1,14 @@
-"""Lower bounds on a run's makespan, from the longest trajectory, total work over capacity, and train steps.
+"""Lower bounds on a run's makespan (total duration), which no scheduling policy can beat.
 
-The bounds hold under any policy, for any run that finishes as many trajectories and makes the same train
-steps (`Done`). The choice of trajectories is left open, so the cheapest ones are counted. Trajectories that
-no replica can serve are excluded, because they can only be dropped. Only `schedule_bound_s` uses the run's
-own samples, batches and staleness bound.
+They come from the longest trajectory, the total work divided by the capacity, and the train steps. They hold
+for any run that finishes as many trajectories and makes the same train steps (`Done`). Such a run may choose
+its trajectories, so the cheapest ones are counted. Trajectories that no replica can serve are excluded,
+because they can only be dropped. Only `schedule_bound_s` uses the run's own samples, batches and staleness
+bound.
 
-A turn that resumes after a preemption or failure produces its next token by a prefill instead of a decode
-step. So that faults cannot invalidate a bound, `num_resumed` decodes are subtracted at the highest per-token
-cost. The bounds assume one token per sequence and step, so a run with speculative decoding has none.
+A turn that resumes after a preemption or failure gets its next token from a prefill, which saves a decode
+step. To keep the bounds valid, one decode is subtracted per resumption, at the highest per-token cost. The
+bounds assume one token per sequence and step, so a run with speculative decoding has none.
 """
 
 from collections.abc import Iterable, Sequence
@@ -68,7 +69,7 @@ class Pool:
     """A set of identical rollout replicas.
 
     Attributes:
-        prices: Lower bounds on the engine time per token, chosen for the whole workload.
+        prices: Per-token times whose sum over the workload is a lower bound on these replicas' busy time.
     """
 
     num_replicas: int
@@ -102,9 +103,9 @@ def most_at_once(
 
 
 def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
-    """Return lower bounds on the makespan by metric name, with NaN for those that cannot be computed.
+    """Return lower bounds on a run's total duration, in seconds, with NaN for any that cannot be computed.
 
-    The names are those of `libra.record._summary.figures.BOUNDS`.
+    The keys are the metric names in `libra.record._summary.figures.BOUNDS`.
     """
     names = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed
@@ -143,7 +144,8 @@ def _schedule_bound_s(
     """Return the makespan lower bound for the run's actual training batches, or NaN if they are unknown.
 
     Args:
-        decode_s: The highest cost of one decoded token under `weights`.
+        weights: The makespan seconds that one busy second on each replica pool counts for.
+        decode_s: The most makespan seconds that one decoded token counts for.
     """
     samples = done.samples
     if samples is None:
@@ -170,11 +172,12 @@ def _schedule_bound_s(
 
 
 class Pieces:
-    """A workload split into decode and prefill spans, whose cost per token is linear in token position.
+    """The token ranges that a workload must decode and prefill, for bounding its engine time from below.
 
-    A turn with L output tokens has L - 1 decodes, at context lengths from prompt + 1 to prompt + L - 1. Its
-    prefill span is the part of the prompt that cannot be cached. Each trajectory is also charged a fraction
-    of its group's shared prompt, which some member must prefill.
+    Within a range, a token's cost is linear in its position. A turn with L output tokens has L - 1 decodes,
+    at context lengths from prompt + 1 to prompt + L - 1. It prefills the part of its prompt that cannot be
+    cached. Each trajectory is also charged a fraction of its group's shared prompt, which some member must
+    prefill.
     """
 
     def __init__(self, work: Work, spec: EngineSpec) -> None:
@@ -209,14 +212,15 @@ class Pieces:
     def values(self, pools: Sequence[Pool], weights: Floats) -> Floats:
         """Return a lower bound on each trajectory's cost if every token runs on its cheapest replica pool.
 
-        A minimum of linear functions is concave, so a span costs at least its length times the mean of the
-        per-token costs at its ends.
+        The cheapest pool's cost is concave in a token's position, so averaging it over the two ends of a
+        token range never overestimates.
 
         Args:
             weights: The cost of one engine second on each pool.
 
         Returns:
-            A [2, n] array of each trajectory's own cost and its fraction of the cost of its group's prompt.
+            A [2, n] array. Row 0 is each trajectory's own cost, and row 1 its part of the group prompt's
+                cost.
         """
 
         def decode_s(context: npt.NDArray[Any]) -> Floats:
@@ -266,11 +270,11 @@ def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
 
 
 def _search_pool_weights(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple[Floats, Floats, float]:
-    """Search for the weights of the replica pools that give the tightest work-over-capacity bound.
+    """Search for the weights of the replica pools that give the tightest lower bound on the makespan.
 
-    If sum(weight * replicas) = 1, the trajectories' costs sum to a makespan bound: an engine second on a pool
-    costs its weight, the pool supplies `replicas` engine seconds per second, and each token is charged at its
-    cheapest pool.
+    A pool is a set of identical replicas, and its weight is the cost of one busy second on one of them. The
+    weights satisfy sum(weight * replicas) = 1, so the whole cluster can do at most one unit of cost per
+    second. The trajectories' total cost, with each token on its cheapest pool, is therefore a bound.
 
     Returns:
         The best weights found, the trajectories' costs under them, and the highest cost of a decoded token.
@@ -304,11 +308,14 @@ def _sum_of_smallest(values: Floats, count: int) -> float:
 
 
 def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> float:
-    """Return the makespan lower bound from the total work over the rollout capacity.
+    """Return a makespan lower bound: the work of `count` trajectories divided by the rollout capacity.
 
-    One bound counts all work from `first_s`. Each cutoff time gives another: if k trajectories begin before
-    it, `count - k` must run entirely after it. Cutoffs apply only if no trajectory's context can have been
-    computed earlier by another.
+    Late arrivals can tighten the bound. If only k trajectories begin before some time, `count - k` must run
+    entirely after it. This is used only if no trajectory can compute another's context in advance.
+
+    Args:
+        values: Each trajectory's work divided by the capacity, as returned by `Pieces.values`.
+        first_s: The earliest time at which any work can begin.
     """
     tail_s = float(work.last_tool_s.min())
     bounds = [first_s + _sum_of_smallest(values.sum(axis=0), count) + tail_s]
@@ -353,7 +360,7 @@ def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
 
 
 def _min_decode_step_s(costs: Sequence[CostTable]) -> float:
-    """Return the minimum seconds of an engine step that decodes a token, excluding the context term.
+    """Return the minimum seconds of an engine step that decodes a token, not counting KV cache reads.
 
     The step either only decodes or also contains the shortest possible prefill.
     """
@@ -365,6 +372,9 @@ def _min_decode_step_s(costs: Sequence[CostTable]) -> float:
 
 
 def _max_token_s(work: Work, pools: Sequence[Pool]) -> float:
-    """Return the most seconds that the single-trajectory bound (`alone`) charges for one decoded token."""
+    """Return a lower bound on the seconds to decode one token at the workload's longest context.
+
+    This is the most that any decoded token adds to the finish times from `alone`.
+    """
     context_s = min(pool.prices.per_context_s for pool in pools)
     return _min_decode_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

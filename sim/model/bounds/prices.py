@@ -1,21 +1,23 @@
-"""Lower bounds on the engine time per token for one kind of replica, valid for every batch.
+"""Per-token times for one kind of replica, whose sum is a lower bound on its busy time under any batching.
 
 Take a step with B decoding sequences and P prompt tokens. The decoding contexts total C tokens, of which U
-are unshared. By the cost table (`sim.model.engine.cost`), the step lasts:
+are not shared between sequences. The step lasts as follows, where the other symbols are coefficients of the
+step-time model (`sim.model.engine.cost`):
 
     P = 0    A(B) + c C
     P > 0    max(least, w + s B + l P) + c C + a (sum of the prompt tokens' positions)
 
-Charge p per decoded token, q per unshared token of its context, and r per prompt token. U is at most KV, the
-cache's capacity in tokens, so charges (p, q, r) >= 0 are valid if for every batch:
+Charge p seconds per decoded token, q per unshared token of its context, and r per prompt token. U is at most
+KV, the cache's capacity in tokens. Charges (p, q, r) >= 0 thus never exceed a step's time if, for every
+batch:
 
     A(B) >= p B + q KV    and    max(least, w + s B + l P) >= p B + q KV [B > 0] + r P
 
-A step then lasts at least the sum of its tokens' charges plus their c and a terms, so any valid charges bound
-the engine time of any workload. Sequences share a step's base time, so p falls as `max_num_seqs` grows. If
-the cache fills first, q dominates. Host time, admission and pauses are not charged.
+Such charges, plus the c and a terms, bound the engine time of any workload. Sequences share a step's base
+time, so p falls as `max_num_seqs` grows. If the cache fills first, q dominates. Host time, admission and
+pauses are not charged.
 
-This is the dual problem of finding the best mix of batches. `best_prices` searches a grid of dual points.
+Choosing the charges is the dual of finding the best mix of batches. `best_prices` searches a grid of them.
 """
 
 from dataclasses import dataclass
@@ -39,9 +41,14 @@ gained less than 0.5 % on the benchmark layouts.
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """Per-token charges, in seconds, whose sum over a workload is a lower bound on its engine time.
+    """Per-token times, in seconds, whose sum over a workload is a lower bound on its engine time.
 
-    The fields are, in order, p, q, r, c and a in the module's formulas.
+    Attributes:
+        per_decode_s: Per decoded token (p).
+        per_unshared_s: Per decoded token and unshared token of its context (q).
+        per_prefill_s: Per prefilled token (r).
+        per_context_s: Per decoded token and token of its context (c).
+        per_attention_s: Per prefilled token and token before it (a).
     """
 
     per_decode_s: float
@@ -51,7 +58,7 @@ class Prices:
     per_attention_s: float
 
     def work_s(self, amount: "Amount") -> float:
-        """Return a lower bound on the engine seconds that one replica needs for `amount`."""
+        """Return a lower bound on the seconds that one replica needs for the token totals in `amount`."""
         return (
             self.per_decode_s * amount.decode
             + self.per_unshared_s * amount.unshared
@@ -81,9 +88,10 @@ class Amount:
 
 
 def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: float = 0.0) -> Prices:
-    """Grid-search for the per-token times that give the tightest lower bound on the engine time of `amount`.
+    """Grid-search for the per-token times that give the tightest lower bound on a workload's engine time.
 
     Args:
+        amount: The workload's token totals.
         fixed_s: Seconds of every step that are not charged to any token.
     """
     batch = np.arange(1, spec.max_num_seqs + 1)
@@ -106,7 +114,7 @@ def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: floa
 
 
 class _MixedSteps:
-    """The durations of engine steps that mix prefill and decode, without the context and attention terms."""
+    """The durations of engine steps that mix prefill and decode, without the costs that grow with context length."""
 
     def __init__(self, cost: CostTable, spec: EngineSpec) -> None:
         budget = spec.max_num_batched_tokens
@@ -121,19 +129,19 @@ class _MixedSteps:
         self.seconds: Floats = np.maximum(least_s, fixed + token_s * self.tokens)
 
     def prefill_price(self, per_decode_s: float, held_s: float) -> float:
-        """Return the most seconds that can be charged per prompt token without exceeding any step's duration.
+        """Return the most seconds that can be attributed to each prompt token without overstating any step.
 
-        The result is negative if the two given charges already exceed a step's duration.
+        The result is negative if the two given times alone exceed a step's duration.
 
         Args:
-            per_decode_s: The charge per decoded token (p).
-            held_s: The charge per step for a full KV cache (q * KV).
+            per_decode_s: The time already attributed to each decoded token (p).
+            held_s: The time per step already attributed to a full KV cache (q * KV).
         """
         remaining_s = self.seconds - per_decode_s * self.batch - held_s * (self.batch > 0)
         return float((remaining_s / self.tokens).min())
 
 
 def prefill_bases(cost: CostTable, tokens: npt.NDArray[np.int64]) -> Floats:
-    """Return the minimum fixed time, in seconds, of a prefill step with at least `tokens` tokens."""
+    """Return the minimum per-step overhead, in seconds, of a prefill step with at least `tokens` tokens."""
     least = np.minimum.accumulate(np.array(cost.prefill_base, dtype=np.float64)[::-1])[::-1]
     return least[np.minimum(tokens, len(least) - 1)] / TICKS_PER_S

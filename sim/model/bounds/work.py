@@ -1,8 +1,8 @@
-"""A rollout workload as arrays of token counts and tool times, the input to the makespan bounds.
+"""A rollout workload as arrays of token counts and tool times, for computing lower bounds on run time.
 
-The arrays are collected as the simulator loads each chunk of the workload. They include tool faults, so the
-bounds apply to what the run could encounter. Memory is limited to `MAX_TURNS` turns of five numbers, and a
-larger workload gets no bounds.
+The arrays are collected as the simulator loads the workload. They include injected tool faults, so the bounds
+apply to what the run could encounter. To limit memory, a workload of more than `MAX_TURNS` turns is not
+stored and gets no bounds.
 """
 
 from collections import Counter
@@ -16,7 +16,9 @@ from libra.workloads.table import Chunk, Floats, Ints, Prefix
 from sim.model.world.episodes import ChunkLists
 
 MAX_TURNS: Final = 2_000_000
-"""The most turns that are stored. That is about 80 MB, and a hundred times the largest benchmark."""
+"""The most turns that are stored. At five numbers each, that is about 80 MB, and a hundred times the largest
+benchmark.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,9 +34,10 @@ class Work:
         last_tool_s: The time of the call that ends the episode.
         longest_tokens: The prompt plus output tokens of the longest turn.
         shared_tokens: The length of the prefix shared with other trajectories.
-        group_tokens: The part of that prefix shared by its group of `group_size`, or 0 if none is charged to
-            the group. Some member must compute every full block before its last token.
-        is_source: Whether others start from this trajectory's context, and so may compute it.
+        group_tokens: The length of the prompt shared within its GRPO group, or 0. At least one member must
+            prefill that prompt's full KV blocks before the last token.
+        group_size: The number of trajectories that share that prompt.
+        is_source: Whether other trajectories start from this one's context, and so may prefill it.
         owner: The row of the turn's trajectory.
         kept_tokens: The length of the prompt prefix that may already be in the KV cache.
         trajectory_id: The ids, if known.
@@ -99,7 +102,7 @@ class Work:
 
 
 class WorkColumns:
-    """A builder that collects a workload's chunks into the `Work` arrays used for makespan bounds."""
+    """A builder that collects a workload's token counts and tool times, for computing makespan bounds."""
 
     def __init__(self, tool_timeout_s: float) -> None:
         self._timeout_s = tool_timeout_s
@@ -108,10 +111,10 @@ class WorkColumns:
         self._num_trajectories = self._num_turns = 0
 
     def add(self, chunk: Chunk, columns: ChunkLists) -> None:
-        """Append the next chunk of the workload.
+        """Append `chunk`, the workload's next batch of trajectories.
 
         Args:
-            columns: The chunk's turns as simulated, with tool faults applied.
+            columns: The batch's per-turn data, with injected tool faults applied.
         """
         if not chunk.num_trajectories or self._num_turns > MAX_TURNS:
             return
@@ -147,7 +150,7 @@ class WorkColumns:
         self._num_trajectories += chunk.num_trajectories
 
     def _shared(self, prefixes: tuple[Prefix, ...]) -> tuple[Ints, Ints, Ints]:
-        """Return each trajectory's shared prefix length, group prompt length and group size (see `Work`)."""
+        """Return per trajectory the tokens shared with any other, those shared with its group, and the group size."""
         members = Counter(prefix[0][0] for prefix in prefixes if prefix)
         shared, group, size = (np.zeros(len(prefixes), dtype=np.int64) for _ in range(3))
         for i, prefix in enumerate(prefixes):

@@ -20,7 +20,7 @@ _Ints = npt.NDArray[np.int64]
 class Rollout(NamedTuple):
     """A trajectory's tokens, with the (start, end) positions of each turn's output.
 
-    Rollouts with the same `prompt` and `step` form a group.
+    Rollouts of the same `prompt` in the same train `step` form a GRPO group.
     """
 
     tokens: Sequence[int]
@@ -36,8 +36,8 @@ class Counts:
     Attributes:
         decoded: The output tokens, except each turn's first, which comes from the prefill.
         context_tokens: The sum of the decoded tokens' context lengths.
-        steps: The number of decode steps at each draft length, starting from 1.
-        drafts: The number of those steps in which the proposer found a match.
+        steps: Entry i is the number of decode steps needed with drafts of i + 1 tokens.
+        drafts: Entry i is how many of `steps[i]` had a draft, because an n-gram matched.
     """
 
     num_rollouts: int = 0
@@ -90,10 +90,11 @@ def replay(rollouts: Iterable[Rollout], config: SpeculationConfig) -> Counts:
 
 
 def own_drafts(rollout: Rollout, config: SpeculationConfig) -> tuple[_Ints, _Ints]:
-    """Compute the draft that vLLM's n-gram proposer would copy from the rollout itself at each position.
+    """Replay vLLM's n-gram proposer, which copies drafts from earlier in the same rollout.
 
     Returns:
-        Each draft's source position (or -1), and its number of correct leading tokens.
+        Two arrays over token positions: where the draft is copied from (-1 if there is none), and how many of
+            its leading tokens are correct.
     """
     tokens = np.asarray(rollout.tokens, np.int64)
     sources = _draft_sources(tokens, config)

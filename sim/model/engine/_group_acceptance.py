@@ -1,8 +1,8 @@
 """Estimates the acceptance of speculative drafts copied from other rollouts, by replaying sampled tokens.
 
-The replay models one replica that serves the groups in step order, a few at a time. Concurrent sequences
-advance at the same rate, and each drafts only from chunks that have already been delivered.
-`libra/cost/serving/_group_drafts.py` describes the mechanism.
+The replay models one replica that serves the GRPO groups in train step order, a few at a time. Concurrent
+sequences advance at the same rate. Their output is shared in chunks after a delay, and only then can others
+draft from it. `libra/cost/serving/_group_drafts.py` describes the mechanism.
 """
 
 from collections import defaultdict
@@ -29,9 +29,11 @@ _HASH_MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 class _Outputs(NamedTuple):
     """Arrays with one entry per sampled token of a set of concatenated rollouts.
 
+    Rollouts share their output in chunks, so that others can copy speculative drafts from it.
+
     Attributes:
         first: The position at which the token's rollout starts.
-        chunk_end: The position just after the token's delivery chunk.
+        chunk_end: The position just after the token's chunk.
         sampled_at: When the token is sampled. Time is measured in tokens sampled per sequence.
         delivered_at: When its chunk becomes available for drafting.
     """
@@ -123,10 +125,13 @@ def _outputs(waves: list[list[Rollout]]) -> _Outputs:
 
 
 def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]:
-    """Yield each n-gram size with the latest occurrence of the n-gram before each sampled token.
+    """Find where each sampled token's draft could be copied from, by matching the n-gram before the token.
 
-    All sizes are searched among rollouts of the same prompt first, and then across all prompts. An occurrence
-    is the index of an already delivered token in `outputs`, or -1.
+    Rollouts of the same prompt are searched first, and then all rollouts.
+
+    Yields:
+        An n-gram size, and for each token the index in `outputs` of the latest match that has been shared by
+            then, or -1.
     """
     hashes: dict[int, npt.NDArray[np.uint64]] = {0: np.zeros(len(outputs.position), np.uint64)}
     for n in range(1, WINDOW_TOKENS + 1):
@@ -145,10 +150,11 @@ def _candidates(tokens: _Ints, outputs: _Outputs) -> Iterator[tuple[int, _Ints]]
 
 
 def _match_lengths(tokens: _Ints, outputs: _Outputs, sources: _Ints, firsts: _Ints) -> _Ints:
-    """Return how many tokens before each sampled token match those before its draft source.
+    """Return the length of the n-gram match behind each sampled token's draft, up to `WINDOW_TOKENS`.
 
     Args:
-        firsts: The position at which each source's rollout starts.
+        sources: The position from which each draft is copied.
+        firsts: The start of the rollout that contains each such position.
     """
     matched, alive = np.zeros(len(sources), np.int64), np.arange(len(sources))
     for n in range(1, WINDOW_TOKENS + 1):

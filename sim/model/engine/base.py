@@ -3,8 +3,8 @@
 The model follows vLLM's V1 scheduler. At each boundary between two steps, rules E1 to E6 apply in order.
 
 E1. Step completion. Every decoding sequence gains one token. A prefill that reached the end of its prompt
-emits its first token and decodes from the next step on. L output tokens thus take the last prefill step and L
-- 1 decode steps. A request has KV for all its tokens except the newest.
+emits its first token and decodes from the next step on. L output tokens thus take the last prefill step and
+L - 1 decode steps. A request has KV for all its tokens except the newest.
 
 E2. Request completion. Requests that have all their tokens finish, in admission order. Aborted requests then
 leave, in the order of the aborts. All their blocks are released, last block first, before any callback runs.
@@ -121,9 +121,10 @@ other counts must fit in the prompt. An empty path is an unshared context.
 
 
 def leading(path: Path, num_blocks: int) -> Path:
-    """Truncate a context's prefix-cache path to its first `num_blocks` blocks.
+    """Return the part of `path` that covers a context's first `num_blocks` KV blocks.
 
-    The last entry of the result has an exact block count.
+    A path lists the context's consecutive block ranges as (id, block count). The last count is normally
+    ignored, but is exact in the result.
     """
     kept: list[tuple[int, int]] = []
     for i, (chain, blocks) in enumerate(path):
@@ -141,7 +142,7 @@ class Request:
 
     Attributes:
         output_tokens: The number of tokens to generate. The simulator knows it, but policies never see it.
-        is_resubmission: Whether the request continues an interrupted turn (rule E9).
+        is_resubmission: Whether the request continues an interrupted turn (rule E9 above).
         started_t: The time of the first admission.
         num_emitted: The number of tokens generated.
         cached_tokens: The prompt tokens found in the prefix cache at the first admission.
@@ -299,9 +300,9 @@ class Engine(Protocol):
         ...
 
     def cached_blocks(self, path: Path) -> int:
-        """Return how many leading full blocks of a context are in the prefix cache (rule E7).
+        """Return how many leading full KV blocks of the context `path` are in the prefix cache (rule E7 above).
 
-        All cached blocks of the path's last chain are counted.
+        The block count in the last entry of `path` does not limit the result.
         """
         ...
 

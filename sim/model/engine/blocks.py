@@ -1,12 +1,11 @@
-"""KV cache accounting for `SkipEngine`, which tracks counts and ranges instead of individual blocks.
+"""KV cache accounting for `SkipEngine`, which tracks ranges of blocks instead of individual blocks.
 
-A context consists of chains (runs of consecutive blocks), and operations take O(1) per chain. A chain's
-resident blocks are always [0, resident), and each running request references a prefix of them (see "Who may
-add to a chain" in `sim.model.engine.base`), so only the ends of these ranges are stored.
+A request's context consists of *chains*: runs of consecutive blocks, such as a shared prompt. A chain's
+cached blocks always start at index 0, and each running request references a prefix of them (see "Who may add
+to a chain" in `sim.model.engine.base`). Only the ends of these ranges are stored, so operations take O(1) per
+chain.
 
-The unreferenced blocks, [top, resident), are in the LRU list as extents, one for each release that left
-blocks unreferenced. A later release lies lower in the chain and is evicted later, so a chain's `extents` run
-from high and old to low and new, without gaps.
+Blocks that no request references wait in an LRU list as *extents*: ranges that were released together.
 """
 
 from collections import OrderedDict
@@ -36,6 +35,8 @@ class Chain:
         self.resident = 0
         self.top = 0  # The highest end of a referenced range, excluding the writer's.
         self.references: dict[int, int] = {}  # Requests by range end, excluding the writer.
+        # The unreferenced blocks, [top, resident), without gaps. A later release lies lower in the chain and
+        # is evicted later, so the list runs from high and old to low and new.
         self.extents: list[Extent] = []
         self.writer: Any = None  # The running request that appends to this chain.
 
@@ -56,14 +57,14 @@ class BlockPool:
         self.lru: OrderedDict[Extent, None] = OrderedDict()  # In eviction order.
 
     def chain(self, chain_id: int) -> Chain:
-        """Return the run of cached blocks with this id, creating an empty one if needed."""
+        """Return the prefix cache's block sequence with this id, creating an empty one if needed."""
         chain = self.chains.get(chain_id)
         if chain is None:
             chain = self.chains[chain_id] = Chain(chain_id, self.generation)
         return chain
 
     def take(self, count: int) -> None:
-        """Allocate `count` blocks, using free blocks first and then evicting the oldest ranges from their ends."""
+        """Allocate `count` KV blocks, evicting the least recently released cached blocks if too few are free."""
         free = self.free - count
         if free >= 0:
             self.free = free
@@ -88,7 +89,7 @@ class BlockPool:
                 del self.chains[chain.chain_id]
 
     def reference(self, chain: Chain, end: int) -> None:
-        """Add a running request's reference to blocks [0, end) of `chain`."""
+        """Record that one more running request uses the first `end` KV blocks of the cached sequence `chain`."""
         if end > chain.top:
             if chain.writer is None:
                 extents = chain.extents
@@ -105,7 +106,7 @@ class BlockPool:
         references[end] = references.get(end, 0) + 1
 
     def release(self, chain: Chain, end: int) -> None:
-        """Remove a running request's reference to blocks [0, end) of `chain`."""
+        """Record that a request no longer uses the first `end` KV blocks of the cached sequence `chain`."""
         references = chain.references
         count = references[end] - 1
         if count:
@@ -118,9 +119,10 @@ class BlockPool:
                 self._mark_unreferenced(chain, top, end)
 
     def claim(self, chain: Chain, start: int, writer: Any) -> None:
-        """Make `writer` the request that appends to `chain`, and discard the cached blocks from `start` on.
+        """Let the request `writer` append KV blocks to the cached sequence `chain`, from index `start` on.
 
-        `writer` references [0, start), and no other request may reference more.
+        Blocks already cached there are discarded. `writer` references the first `start` blocks, and no other
+        request may reference more.
         """
         if chain.extents:
             for extent in chain.extents:
@@ -132,7 +134,7 @@ class BlockPool:
         chain.writer = writer
 
     def settle_claim(self, chain: Chain, end: int) -> None:
-        """Turn the request that has finished appending to `chain` into an ordinary user of blocks [0, end)."""
+        """Record that a request has finished appending KV blocks to `chain`, and keeps using the first `end`."""
         chain.writer = None
         chain.resident = end
         chain.references[end] = chain.references.get(end, 0) + 1
@@ -140,7 +142,7 @@ class BlockPool:
             chain.top = end
 
     def release_claim(self, chain: Chain, end: int) -> None:
-        """Release the blocks of the request that was appending to `chain`, which has filled [0, end)."""
+        """Record that the request appending KV blocks to `chain` has left, with the first `end` blocks filled."""
         chain.writer = None
         chain.resident = end
         self._mark_unreferenced(chain, chain.top, end)

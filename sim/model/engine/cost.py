@@ -13,23 +13,28 @@ PARTS: Final = 100
 class CostTable:
     """The coefficients of a replica's step-time model, in integer clock ticks.
 
-    A decode step of B sequences with C context tokens takes max(base[B] + per_context[B] * C,
-    decode_host[B]). `mixed` and `host` give the time of a step with prefill. The model is linear in its
-    coefficients, so a straggler is a scaled table. Coefficients are integers >= 0. `floor` and base[B] for B
-    >= 1 are at least 1, so every step takes at least one tick. Rule numbers refer to `sim.model.engine.base`.
+    A decode step of B sequences with C context tokens takes:
+
+        max(base[B] + per_context[B] * C, decode_host[B])
+
+    The methods `mixed` and `host` give the time of a step with prefill. The model is linear in its
+    coefficients, so scaling them all models a straggler. No coefficient may be negative. `floor` and
+    `base[1:]` must be positive, so that every step takes at least one tick. Rule numbers refer to
+    `sim.model.engine.base`.
 
     Attributes:
-        decode_host: The host time to launch a decode step on an engine without CUDA graphs.
-        admission, admission_seq, admission_token: The delay until the scheduler sees a request (rule E5).
-        lag: Whether the host schedules and launches each step during the previous one (rules E5 and E6).
-        blocking: Whether the host does nothing else during such a launch (rule E6).
-        resubmission, resubmission_token, resubmission_wait: The costs of a request that continues a turn
-            (rule E9).
-        accepted: The extra tokens per sequence and step from speculative decoding, times `PARTS`, by batch
-            size (rule E8).
+        decode_host: The CPU time to launch a decode step on an engine without CUDA graphs.
+        admission: The delay until the scheduler sees a request (rule E5).
+        admission_seq, admission_token: The additional delay per running request and per prompt token.
+        lag: Whether the CPU schedules and launches each step during the previous one (rules E5 and E6).
+        blocking: Whether the scheduler does nothing else during such a launch (rule E6).
+        resubmission, resubmission_token, resubmission_wait: The costs of a request that continues an
+            interrupted turn (rule E9).
+        accepted: The draft tokens accepted per sequence and step, in hundredths (`PARTS`), by batch size
+            (rule E8).
         drafted, drafting: The tokens and the ticks that drafts add to a step with prefill, by batch size.
         ranks: The number of data-parallel attention ranks (rule E10).
-        rank_token: The part of `prefill_token` that one rank computes alone.
+        rank_token: The part of the prefill time per token that falls on the token's own rank.
     """
 
     __slots__ = (
@@ -209,9 +214,9 @@ class CostTable:
         return linear + self.per_context[batch] * context_tokens + self.attention * attention_x2 // 2000
 
     def crowded(self, num_prompts: int, prefill_tokens: int, attention_x2: int) -> int:
-        """Return the ticks added to a prefill step by an uneven split of prompts across attention ranks.
+        """Return the ticks added to a prefill step by an uneven split of prompts across data-parallel ranks.
 
-        The step waits for the rank with the most prompts (rule E10).
+        The step waits for the rank with the most prompts (rule E10 in `base.py`).
         """
         idle_places = -num_prompts % self.ranks
         own = self.rank_token * prefill_tokens + self.attention * attention_x2 // 2000

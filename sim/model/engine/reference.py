@@ -1,9 +1,8 @@
 """The reference engine, which simulates every step, token and KV block.
 
-`sim.model.engine.skip` is tested against it. It follows the rules of `sim.model.engine.base` literally and
-keeps no running totals. Its block pool is a simplified version of vLLM's, with a hash table, reference
-counts, a free list and a linked LRU list. For cache locality, the hash table has two levels: chain (a run of
-consecutive blocks) and index.
+The faster `sim.model.engine.skip` is tested against this engine, which follows the rules of
+`sim.model.engine.base` literally and keeps no running totals. Its block pool is a simplified version of
+vLLM's, with a hash table, reference counts, a free list and a linked LRU list.
 """
 
 from collections import Counter
@@ -39,7 +38,8 @@ class BlockTable:
     def __init__(self, num_blocks: int) -> None:
         self.all_blocks = [Block() for _ in range(num_blocks)]
         self.free = list(self.all_blocks)
-        self.resident: dict[int, dict[int, Block]] = {}  # chain -> index -> block
+        # Cached blocks by chain id, then by index. The two levels improve CPU cache locality.
+        self.resident: dict[int, dict[int, Block]] = {}
         self.ends = Block()  # LRU sentinel: `newer` is evicted next, `older` was released last.
         self.num_evictable = 0
 
@@ -49,12 +49,12 @@ class BlockTable:
         return len(self.free) + self.num_evictable
 
     def get(self, chain: int, index: int) -> Block | None:
-        """Return the cached block at `index` of `chain`, or None."""
+        """Return KV block `index` of the cached sequence with id `chain`, or None if it is not cached."""
         blocks = self.resident.get(chain)
         return None if blocks is None else blocks.get(index)
 
     def hit_run(self, chain: int, count: int) -> list[Block]:
-        """Return up to `count` leading cached blocks of `chain`, stopping at the first cache miss."""
+        """Return the first `count` KV blocks of the sequence with id `chain`, stopping at the first cache miss."""
         blocks = self.resident.get(chain)
         if blocks is None:
             return []
@@ -135,7 +135,7 @@ class BlockTable:
             self.free.append(block)
 
     def forget_from(self, chain: int, index: int) -> None:
-        """Remove the blocks of `chain` from the prefix cache, starting at `index`."""
+        """Remove the KV blocks of the sequence with id `chain` from the prefix cache, starting at `index`."""
         while (block := self.get(chain, index)) is not None:
             self.unregister(block)
             index += 1
@@ -171,7 +171,10 @@ Segment = tuple[int, int, int | None]
 
 
 def segments_of(request: Request) -> list[Segment]:
-    """Return the range of blocks that each entry of `request.path` covers in the request's context."""
+    """Return (prefix-cache id, start block, end block) for each part of a request's context.
+
+    The last part can still grow, so its end is None.
+    """
     segments: list[Segment] = []
     start = 0
     for place, (chain, count) in enumerate(request.path):
@@ -291,7 +294,11 @@ class ReferenceEngine(EngineShell):
             request.cached_tokens = cached
 
     def _claim_chains(self, seq: ReferenceSequence, num_hits: int) -> None:
-        """Discard the cached blocks that `seq` will overwrite, and find where its blocks must stay private."""
+        """Discard the older cached blocks at the positions that `seq` will fill.
+
+        If another request still uses or writes them, they stay, and `seq` caches none of its blocks from
+        there on.
+        """
         table = self._table
         seq.private_from = num_hits
         if not self._spec.enable_prefix_caching:
@@ -311,10 +318,10 @@ class ReferenceEngine(EngineShell):
                 seq.private_from = self._spec.num_blocks + 1
 
     def _has_writer(self, chain: int) -> bool:
-        """Return whether a running request is still appending KV blocks to `chain`.
+        """Return whether a running request is still appending KV blocks to the cached sequence with id `chain`.
 
-        The chain is either the last of that request's path, or an earlier one that its prefill has not yet
-        filled.
+        That sequence is either the request's own tokens, or a shared prefix that it has not finished
+        prefilling.
         """
         if chain in self._writers:
             return True
@@ -368,7 +375,10 @@ class ReferenceEngine(EngineShell):
         self._stop_writing(seq)
 
     def _register_full(self, seq: ReferenceSequence, tokens: int) -> None:
-        """Add the blocks that the next `tokens` tokens will fill to the prefix cache, except private ones."""
+        """Add the blocks that the next `tokens` tokens will fill to the prefix cache.
+
+        Blocks from index `seq.private_from` on are left out, because `seq` may not share them.
+        """
         block_size = self._spec.block_size
         end = min((seq.computed + tokens) // block_size, seq.private_from)
         position = seq.computed // block_size

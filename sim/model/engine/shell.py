@@ -141,7 +141,7 @@ class EngineShell(ABC):
 
     @abstractmethod
     def _schedule(self) -> bool:
-        """Schedule the next step (rules E4 to E6), and return whether one started."""
+        """Schedule the next step (rules E4 to E6 in `base.py`), and return whether one started."""
 
     @abstractmethod
     def _request_boundary(self) -> None:
@@ -212,7 +212,7 @@ class EngineShell(ABC):
         self._kick(max(0, self._arriving[0].visible_t - self._clock.now))
 
     def _begin_pause_or_load(self) -> bool:
-        """Begin a pending weight load or pause, and return whether there was one (rule E3)."""
+        """Begin a pending weight load or pause, and return whether there was one (rule E3 in `base.py`)."""
         if self._loads:
             self._begin_load()
             return True
@@ -308,11 +308,14 @@ class EngineShell(ABC):
 
     @abstractmethod
     def _complete(self) -> list[Request]:
-        """Complete the current step (rule E1), then remove and return the finished requests, oldest first."""
+        """Complete the current step, then remove and return the finished requests, oldest first.
+
+        See rule E1 in `base.py`.
+        """
 
     @abstractmethod
     def _accept_token(self, finished: list[Request]) -> bool:
-        """Give every decoding sequence one accepted draft token (rule E8).
+        """Give every decoding sequence one accepted speculative token (rule E8 in `base.py`).
 
         Requests that finish are appended to `finished`.
 
@@ -363,7 +366,11 @@ class EngineShell(ABC):
             self._kick()
 
     def _submit_delayed(self, seq: Any, per_token: int, wait: int) -> None:
-        """Submit a request that reaches the scheduler after a delay, in submission order (rule E5)."""
+        """Submit a request that reaches the scheduler after a delay, in submission order (rule E5 in `base.py`).
+
+        Args:
+            per_token, wait: Additional ticks of delay, per prompt token and per request.
+        """
         cost = self._cost
         visible_t = self._clock.now + wait + cost.admission + cost.admission_seq * self.num_running
         if per_token:
@@ -434,7 +441,7 @@ class EngineShell(ABC):
         self._on_end(request, kind)
 
     def _end_requests(self, finished: list[Request]) -> None:
-        """Remove aborted requests, and run the callbacks of finished and aborted ones (rule E2).
+        """Remove aborted requests, and run the callbacks of finished and aborted ones (rule E2 in `base.py`).
 
         The requests in `finished` have already been removed. Callbacks may abort more requests.
         """
@@ -486,16 +493,16 @@ class EngineShell(ABC):
                 self._await_arrival()
 
     def _rank_imbalance_t(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
-        """Return the ticks that the most loaded attention rank adds to a step with prefill (rule E10)."""
+        """Return the ticks that a prefill step waits for its busiest data-parallel rank (rule E10 in `base.py`)."""
         is_budget_spent = batch + tokens >= self._spec.max_num_batched_tokens
         num_prompts = max(self._wave, num_chunks + len(self._waiting) if is_budget_spent else num_chunks)
         self._wave = num_prompts if is_budget_spent else 0
         return self._cost.crowded(num_prompts, tokens, attention_x2)
 
     def _duration_with_launch(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
-        """Return the ticks of a prefill step that starts now, including CPU launch overhead (rule E6).
+        """Return the ticks of a prefill step that starts now, including CPU launch time (rule E6 in `base.py`).
 
-        The host's spare time in this step becomes its head start on the next.
+        This also records how long the CPU is then idle, since it may use that time to launch the next step.
 
         Args:
             gpu: The step's GPU time.

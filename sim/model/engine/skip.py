@@ -1,20 +1,18 @@
 """A fast simulated engine, which computes the steps between batch changes in closed form, exact to the tick.
 
 A *segment* is a run of steps with the same batch. While the batch only decodes, step j takes alpha + beta * j
-ticks, so a segment needs only one wake-up. It ends when a sequence finishes, when KV blocks would run out, or
-at the step boundary after an admissible arrival, abort, pause, weight load or cost change. Shortening a
-segment increments the wake version, which cancels the earlier wake-up.
+ticks, so the simulator only needs to wake up at the segment's end. A segment ends when a sequence finishes or
+KV blocks would run out. It is cut short by an abort, pause, weight load, cost change or admissible new
+request.
 
-The step that completes a prefill also yields a token, so it is the first step of a segment and takes `extra`
-ticks longer. A step with prefill is a segment by itself only if it leaves a prefill unfinished or a request
-queued.
+The step that completes a prefill also yields a token, so it becomes a segment's longer first step. It is a
+segment by itself only if it leaves a prefill unfinished or a request queued.
 
-An *iteration* is one token for every decoding sequence. With speculative decoding (rule E8) a step makes
-several, so a segment has fewer steps than iterations, and a step with prefill is always a segment by itself.
+An *iteration* generates one token for every decoding sequence. With speculative decoding (rule E8 in
+`base.py`), one step can make several iterations, and a step with prefill is always a segment by itself.
 
-No state is updated per token. A sequence stores where it began to decode, and the engine keeps totals, which
-`recount` verifies. At iteration i, `growth[i % block_size]` sequences need a new block. A sequence that
-leaves early stays in the heap of finish times, where its `finish` or `admit_no` marks the entry as stale.
+No state is updated per token. A sequence stores the iteration at which it began to decode, and the engine
+keeps totals, which `recount` verifies.
 """
 
 from heapq import heappop, heappush
@@ -157,12 +155,15 @@ class SkipEngine(EngineShell):
         self._most_decoding = min(self._spec.max_num_seqs, self._spec.max_num_batched_tokens)
         self._context = 0  # The total computed tokens of the decoding sequences.
         self._iteration = 0  # The number of completed iterations.
+        # At iteration i, `_growth[i % block_size]` sequences need a new block.
         self._growth = [0] * self._block_size
-        self._finishes: list[tuple[int, int, SkipSequence]] = []  # A heap by (finish, admission number).
+        # A heap by (finish, admission number). A sequence that leaves early stays in it, and its `finish` or
+        # `admit_no` then marks the entry as stale.
+        self._finishes: list[tuple[int, int, SkipSequence]] = []
         self._num_admitted = 0
         # Whether the blocked head of the queue may gain cache hits without a change of the batch.
         self._head_may_grow = False
-        self._wake_version = 0
+        self._wake_version = 0  # Shortening a segment increments this, which cancels the earlier wake-up.
         self._wakes: Callbacks = [self._on_wake]
         self._priority = STEP + index
         # The current segment. It starts at `_since`, and iteration `_iteration` is already scheduled.
@@ -320,7 +321,11 @@ class SkipEngine(EngineShell):
         return hits, num_hits, unreferenced
 
     def _scheduled_end(self, writer: SkipSequence, chain: Chain) -> int:
-        """Return how many blocks of `chain` the sequence `writer` will have filled after the step being scheduled."""
+        """Return how many KV blocks the cached sequence `chain` will have after the step being scheduled.
+
+        Args:
+            writer: The request that is appending to `chain`.
+        """
         tokens = writer.computed
         if writer.decoding:
             tokens += self._iteration - writer.begin + 1
@@ -344,7 +349,7 @@ class SkipEngine(EngineShell):
             request.cached_tokens = cached
 
     def _claim(self, seq: SkipSequence, hits: Hits, num_hits: int) -> None:
-        """Reference the cache hits of `seq`, and decide which of its new blocks are cached or stay private."""
+        """Reference the prefix-cache hits of `seq`, and decide which of its new KV blocks may enter the cache."""
         pool = self._pool
         seq.private_from = None
         seq.ranges = ranges = []
@@ -388,7 +393,11 @@ class SkipEngine(EngineShell):
         return max(-(-(seq.computed + chunk) // block_size) - held, 0)
 
     def _schedule_chunk(self, seq: SkipSequence, chunk: int) -> None:
-        """Add a prefill chunk to the step. The final chunk also marks the sequence's shared prefixes as filled."""
+        """Add `chunk` prefill tokens of `seq` to the step.
+
+        If they complete the prefill, the request's shared prefixes are marked as fully written in the prefix
+        cache.
+        """
         self._prefilling.append((seq, chunk))
         claims = seq.claims
         if claims and claims[0][2] is not None and seq.computed + chunk == seq.known:
@@ -402,7 +411,7 @@ class SkipEngine(EngineShell):
                     seq.ranges.append((chain, end - start))
 
     def _release(self, seq: SkipSequence, taken: int) -> None:
-        """Release all of a sequence's KV blocks, last first: private and partial blocks, then cached ranges."""
+        """Release all of a sequence's KV blocks, last first, and free `taken` more that were allocated to it."""
         pool = self._pool
         block_size = self._block_size
         computed = seq.computed
@@ -441,7 +450,10 @@ class SkipEngine(EngineShell):
             self._request_boundary()
 
     def _on_delayed_arrival(self, seq: Any) -> None:
-        """Wake the scheduler at the first step boundary that could admit `seq`, unless other requests are ahead."""
+        """Wake the scheduler at the first step end at which it can see and admit the just-submitted `seq`.
+
+        No wake-up is needed if other requests are ahead of it.
+        """
         if self._steps > 1 and self._arriving[0] is seq and self._arrival_matters():
             self._shorten_segment(max(self._steps_until_seen(self._since), self._ended_steps() + 1))
 
@@ -482,7 +494,7 @@ class SkipEngine(EngineShell):
         return steps_within(self._alpha, self._beta, span) if span >= self._alpha else 0
 
     def _ended_steps(self) -> int:
-        """Return how many steps of the current batch have ended but are not yet counted."""
+        """Return how many skipped steps have ended by now without being added to the counters."""
         span: int = self._env._now - self._since - self._extra
         alpha = self._alpha
         if span < alpha:
@@ -587,7 +599,7 @@ class SkipEngine(EngineShell):
             self._request_boundary()
 
     def _resident(self, path: Path, num_blocks: int) -> tuple[Hits, int, int]:
-        """Look up a context in the prefix cache like `_lookup`, but while no step is being scheduled.
+        """Look up a context's first `num_blocks` blocks in the prefix cache, for use outside of scheduling.
 
         Returns:
             The cached leading ranges, their total blocks, and how many of those blocks are unreferenced.
@@ -620,9 +632,9 @@ class SkipEngine(EngineShell):
         return hits, num_hits, unreferenced
 
     def _filled_end(self, writer: SkipSequence, chain: Chain) -> int:
-        """Return how many blocks of `chain` the sequence `writer` has filled, counting any step in flight.
+        """Return how many KV blocks the cached sequence `chain` has, while the request `writer` appends to it.
 
-        That step's blocks can already be hit in the prefix cache.
+        The blocks of a step in flight count, because they can already be hit in the prefix cache.
         """
         tokens = writer.computed
         in_flight = self._state == BUSY and not self._in_boundary
@@ -785,10 +797,12 @@ class SkipEngine(EngineShell):
         return self._start_segment(preempted or (blocked and self._head_may_grow))
 
     def _start_segment(self, one_step: bool) -> bool:
-        """Start a run of steps with a fixed batch and schedule its end (rule E6). Return False if idle.
+        """Start a run of steps with a fixed batch, and schedule a wake-up at its end. Return False if idle.
+
+        Step durations follow rule E6 in `base.py`.
 
         Args:
-            one_step: Run only one step if requests are waiting, so that the queue is checked again.
+            one_step: Whether to stop after one step if requests are waiting, to retry admitting them.
         """
         cost = self._cost
         self._step_version = self.weight_version

@@ -56,5 +56,8 @@ class EngineSpec:
 
     @property
     def longest_request(self) -> int:
-        """The maximum prompt plus output tokens of a request. The newest token needs no KV."""
+        """The maximum prompt plus output tokens of a request, as limited by `max_model_len` and the KV cache.
+
+        The last token needs no KV, so it may exceed the cache.
+        """
         return min(self.max_model_len, (self.num_blocks - self.state_blocks) * self.block_size + 1)

@@ -31,10 +31,10 @@ range, so they share no prefix with evaluations.
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """A workload episode that is used as an evaluation sample.
+    """An episode of the training workload that stands for one rollout of a held-out evaluation task.
 
     Attributes:
-        shared_tokens: The prompt tokens shared with the other samples of its task.
+        shared_tokens: The prompt tokens shared with the task's other rollouts.
     """
 
     task: int
@@ -75,7 +75,10 @@ class EvaluationPlan:
 
 
 def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int, float, int]]]:
-    """Yield each group of the workload as a list of tuples with the `_Sample` fields other than `task`."""
+    """Yield each GRPO group of the workload, as a list with one tuple per episode.
+
+    A tuple is (per-turn data, first row in it, number of turns, start latency, shared prompt tokens).
+    """
     while (chunk := source.next_chunk()) is not None:
         columns, first_turn = ChunkLists(chunk), chunk.first_turn.tolist()
         for _, members in itertools.groupby(range(chunk.num_trajectories), key=chunk.group_id.item):
@@ -106,7 +109,7 @@ class _Evaluation:
 
 
 class SimEvaluator:
-    """Runs evaluations on the simulated rollout engines.
+    """Runs evaluations on held-out tasks on the simulated rollout engines.
 
     Args:
         make_environment: Creates the separate environment for held-out tasks, with its own concurrency
@@ -116,7 +119,8 @@ class SimEvaluator:
 
     Attributes:
         running_t: The total ticks with an evaluation in progress.
-        holding_t: The part of `running_t` during which the run waited for the evaluation.
+        holding_t: The part of `running_t` during which the evaluation blocked training or a replica's weight
+            load or sleep.
     """
 
     engines: SimEngines
@@ -140,13 +144,13 @@ class SimEvaluator:
         self.running_t = self.holding_t = 0
 
     def figures(self) -> dict[str, float]:
-        """Return the timing metrics of the completed evaluations."""
+        """Return the total seconds of past evaluations, and how many of those seconds blocked the run."""
         return {"evaluation_s": to_seconds(self.running_t), "evaluation_hold_s": to_seconds(self.holding_t)}
 
     def observe(self, send: Callable[[ev.Event], None], event: ev.Event) -> None:
-        """Forward an engine's event to `send`, first adding the engine to an evaluation if one is due.
+        """Forward an engine's event to `send`. If the engine just loaded weights to evaluate, reserve it first.
 
-        This order ensures that no action reaches the engine before it has joined.
+        This order ensures that no controller action reaches the engine before it joins the evaluation.
         """
         if type(event) is ev.WeightsLoaded:
             self._on_loaded(event.replica_id, event.version)
@@ -232,7 +236,6 @@ class SimEvaluator:
             self._environment.start(NO_ACTION, StartTrajectory(number, "evaluation"))
 
     def _on_environment_event(self, event: ev.Event) -> None:
-        """Handle an event from the evaluation's environment."""
         if isinstance(event, ev.TrajectoryStarted):
             self._generate(event.trajectory_id, 0)
         elif isinstance(event, ev.ToolReturned):

@@ -1,4 +1,4 @@
-"""Delays the rewards of each group until a fixed time after its last trajectory has ended."""
+"""Simulates group rewards, which take a fixed time to compute once all of a group's trajectories have ended."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -24,10 +24,10 @@ def score_group(clock: Clock, queues: SlotQueues | None, duration_t: int, ended:
 
 
 class GroupReward:
-    """A filter between the environment and the controller that delays rewards until a group is scored.
+    """A filter between the environment and the controller that delays rewards until a whole group is scored.
 
     Args:
-        record: Receives every controller step, unchanged.
+        record: The run's recorder, to which `on_step` forwards each event and its resulting actions.
     """
 
     send: Emit
@@ -59,7 +59,7 @@ class GroupReward:
         self.send(event)
 
     def on_step(self, step: Step) -> None:
-        """Record a controller step, and start scoring the groups that have no trajectory left in flight."""
+        """Record a handled event and its actions, then start scoring groups whose trajectories have all ended."""
         self._record(step)
         has_drops = any(isinstance(action, DropTrajectory) for action in step.actions)
         if not (has_drops or isinstance(step.event, ev.TrajectoryFinished)):

@@ -13,10 +13,10 @@ from libra.workloads.table import Chunk
 
 
 def merged(chunk: Chunk, max_turns: int, timeout_s: float) -> Chunk:
-    """Return the chunk with consecutive turns merged, so that no trajectory has more than `max_turns`.
+    """Return a batch of trajectories with consecutive turns merged, to make simulating them faster.
 
     Args:
-        max_turns: The turn limit, which must be at least 2.
+        max_turns: The most turns that a trajectory keeps, which must be at least 2.
         timeout_s: The tool timeout, which caps each call before the latencies are summed.
     """
     counts = np.diff(chunk.first_turn)

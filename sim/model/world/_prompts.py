@@ -1,4 +1,4 @@
-"""Token counts of GRPO groups, for modeling trainers that share prompts or skip equal-reward groups."""
+"""Token counts of GRPO groups, for trainers that compute a group's prompt once or skip equal-reward groups."""
 
 from collections.abc import Iterable
 
@@ -11,9 +11,9 @@ from libra.workloads.table import Chunk, Prefix
 
 
 class GroupPrompts:
-    """Tracks each group's shared prompt length and rewards, as input to the trainer's cost model.
+    """Tracks each GRPO group's shared prompt length and rewards, as input to the trainer's cost model.
 
-    Prompts and rewards come from the workload, and finished trajectories from the controller's view.
+    Prompts and rewards come from the workload, and the finished trajectories from the controller's state.
     """
 
     def __init__(self, view: ClusterView, *, skips_equal_rewards: bool) -> None:
@@ -22,7 +22,10 @@ class GroupPrompts:
         self._tokens: dict[int, int] = {}
 
     def add(self, chunk: Chunk, _: object = None) -> None:
-        """Record the shared prompt lengths and rewards of a chunk. `SimSource` may call this for each chunk."""
+        """Record the shared prompt lengths and rewards of a newly loaded batch of trajectories.
+
+        The unused argument lets this serve as a `SimSource` callback.
+        """
         common: dict[int, Prefix] = {}
         for group_id, prefix in zip(chunk.group_id.tolist(), chunk.prefix, strict=True):
             common[group_id] = _common_prefix(common.get(group_id, prefix), prefix)
@@ -31,9 +34,10 @@ class GroupPrompts:
             self._rewards.update(zip(chunk.trajectory_id.tolist(), chunk.reward.tolist(), strict=True))
 
     def groups(self, group_ids: Iterable[GroupId]) -> list[Group]:
-        """Return (shared prompt tokens, trajectory lengths) for each complete group that is not skipped.
+        """Return (shared prompt tokens, trajectory lengths) for each complete group.
 
-        The shared count excludes the prompt's last token, which each member computes itself.
+        Groups with all-equal rewards are omitted if the trainer skips them. The shared count excludes the
+        prompt's last token, which each member computes itself.
         """
         found: list[Group] = []
         for group_id in group_ids:

@@ -20,7 +20,10 @@ class _Pool:
 
 @dataclass(slots=True)
 class _Job:
-    """A job that needs one slot from each of `pools`, acquired in order. It has `num_taken` so far."""
+    """A sandbox start, tool call or reward that needs a slot under each concurrency limit in `pools`.
+
+    Slots are acquired in order, and `num_taken` counts those acquired so far.
+    """
 
     pools: list[_Pool]
     duration_t: int

@@ -9,7 +9,8 @@ from typing import Any
 class StepPrice:
     """A train step time model that accepts either batch totals or individual trajectory lengths.
 
-    It serves as `TrainerPlan.step_s`. A plain function used there receives only the totals.
+    Use it instead of a plain function as `TrainerPlan.step_s` if the lengths matter. A plain function
+    receives only the totals.
     """
 
     of_totals: Callable[[Any, int], float]

@@ -109,7 +109,10 @@ class SimEngines:
         engine.submit(request)
 
     def abort(self, action: act.AbortTurn) -> None:
-        """Abort a turn. This does nothing if the turn has already ended or its replica is down."""
+        """Abort a turn, unless it has already ended or its replica is down.
+
+        All aborts are ignored if `serves_aborts` is False, as when simulating verl.
+        """
         request = self._requests.get(action.submit_id)
         if request is not None and self.serves_aborts:
             engine = self.replicas[request.replica_id].engine
@@ -183,7 +186,7 @@ class SimEngines:
         self._clock.call_later(replica.plan.start_t, lambda: self.bring_up(replica, action_id))
 
     def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
-        """Emit `ReplicaDrained` once the replica has no turns left."""
+        """Emit `ReplicaDrained` once the replica has no turns left, or `ActionFailed` if it is or goes down."""
         replica = self.replicas[action.replica_id]
         engine = replica.engine
         if engine is None:

@@ -14,7 +14,7 @@ _STATUS = tuple(ToolStatus(code) for code in TOOL_STATUS_CODES)
 
 
 class ChunkLists:
-    """The per-turn columns of a workload chunk as Python lists, which index ten times faster than arrays."""
+    """The per-turn data of a batch of trajectories as Python lists, which index ten times faster than arrays."""
 
     __slots__ = (
         "output_tokens",
@@ -39,13 +39,13 @@ class ChunkLists:
 
 
 class Episode:
-    """The simulator's state for one trajectory: its workload data, its progress and its prefix-cache path.
+    """The simulator's state for one trajectory: its workload data, its progress and its prefix-cache keys.
 
     Attributes:
-        row: The index of turn 0 in `columns`.
+        row: The index of its first turn in `columns`, the per-turn data of a batch of trajectories.
         num_generated: The tokens of the current turn that failed attempts have left in the context.
-        rank: Its data-parallel attention rank on replica `ranked_on`, the last multi-rank replica that it
-            used.
+        ranked_on: The last replica with data-parallel attention that it ran on.
+        rank: Its data-parallel rank on that replica.
     """
 
     __slots__ = (
@@ -91,7 +91,7 @@ class Episode:
 
 
 class Forks:
-    """Allocates new prefix-cache ids for trajectories whose prompt is rewritten between turns."""
+    """Gives a trajectory a new prefix-cache key when its history is rewritten, so that the changed part misses."""
 
     __slots__ = ("_ids",)
 
@@ -99,7 +99,7 @@ class Forks:
         self._ids = itertools.count(-(1 << 60))
 
     def enter_turn(self, episode: Episode, turn: int, block_size: int) -> None:
-        """Fork the episode's prefix-cache path if this turn's prompt does not start with the whole prior context."""
+        """Give the changed part of the context a new prefix-cache key, if this turn's prompt rewrites history."""
         columns, row = episode.columns, episode.row + turn
         kept = columns.prefix_tokens[row]
         if kept < columns.prompt_tokens[row - 1] + columns.output_tokens[row - 1]:
@@ -107,9 +107,13 @@ class Forks:
 
 
 def path_of(prefix: tuple[tuple[int, int], ...], own_chain: int, block_size: int) -> Path:
-    """Return a first prompt's prefix-cache path: (id, full blocks) of each shared prefix, then `own_chain`.
+    """Return the prefix-cache keys of a trajectory's first prompt, as (id, full KV blocks) pairs.
 
     A block that straddles two entries belongs to the later one.
+
+    Args:
+        prefix: The (id, tokens) of each leading part that other trajectories share.
+        own_chain: The id for the trajectory's own tokens, which becomes the last entry.
     """
     path: list[tuple[int, int]] = []
     tokens = blocks = 0

@@ -1,7 +1,7 @@
 """Seeded fault injection: replica crashes, stragglers, and slow or hanging tool calls.
 
-Each kind of fault has its own random stream, indexed by the replica or workload chunk that it affects.
-Enabling one kind therefore changes no other draws, and all policies in a comparison face the same faults.
+Each kind of fault has its own random generator, seeded per replica or batch of trajectories. Enabling one
+kind therefore changes no other draws, and all policies in a comparison face the same faults.
 """
 
 import numpy as np
@@ -15,14 +15,17 @@ from sim.model.world.episodes import ChunkLists
 
 
 class ToolFaults:
-    """Injects slow and hanging tool calls into each workload chunk before it is simulated."""
+    """Injects slow and hanging tool calls into a workload's trajectories before they are simulated."""
 
     def __init__(self, config: SlowToolConfig, seed: int) -> None:
         self._config = config
         self._seed = seed
 
     def apply(self, columns: ChunkLists, first_trajectory_id: int) -> None:
-        """Make randomly chosen tool calls slow or time out, modifying `columns` in place."""
+        """Make randomly chosen tool calls slow or time out, by modifying the per-turn data `columns` in place.
+
+        `first_trajectory_id` seeds the choice.
+        """
         config = self._config
         if not config.fraction and not config.hang_fraction:
             return

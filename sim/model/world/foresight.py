@@ -1,7 +1,7 @@
-"""The simulator's `Foresight` interface, which reveals trajectories' futures to oracle policies.
+"""The simulator's `Foresight` interface, which reveals future turn lengths and tool times to oracle policies.
 
-A policy sees exactly what the run will encounter. Tool faults are drawn when a workload chunk is loaded, so
-slow and hanging calls are known when a trajectory arrives. Replica faults are not revealed, because the
+A policy sees exactly what the run will encounter. Tool faults are drawn when the workload is loaded, so slow
+and hanging calls are known when a trajectory arrives. Replica faults are not revealed, because the
 trajectories that they will affect are not yet determined.
 """
 
@@ -53,9 +53,9 @@ class EpisodeForesight:
 class EpisodeReplay:
     """Rebuilds a recorded run's live episodes from its workload, so that oracle policies can be replayed.
 
-    For each recorded step, call `before`, handle the step's event, and then call `after`. Each episode then
-    exists exactly as long as it did in the simulation. Memory grows with the live episodes and all loaded
-    chunks, because any group may be requeued.
+    For each recorded event, call `before`, handle the event, and then call `after`. Each episode then exists
+    exactly as long as it did in the simulation. Memory grows with all the workload read so far, because any
+    group may be requeued.
 
     Args:
         name: The run's name, for error messages.
@@ -98,7 +98,7 @@ class EpisodeReplay:
                 pass
 
     def after(self, step: Step) -> None:
-        """Apply the step's actions that drop trajectories or requeue groups."""
+        """Remove the episodes that a recorded event's actions dropped, and prepare those of requeued groups."""
         for action in step.actions:
             if isinstance(action, DropTrajectory):
                 self._episodes.pop(action.trajectory_id, None)

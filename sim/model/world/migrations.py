@@ -1,11 +1,12 @@
 """Simulates KV cache transfers between replicas.
 
-A transfer copies the leading full blocks of a trajectory's context that are cached at the source, but not at
-the target, when it is requested (rule E7 of `sim.model.engine.base`). The source keeps its blocks. Each
-replica sends one transfer at a time and receives one at a time.
+A transfer copies the leading full blocks of a trajectory's context that the source has cached and the target
+lacks at the time of the request (rule E7 of `sim.model.engine.base`). The source keeps its blocks. Each
+replica sends one transfer at a time and receives one at a time. On arrival, the target stores as many blocks
+as fit.
 
-On arrival, the target stores as many blocks as fit, unless its weights have changed. A transfer fails if
-either replica goes down, but its links stay reserved.
+A transfer fails if the replicas' weight versions differ, if the target loads new weights meanwhile, or if
+either replica goes down. Later transfers still wait until a failed one would have ended.
 """
 
 from collections.abc import Callable, Iterable
@@ -104,9 +105,9 @@ class Migrations:
         self._clock.call_later(start_t + copy_t - self._clock.now, arrived)
 
     def cut(self, action_ids: Iterable[ActionId]) -> None:
-        """Cancel the transfers among `action_ids`, whose replica went down, without emitting any event.
+        """Cancel the KV transfers among `action_ids`, because their source or target replica went down.
 
-        They are also removed from the other replica's pending actions.
+        They are removed from both replicas' pending actions. No event is emitted.
         """
         for action_id in action_ids:
             if action_id in self._moving:

@@ -60,9 +60,11 @@ class TrainerPlan:
     Attributes:
         step_s: Maps (num_tokens, num_trajectories) to the seconds of a train step.
         publish_s: The seconds to publish weights.
-        part_s: Maps (trajectory_tokens, DP ranks or 0 for all, last) to the seconds of one part of a streamed
-            step. If None, the time is derived from `step_s`.
-        shared_s: Replaces `step_s` and `part_s` for a trainer that shares prompts or skips groups.
+        part_s: Gives the seconds of one part of a step that trains on trajectories as they arrive. It takes
+            their lengths, the DP ranks (0 for all) and whether the part is the last. If None, `step_s` is
+            used.
+        shared_s: Replaces both functions if the trainer computes a group's prompt only once or skips
+            equal-reward groups.
     """
 
     step_s: Callable[[int, int], float]
@@ -71,7 +73,10 @@ class TrainerPlan:
     shared_s: _SharedPromptTime | None = None
 
     def streamed_part_s(self, trajectory_tokens: Sequence[int], num_ranks: int = 0, *, last: bool) -> float:
-        """Return the seconds of one part of a streamed train step. The last part includes the optimizer update."""
+        """Return the seconds to train on part of a batch, in a step that processes trajectories as they arrive.
+
+        Only the `last` part includes the optimizer update. A `num_ranks` of 0 means all DP ranks.
+        """
         if self.part_s is not None:
             return self.part_s(trajectory_tokens, num_ranks, last)
         whole_s = self.step_s(sum(trajectory_tokens), len(trajectory_tokens))
@@ -79,7 +84,10 @@ class TrainerPlan:
 
 
 class Trainers(Protocol):
-    """The trainer's timing models for all its possible parallel layouts, given as tuples as in `RunStarted`."""
+    """The trainer's timing models for all its possible parallel layouts.
+
+    A layout is a tuple of the parallel sizes and the micro-batch size, as in `RunStarted`.
+    """
 
     def plan(self, numbers: tuple[int, ...]) -> TrainerPlan:
         """Return the trainer's timing model for a layout, or raise `UserError` if the layout is infeasible."""
@@ -96,14 +104,15 @@ class Trainers(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The simulated cluster's size, its initial GPU allocation, and factories for later plan changes.
+    """The simulated cluster's size, its initial GPU allocation, and factories for reallocating GPUs later.
 
     Attributes:
-        train_layout, node_gpus: The trainer's initial layout and GPUs, as in `RunStarted`.
+        train_layout: The trainer's initial parallel layout, as in `RunStarted`.
+        node_gpus: The trainer's initial GPU count on each node.
         replica: Creates a replica from its id, TP size and node. It may raise `UserError`.
         trainers: The timing models by layout, or None if the trainer has a fixed layout or does not exist.
-        restart: The time that the executor's trainer takes for any resize other than borrowing or returning
-            replicas.
+        restart: The time to restart Libra's own trainer, which it must do for any resize other than borrowing
+            or returning rollout replicas.
     """
 
     num_nodes: int
