@@ -1,9 +1,9 @@
-"""Lower bounds on rollout time from the concurrency limits (slots) on tool calls and rewards.
+"""Lower bounds on rollout time that follow from limits on concurrent tool calls and rewards.
 
-These bounds hold for any number of GPUs. The busiest queue passes one trajectory every `seconds in its slots
-/ slots`. A batch that starts together takes longer than this rate implies, because its last trajectories
-leave slots empty, so a few batches are simulated through the queues. The simulation spreads each trajectory's
-generation and tool time evenly over its turns.
+Each limit is a queue with a fixed number of slots, which more GPUs cannot speed up. A queue passes at most
+one trajectory every `slot time per trajectory / slots` seconds. A batch that starts all at once takes longer
+than this rate implies, because its last trajectories leave slots empty. A few batches are therefore
+simulated, with each trajectory's generation and tool time spread evenly over its turns.
 """
 
 import heapq
@@ -43,12 +43,12 @@ def trajectory_s(problem: Problem, sizes: TrajectorySizes) -> float:
 
 
 def batch_s(problem: Problem, sizes: TrajectorySizes, generation_s: Floats) -> float:
-    """Estimate the time to finish and score a batch under the tool and reward concurrency limits.
+    """Estimate the time to generate and score a batch when tool calls and rewards must queue.
 
-    The batch is all trajectories that start together. Return 0 if queueing is negligible.
+    A batch here means all trajectories that start at the same time. Return 0 if queueing is negligible.
 
     Args:
-        generation_s: The generation time of each trajectory.
+        generation_s: The generation time of each trajectory in `sizes`.
     """
     slots, num = problem.slots, problem.cycle.num_beginning
     if slots is None or not trajectory_s(problem, sizes):

@@ -9,7 +9,7 @@ from libra.planner.problem import Problem
 def priced_tokens(problem: Problem, sizes: TrajectorySizes) -> float:
     """Return the mean sequence length from which to estimate the attention cost of training.
 
-    The mean is token-weighted if `weighted_attention` is set, as in
+    If the cost setting `weighted_attention` is on, each sequence is weighted by its length, as in
     `libra.cost.training._lengths.priced_length`.
     """
     lengths = sizes.context_tokens.astype(np.float64)

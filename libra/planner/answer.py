@@ -20,20 +20,21 @@ from libra.planner.step_model import Prediction, predict
 from libra.planner.train_options import layout_of, train_layouts
 
 _MIN_RESTART_GAIN: Final = 0.01
-"""The relative slowdown tolerated to keep the running trainer layout over the best layout of the same size.
-It is below the model's error.
+"""The relative gain that a new trainer layout of the same GPU count must exceed to justify a restart. It is
+below the step time model's error.
 """
 
 
 def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = None) -> Solution:
-    """Find the best GPU allocation for the request's recent trajectories and compare it with the current one.
+    """Find the best GPU allocation for a policy's planning request, and compare it with the current one.
 
     Args:
-        evaluation: How to simulate candidate plans before choosing, or None to use only the model.
+        asked: The request, with the current allocation and the lengths of recent trajectories.
+        evaluation: How to simulate candidate plans, or None to rely on predicted step times.
 
     Returns:
-        The solution. Its `rollout_s` is the larger of the throughput limit and the staleness limit that the
-            longest trajectories impose.
+        The solution. Its `rollout_s` is the time to generate a batch or, if larger, the step time that the
+            staleness bound imposes.
 
     Raises:
         UserError: If no plan is feasible or the request has no trajectories.
@@ -78,7 +79,11 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
 
 
 def _avoids_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
-    """Return whether keeping the current, still valid layout avoids a same-size restart of Libra's trainer."""
+    """Return whether choosing `kept` over `best` would avoid restarting Libra's own trainer.
+
+    `kept` has the running trainer layout. That layout must still be allowed, and use as many GPUs as the
+    trainer in `best`.
+    """
     layout = kept.train
     if (
         layout.implementation != "libra"
@@ -90,9 +95,10 @@ def _avoids_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
 
 
 def _with_wanted_split(problem: Problem, asked: SolvePlan, current: Plan) -> Problem:
-    """Constrain the problem to the requested GPU split, leaving only the trainer's layout to choose.
+    """Fix the trainer's GPU count and the rollout replicas to those that `asked` requests.
 
-    If the trainer keeps its size, its layout is fixed too.
+    The search then chooses only the trainer's parallel layout. If the trainer keeps its GPU count, its layout
+    is fixed too.
     """
     wanted = {"train_gpus": asked.wanted_train_gpus, "rollout_tp_list": asked.wanted_rollout_tp}
     problem = replace(problem, constraints=replace(problem.constraints, **wanted))

@@ -1,4 +1,7 @@
-"""The `global_resource_planner` config section, whose key names follow the cluster manual."""
+"""The `global_resource_planner` config section, which controls how GPUs are allocated.
+
+The key names follow the cluster manual (docs/reference/cluster_manual.md).
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass, fields
@@ -43,8 +46,8 @@ class PlannerConfig(ElasticHybridConfig):
     enabled: bool = False
     """Whether to run the planner during a run. `python -m sim plan` works without this setting."""
     initial_allocation_strategy: Literal["grp", "configured"] = "grp"
-    """Whether a run starts with the planner's GPU split (`grp`) or the `configured` one. A real run plans its
-    initial split from `workload.simulated`.
+    """Whether a run starts with the GPU split that the Global Resource Planner chooses (`grp`) or with the
+    `configured` one. A real run plans its initial split from `workload.simulated`.
     """
     fixed_train_gpus: int = 0
     """A fixed number of training GPUs. It is ignored, with a note, if `initial_allocation_strategy` is `grp`."""
@@ -146,12 +149,12 @@ class PlannerConfig(ElasticHybridConfig):
     length_trend: Literal["linear", "exponential"] = "linear"
     """How to extrapolate the growth of trajectory lengths."""
     spread_after_change: bool = True
-    """Whether, after a plan change, the router redistributes the work that piled up on the replicas that were
-    serving.
+    """Whether, after a plan change, the router redistributes the work that piled up on the replicas that kept
+    serving during the change.
     """
     counts_all_work: bool = True
-    """Whether predictions include recomputed contexts, discarded groups and late batches. Old run records
-    have false.
+    """Whether predictions include recomputed contexts, discarded groups and late batches. Runs recorded by
+    earlier releases use false.
     """
     undo_losing_changes: bool = True
     """Whether to revert to an earlier plan that measured faster, and reject a plan that measured slower. This
@@ -230,7 +233,7 @@ class PlannerConfig(ElasticHybridConfig):
                 )
 
     def check_trainer(self, layout: TrainLayout) -> None:
-        """Raise UserError if the configured size of a lent replica does not match the initial trainer layout."""
+        """Raise UserError if `elastic_hybrid_replica_size_gpus` does not match the trainer's layout."""
         if self.enabled and self.initial_allocation_strategy == "grp":
             return  # The planner picks the initial layout, which is checked then.
         try:

@@ -1,12 +1,12 @@
-"""Checks the planner's best candidates by simulating a few train steps before one is chosen.
+"""Checks the planner's best candidate plans by simulating a few train steps of each.
 
-The step time model covers only three routing modes and no custom policies, whereas a simulation runs them
-all. But a few long-tailed steps are a noisy measure: if the model is right, the plan that happens to simulate
-fastest is often worse. The model's choice is therefore kept unless another plan is faster by `min_gain_ratio`
-(see docs/reference/planner.md for the numbers).
+The analytical step time model approximates only three kinds of router and no custom policy, whereas a
+simulation runs the actual policies. But a short simulation of long-tailed trajectories is noisy, so the plan
+that simulates fastest is often not the best. The model's choice is therefore kept unless another plan is
+faster by `min_gain_ratio` (docs/reference/planner.md has the numbers).
 
-The simulation budget is counted in turns, never in seconds. The number of simulated plans then depends only
-on the budget and the trajectory history, so runs are byte-identical on any machine.
+The simulation budget is counted in agent turns rather than seconds, so that the number of simulated plans,
+and hence the run, is the same on any machine.
 """
 
 from collections.abc import Sequence
@@ -49,8 +49,9 @@ class Evaluation:
     """Settings for simulating the best candidates of a plan search.
 
     Attributes:
-        max_turns: The budget of simulated turns for all plans of one search.
-        min_gain_ratio: The fraction of step time that a plan must save to replace the model's choice.
+        max_turns: The budget of simulated agent turns for all plans of one search.
+        min_gain_ratio: The fraction of step time that a plan must save in simulation to replace the plan
+            predicted to be best.
     """
 
     evaluate: Evaluator
@@ -60,7 +61,7 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class Simulated:
-    """The simulated plans and their step times, with the step time model's choice first."""
+    """Candidate plans and their simulated step times. The first plan is the one predicted to be best."""
 
     plans: tuple[Plan, ...]
     step_s: tuple[float, ...]
@@ -70,7 +71,10 @@ class Simulated:
         return self.step_s[self.plans.index(plan)]
 
     def choice(self, min_gain_ratio: float) -> Plan:
-        """Return the fastest plan if it beats the model's choice by `min_gain_ratio`, else the model's choice."""
+        """Return the fastest simulated plan if it beats the first by `min_gain_ratio`, else the first.
+
+        The first plan is the one that the analytical model predicted to be best.
+        """
         best_s = min(self.step_s)
         is_better = best_s < (1.0 - min_gain_ratio) * self.step_s[0]
         return self.plans[self.step_s.index(best_s) if is_better else 0]
@@ -88,7 +92,7 @@ def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes, num_steps: int = N
 def simulated(
     evaluate: Evaluator, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int = NUM_STEPS
 ) -> Simulated:
-    """Simulate each distinct plan and return the step times. Pass the model's choice first.
+    """Simulate each distinct plan and return the step times. List the plan predicted to be best first.
 
     Raises:
         UserError: If no plan completes `num_steps` train steps.

@@ -109,7 +109,10 @@ class TrajectorySizes:
         return (self.prompt_tokens + self.context_tokens) / 2.0
 
     def mean_context_tokens(self) -> float:
-        """Return the mean context length per generated token, which long trajectories dominate."""
+        """Return the context length during decoding, averaged over all generated tokens.
+
+        Long trajectories generate most tokens, so they dominate this mean.
+        """
         return float(np.average(self.decode_context_tokens, weights=self.output_tokens))
 
 

@@ -27,7 +27,7 @@ MAX_TIMES_NODES: Final = 16
 
 
 def require_plan(problem: Problem) -> None:
-    """Raise UserError, as a search would, if no plan is feasible regardless of the workload."""
+    """Raise UserError if the cluster and constraints allow no plan. This check needs no workload."""
     if not _has_split(problem):
         raise why_not(problem)
 
@@ -85,14 +85,13 @@ def _smallest_feasible_cluster(problem: Problem) -> Problem | None:
 
 
 def _describe_min_gpus(problem: Problem) -> str:
-    """Describe the minimum GPUs that the trainer and one replica need in a feasible problem."""
+    """Describe, for an error message, the fewest GPUs that the trainer and one replica each need."""
     sets = ReplicaSets.of(problem)
     why = "memory" if problem.constraints == Constraints() else "memory and constraints"
     return f"by {why} the trainer needs {_splits(problem)[0]} and a replica {sets.tp[sets.allowed[0]]}"
 
 
 def _as_yaml(value: Any) -> str:
-    """Format a value as it would appear in YAML."""
     return str(value).lower() if isinstance(value, int) else str(list(value))
 
 

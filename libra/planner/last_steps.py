@@ -1,21 +1,20 @@
-"""Decides when to lend rollout GPUs to the trainer once all of a run's trajectories have started.
+"""Decides how many rollout replicas to lend to the trainer in each of a run's final steps.
 
-The steady state of `libra.planner.step_model` no longer holds then: replicas run out of work while the
-trainer has up to max_head_offpolicyness batches left. Lending too early delays incomplete batches, and
-lending too late leaves GPUs idle. The decision is therefore how many replicas to lend at which step.
+Once all trajectories have started, the steady state of `libra.planner.step_model` no longer holds. Replicas
+run out of work while the trainer has up to `max_head_offpolicyness` batches left. Lending too early delays
+incomplete batches, and lending too late leaves GPUs idle.
 
-Trajectories in flight advance together, so one number describes rollout: the *progress* x that each has made
-from now, in units of the mean output length. One unit takes the latency of a mean trajectory running
-alongside those with more than x left (`StepModel.life_s`). A batch is complete when x reaches its longest
-remaining length. Remaining lengths are sampled from the past trajectories that were longer. Because a few
-stragglers dominate, times are averaged over several samples.
+The model assumes that all trajectories in flight advance at the same speed. Their *progress* x is the number
+of tokens that each generates from now on, divided by the mean output length. One unit of x takes as long as a
+mean trajectory would at the concurrency that remains (`StepModel.life_s`). A batch is complete when x reaches
+its longest remaining length. Remaining lengths are sampled from longer past trajectories, and times are
+averaged over several samples because a few stragglers dominate.
 
-Replicas lent after a step stop serving, and start training in the step after next. They never return, since
-the rollout load only falls. Backward induction over steps, loans and a grid of x gives the minimum time to
-finish:
+A replica lent after a step stops serving, and trains from the step after next. It never returns, since the
+rollout load only falls. Backward induction over steps, loan sizes and a grid of x gives the minimum time
+left:
 
-    left(step, lent, x)  =  min over more >= lent of   wait for the batch + train(lent) + left(step + 1, more,
-        x')
+    left(step, lent, x) = min over more >= lent of (batch wait + train(lent) + left(step + 1, more, x'))
 """
 
 from collections.abc import Sequence
@@ -37,8 +36,8 @@ class LastSteps:
     """Predicts how lending rollout GPUs to the trainer changes the duration of a run's final steps.
 
     Args:
-        batches: For each remaining step (at least one), the tokens generated so far by each of its unfinished
-            trajectories.
+        batches: One list per remaining train step, of which there must be at least one. Each list has the
+            number of tokens generated so far by each unfinished trajectory of that step's batch.
     """
 
     def __init__(self, model: StepModel, sizes: TrajectorySizes, batches: Sequence[Sequence[int]]) -> None:
@@ -67,9 +66,14 @@ class LastSteps:
         )
 
     def _rollout(self, rests: Sequence[Floats], plans: Sequence[Plan]) -> tuple[Floats, Floats]:
-        """Return when rollout under each plan reaches each progress grid point and completes each batch.
+        """Predict how fast the unfinished trajectories advance under each plan.
 
-        The two arrays have shapes [plans, grid] and [steps, plans].
+        Args:
+            rests: For each batch, its trajectories' remaining lengths, relative to the mean output length.
+
+        Returns:
+            The seconds to generate each of a grid of lengths, [plans, grid], and to complete each batch,
+                [steps, plans].
         """
         longest = [float(rest.max(initial=0.0)) for rest in rests]
         progress = np.linspace(0.0, max(longest) or 1.0, _GRID_POINTS)
@@ -84,9 +88,13 @@ class LastSteps:
 
 
 def _min_remaining_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinTime) -> Floats:
-    """Compute the minimum time to finish for each plan that could be adopted now, by backward induction.
+    """Return the minimum time to finish the run if each plan is adopted now, by backward induction.
 
-    The run starts under the first plan, at progress x = 0.
+    The first plan is the current one.
+
+    Args:
+        reached_s: The time until trajectories have grown by each of a grid of lengths, [plans, grid].
+        complete_s: The time until each batch is complete, [steps, plans].
     """
     left_s, from_now_s = np.zeros_like(reached_s), np.zeros_like(train_s)
     for batch_s in complete_s[::-1]:
@@ -102,9 +110,13 @@ def _min_remaining_s(reached_s: Floats, complete_s: Floats, train_s: Floats, joi
 
 
 def _remaining_tokens(rising: Ints, done_tokens: Sequence[int], draw: int) -> Floats:
-    """Estimate each trajectory's remaining tokens by sampling evenly from the longer past outputs.
+    """Estimate each trajectory's remaining tokens by sampling from past outputs that were longer.
 
     A trajectory that already exceeds all past outputs gets one token.
+
+    Args:
+        rising: The past output lengths, in ascending order.
+        draw: The index of the deterministic sample.
     """
     done = np.array(done_tokens, dtype=np.float64)
     first = np.minimum(np.searchsorted(rising, done, side="right"), len(rising) - 1)

@@ -1,12 +1,14 @@
 """Chooses rollout replicas by MILP when there are too many combinations to enumerate.
 
-Each call to HiGHS (`scipy.optimize.milp`) looks for a set of replicas with a step time of at most S seconds.
-For a fixed S, all constraints are linear in the replica counts. A replica of TP size t finishes `max(0, Y -
-base_t) / work_t` trajectories in Y seconds (`libra.planner.step_model`), and S determines Y. The sum over all
-replicas must cover the trajectories of one staleness cycle, and likewise those that decode concurrently.
+Each call to HiGHS (`scipy.optimize.milp`) asks whether some set of replicas achieves a target step time. If
+so, the caller retries with a lower target. Otherwise the target is a proven lower bound.
 
-If a set exists, the caller retries with a smaller S. Otherwise S is a proven lower bound. KV cache overflow
-is not linear, so a set may be slower than S.
+A fixed target determines the time Y available for rollout. In that time, a replica finishes `max(0, Y - base)
+/ work` trajectories, with constants for its TP size from `libra.planner.step_model`. The total is linear in
+the replica counts. It must cover the trajectories that the staleness bound allows in flight, and likewise
+those that decode concurrently.
+
+The cost of KV cache overflow is not linear and is left out, so a set may miss its target.
 """
 
 from itertools import combinations
@@ -77,7 +79,12 @@ class _Rows:
         self._least: list[float] = []
 
     def add(self, counts: Any, least: float, present: dict[int, float] | None = None) -> None:
-        """Add a constraint, given the coefficients of the replica counts and of their presence flags."""
+        """Add a linear constraint whose left-hand side must be at least `least`.
+
+        Args:
+            counts: The coefficient of each TP size's replica count.
+            present: The coefficients of the binary variables that say whether a TP size is used, by index.
+        """
         row = np.concatenate([np.asarray(counts, dtype=np.float64), np.zeros(self._num)])
         for i, coefficient in (present or {}).items():
             row[self._num + i] = coefficient

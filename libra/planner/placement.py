@@ -1,11 +1,11 @@
 """Assigns GPUs to a plan's trainer and rollout replicas, moving as little as possible.
 
-GPUs are numbered node by node. The trainer's GPU count on a node is a multiple of TP x CP, or of the part of
-it that fits a node. The trainer and the replicas common to the old and new plan keep their GPUs and ids,
-unless they block something larger.
+GPUs are numbered node by node. On each node, the trainer gets a multiple of gcd(TP x CP, node size) GPUs.
+When the plan changes, the trainer and the replicas that are still needed keep their GPUs and ids, unless they
+must make room for a larger replica or group of trainer GPUs.
 
-`place` is deterministic best-fit decreasing. It finds a placement whenever one exists if the sizes divide one
-another, as powers of two do. With other sizes it may miss one.
+`place` uses deterministic best-fit decreasing bin packing. If the sizes divide one another, as powers of two
+do, it finds a placement whenever one exists. With other sizes it may miss one.
 """
 
 import math
@@ -164,10 +164,10 @@ def place(
 
 
 def first_fit(tp_list: list[int], gpus_per_node: int) -> list[NodeId]:
-    """Assign each replica to a node by first-fit decreasing, and return the node ids.
+    """Return a node id for each replica, packing the replicas onto nodes by first-fit decreasing.
 
-    A replica is split only if it is larger than a node. It then takes consecutive whole nodes and gets the id
-    of the first.
+    A replica larger than a node takes consecutive whole nodes, and gets the id of the first. No other replica
+    spans nodes.
     """
     nodes = [NodeId(0)] * len(tp_list)
     free: list[int] = []
@@ -349,7 +349,10 @@ class _Packing:
                 self.wanted[tp] -= num
 
     def _put_trainer(self) -> None:
-        """Place the trainer on as few nodes as possible, preferring the last, as replicas fill from the first."""
+        """Place the trainer on as few nodes as possible.
+
+        Prefer high-numbered nodes, because replicas fill the low-numbered ones first.
+        """
         while self.missing > 0:
             usable = [free - free % self.granule for free in self.free]
             part = min(self.missing, max(usable))
@@ -366,9 +369,10 @@ class _Packing:
     # Evictions
 
     def _evict_for(self, size: int, what: str) -> int:
-        """Free `size` GPUs on the node that needs the least eviction, and return that node.
+        """Free `size` GPUs on the node where that displaces the least, and return that node.
 
-        Only smaller items are evicted, so they are placed again later.
+        Only allocations smaller than `size` are displaced. Packing goes from large to small, so they are
+        placed again later. `what` describes the new owner for the error if no node can make room.
         """
         moves = [
             (*move, node) for node in self.nodes if (move := self._choose_evictions(node, size)) is not None
@@ -387,11 +391,13 @@ class _Packing:
         return node
 
     def _choose_evictions(self, node: int, size: int) -> tuple[int, int, list[PlacedReplica]] | None:
-        """Choose what to evict from `node` so that `size` GPUs are free.
+        """Choose which replicas and trainer GPUs to move off `node` so that `size` GPUs are free.
+
+        Only allocations smaller than `size` may move.
 
         Returns:
-            The number of trainer GPUs, the number of replica GPUs and the replicas to evict, or None if
-                evicting smaller items is not enough.
+            The number of trainer GPUs to move, the number of replica GPUs to move, and those replicas. None
+                if too few GPUs can be freed.
         """
         short = size - self.free[node]
         moved: list[PlacedReplica] = []

@@ -70,10 +70,10 @@ class Constraints:
         return not (self.rollout_tp_list or self.node_pattern)
 
     def misfit(self, gpus_per_node: int) -> tuple[int, int] | None:
-        """Return the first pair of sizes in which the smaller does not divide the next larger, or None.
+        """Return two sizes (smaller, larger) that would not pack evenly into a node, or None.
 
-        The sizes are the specified rollout TP sizes and the node size. The search requires each to divide the
-        next.
+        The search requires that, among the specified rollout TP sizes and `gpus_per_node`, each divides the
+        next larger. The result is the first pair that breaks this rule.
         """
         named = {*self.rollout_tp, *self.node_pattern, *self.rollout_tp_list, gpus_per_node}
         return next(((small, large) for small, large in pairwise(sorted(named)) if large % small), None)
@@ -98,15 +98,15 @@ class TrainerAbilities:
 
 @dataclass(frozen=True, slots=True)
 class Cycle:
-    """The period from a weight publication until all trajectories that it admits have been trained on.
+    """The period from a weight publication until all trajectories allowed to start then are trained on.
 
     Attributes:
-        num_steps: The train steps in the cycle: the allowed staleness plus 1, rounded up to the next
+        num_steps: The number of train steps: the allowed staleness plus 1, rounded up to the next
             publication.
-        num_closing: The steps that can start only after the longest trajectory has finished.
-        num_trajectories: The trajectories of all these steps.
-        num_beginning: The trajectories that the publication admits at once.
-        num_queued: How many of those must wait because of the concurrency limit.
+        num_closing: The number of steps that must wait for the longest trajectory to finish.
+        num_trajectories: The number of trajectories in all of the period's steps.
+        num_beginning: The number of trajectories that the publication allows to start at once.
+        num_queued: How many of `num_beginning` must wait because of the concurrency limit.
     """
 
     num_steps: int
@@ -136,9 +136,9 @@ class Problem:
         filters_groups: Whether dynamic sampling is on.
         kept_share: The fraction of groups that dynamic sampling keeps.
         recomputes_after_load: Whether in-flight trajectories lose their KV cache when weights are loaded.
-        counts_all_work: See `PlannerConfig`.
+        counts_all_work: Whether predictions include recomputed contexts, discarded groups and late batches.
         engine_memory: The engines' memory settings, for colocated plans.
-        dispersed_kv: See `RolloutCostConfig`.
+        dispersed_kv: When to model slower reads from a fragmented KV cache (`RolloutCostConfig`).
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
     """
 
@@ -205,7 +205,7 @@ class Problem:
 
     @property
     def micro_batch_tokens(self) -> tuple[int, ...]:
-        """The candidate trainer micro-batch sizes. A size of 0 is chosen automatically by the memory planner."""
+        """The trainer micro-batch sizes to search, in tokens. 0 lets the memory planner pick the size."""
         only = self.abilities.layout[-1:]
         return self.constraints.micro_batch_tokens or only or (self.trainer.micro_batch_tokens,)
 
@@ -216,15 +216,19 @@ class Problem:
 
     @property
     def has_two_limits(self) -> bool:
-        """Whether rollout's run-ahead limit is positive and differs from the staleness bound.
+        """Whether rollout may run ahead of training by a number of batches other than the staleness bound.
 
-        If so, newer groups take the place of stragglers in a batch.
+        If so, a batch is filled with newer groups instead of waiting for its slowest ones. This is False if
+        rollout may not run ahead at all.
         """
         return self.batches_ahead > 0 and self.batches_ahead != self.max_head_offpolicyness
 
     @property
     def cycle(self) -> Cycle:
-        """The step and trajectory counts of one staleness cycle, given how far rollout may run ahead."""
+        """The numbers of train steps and trajectories in one staleness cycle.
+
+        A cycle lasts from a weight publication until all trajectories allowed to start then are trained on.
+        """
         in_time = ceil(self.batches_ahead) + 1
         num_steps = -(-in_time // self.sync_interval) * self.sync_interval
         beginning = self.sync_interval * self.batch_size

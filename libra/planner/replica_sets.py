@@ -1,10 +1,11 @@
 """Enumerates the sets of rollout replicas that fit alongside a trainer, as counts per TP size.
 
-Each replica lies within one node or fills whole nodes, and no omitted set can beat all returned sets.
+Each replica lies within one node or fills whole nodes. The best set is never omitted.
 
-The trainer fills nodes in sequence, so at most one node is shared. Each TP size divides the next larger one
-and the node size, so the placement order wastes no GPUs. A set therefore fits if, for each size t, the
-replicas of size t and larger need no more GPUs than all the size-t positions provide.
+No bin packing is needed to check that a set fits. The trainer fills nodes in sequence, so it shares at most
+one. Each TP size divides the next larger one and the node size, so the placement order wastes no GPUs. It is
+enough that, for each size t, the replicas of size t or larger use no more GPUs than size-t replicas alone
+could fill.
 """
 
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ MAX_SETS: Final = 50_000
 class ReplicaSets:
     """The combinations of rollout replicas that a planning problem allows, as counts per TP size.
 
-    In array shapes, d is the number of TP sizes, n of sets and p of trainer sizes.
+    In array shapes, d counts TP sizes, n counts replica sets and p counts trainer sizes.
 
     Attributes:
         tp: The TP sizes that have a cost model, ascending, [d].
@@ -65,14 +66,19 @@ class ReplicaSets:
         return cls(problem, np.array([cost.tp for cost in costs]), tuple(allowed), tuple(mixes))
 
     def places(self, train_gpus: Ints) -> Ints:
-        """Return how many replicas of each TP size alone would fit alongside each trainer size, [p, d]."""
+        """Return the most replicas of each TP size that fit on the GPUs that the trainer leaves free.
+
+        The result has one row per trainer GPU count and one column per TP size.
+        """
         full, shared = np.divmod(self.problem.num_gpus - train_gpus, self.problem.gpus_per_node)
         return full[:, None] * self.problem.gpus_per_node // self.tp + shared[:, None] // self.tp
 
     def fit(self, counts: Ints, places: Ints) -> npt.NDArray[np.bool_]:
-        """Return whether each replica set fits on the free GPUs and meets the constraints, [n].
+        """Return whether each replica set fits on the free GPUs and meets the constraints.
 
-        Both arguments have shape [n, d].
+        Args:
+            counts: The replica counts, [sets, TP sizes].
+            places: The most replicas of each TP size that would fit, in the same shape.
         """
         taken = np.cumsum((counts * self.tp)[:, ::-1], axis=1)[:, ::-1]
         enough = taken[:, 0] >= self.problem.constraints.min_rollout_gpus
@@ -91,11 +97,11 @@ class ReplicaSets:
         return some is not None and bool(self.fit(some, self.places(train)).any())
 
     def all(self, train_gpus: int) -> Ints | None:
-        """Enumerate the candidate replica sets for a trainer size, [n, d], or return None if there are too many.
+        """List the replica sets worth evaluating for a trainer size, or return None if there are too many.
 
-        The best set is always included. Adding a replica of a TP size already in a set never slows it down,
-        so only maximal sets are listed, which cannot fit another replica of their smallest size. Adding a
-        still smaller size can hurt, because a length-unaware router sends it long trajectories too.
+        Each row has the replica counts per TP size. Sets with room for another replica of their smallest size
+        are skipped, because that replica never slows rollout. A replica of a still smaller size can, because
+        a router that ignores lengths sends it long trajectories too.
         """
         places = self.places(np.array([train_gpus]))
         found = [np.zeros((0, len(self.tp)), dtype=np.int64)]
@@ -112,14 +118,17 @@ class ReplicaSets:
         return sets[self.fit(sets, places)]
 
     def filled(self, train_gpus: Ints) -> Ints:
-        """Build greedy replica sets for each trainer size, as quick baselines for the search, [p, m, d].
+        """Greedily fill the free GPUs with replicas, to give the search a few good starting points.
 
-        There is one set for each allowed mix of TP sizes and each size in it. The set has one replica of each
-        larger size, as many of this size as fit, and smaller replicas on the remaining GPUs. If any set meets
-        all constraints, one of these does.
+        If any replica set meets all constraints, one of the returned sets does.
+
+        Returns:
+            Replica counts, with shape [trainer sizes, sets, TP sizes].
         """
         places, free = self.places(train_gpus), self.problem.num_gpus - train_gpus
         found: list[Ints] = []
+        # Build one set per allowed mix of TP sizes and per size `most` in it: one replica of each larger size,
+        # as many of size `most` as fit, and smaller replicas on the remaining GPUs.
         for mix in self.mixes:
             for most in mix:
                 counts, taken = np.zeros_like(places), np.zeros_like(free)
@@ -133,7 +142,11 @@ class ReplicaSets:
         return np.stack(found, axis=1) if found else np.zeros((len(free), 0, len(self.tp)), dtype=np.int64)
 
     def _forced_set(self, places: Ints) -> Ints:
-        """Return the only set that a forced TP list allows, or the node pattern repeated as often as it fits."""
+        """Return the replica counts that the constraints dictate.
+
+        They come from the exact list of TP sizes or, without one, from the per-node pattern repeated as often
+        as it fits.
+        """
         limits = self.problem.constraints
         listed = limits.rollout_tp_list or limits.node_pattern
         counts = np.array([listed.count(tp) for tp in self.tp.tolist()], dtype=np.int64)
@@ -143,7 +156,10 @@ class ReplicaSets:
         return counts[None]
 
     def _maximal_sets(self, places: Ints, smallest: int) -> Ints | None:
-        """Enumerate the maximal sets whose smallest TP size has index `smallest`, or return None if too many."""
+        """List the replica sets whose smallest TP size is `tp[smallest]` and that fit no more of that size.
+
+        Return None if there are too many. `places` has the most replicas of each TP size that fit.
+        """
         counts = np.zeros((1, len(self.tp)), dtype=np.int64)
         taken = np.zeros(1, dtype=np.int64)
         for i in reversed([i for i in self.allowed if i > smallest]):

@@ -1,9 +1,9 @@
-"""Finds the optimal split of GPUs between the trainer and the rollout replicas by branch and bound.
+"""Finds the best split of GPUs between the trainer and the rollout replicas by branch and bound.
 
-For each number of training GPUs, only the fastest layout matters (`libra.planner.train_options`). A lower
-bound for the remaining GPUs comes from the best uniform set of fractional replicas. Splits are visited in
-order of that bound until none can win. The replica sets of a split are evaluated as one array, or by MILP if
-there are too many. The `Solution` also says why the runners-up lost.
+For each number of training GPUs, only the fastest layout matters (`libra.planner.train_options`). Filling the
+remaining GPUs with a fractional number of equal replicas gives a lower bound on that split's step time.
+Splits are visited in order of this bound until none can win. A split's replica combinations are evaluated as
+one array, or by MILP if there are too many. The `Solution` also says why the runners-up lost.
 """
 
 from dataclasses import dataclass, replace
@@ -110,6 +110,8 @@ def solve(
 ) -> Solution:
     """Find the GPU allocation with the shortest predicted step time under the problem's constraints.
 
+    A deep training pipeline loses to a shallower one that is almost as fast.
+
     Args:
         current: A plan to predict for comparison.
         num_best: How many of the fastest plans to list in `Solution.best`.
@@ -123,10 +125,10 @@ def solve(
 
 
 class _Search:
-    """The state of one branch-and-bound search.
+    """The state of one branch-and-bound search for the fastest GPU allocation.
 
     Attributes:
-        lower_s: A lower bound on the step time of the plans neither evaluated nor proved slower.
+        lower_s: A lower bound on the step time of any plan that the MILP search could not rule out.
     """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
@@ -174,7 +176,8 @@ class _Search:
     def _bounds(self) -> Floats:
         """Return a lower bound on the step time for each trainer size.
 
-        Each rollout term is taken at the TP size that is best for it.
+        The bound fills the other GPUs with a fractional number of equal replicas. It takes each predicted
+        rollout time at the TP size that minimizes it.
         """
         free = self.problem.num_gpus - self.train_gpus
         allowed = list(self.sets.allowed)
@@ -290,8 +293,8 @@ class _Search:
 def _top_distinct_rows(found: _Found, order: Ints, num: int) -> list[int]:
     """Return the rows of the `num` fastest plans, skipping near-duplicates.
 
-    Plans with the same trainer and step time count once. They have the same large replicas, and their small
-    replicas make no difference.
+    Plans with the same trainer and nearly the same step time count once, because they differ only in small
+    replicas that do not affect the time.
     """
     rows: dict[tuple[int, int], int] = {}
     for row in order.tolist():

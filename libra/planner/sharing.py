@@ -1,9 +1,9 @@
 """Predicts and searches colocated plans, whose trainer shares the rollout GPUs (`colocate: true`).
 
-Such a plan lists all replicas, and its trainer uses the GPUs of some or all of them. Rollout is modelled by
-`libra.planner.step_model`, on the average number of replicas that the trainer leaves awake. A trainer on all
-GPUs also pauses rollout for the part of each step that streaming does not hide. The model ignores that KV
-caches are smaller under colocation.
+The trainer uses the GPUs of some or all replicas, which sleep while it trains. Rollout time comes from
+`libra.planner.step_model`, applied to the average number of replicas that are awake. If the trainer uses all
+GPUs, rollout also pauses for any training that streaming does not overlap with it. The model ignores that
+colocation shrinks the KV caches.
 """
 
 from collections.abc import Iterator
@@ -72,9 +72,10 @@ class SharedModel:
         return Prediction(max(train_s, rollout_s, staleness_s), train_s, rollout_s, cycle_s, staleness_s)
 
     def _train_s(self, plan: Plan) -> tuple[float, float]:
-        """Return the train step's time, and the minimum part of it that follows the batch's longest trajectory.
+        """Return a train step's total time, and the minimum time it still needs once the batch is complete.
 
-        Both include the handover of GPUs between rollout and training.
+        Even with streaming, the longest trajectory can be trained on only at the end. Both times include
+        handing the GPUs between rollout and training.
         """
         problem, tp = self._problem, plan.rollout_tp[-1]
         cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
@@ -123,9 +124,10 @@ class SharedModel:
 
 
 def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Prediction] | None:
-    """Return the fastest colocated plan and its prediction.
+    """Return the fastest plan that colocates training and rollout, with its predicted step time.
 
-    Return None if no such plan exists or the constraints fix the replicas.
+    Return None if no such plan exists, the constraints fix the replicas, or weights are not synced after
+    every step.
     """
     if problem.sync_interval > 1 or problem.sync.config.mode == "none" or not problem.constraints.is_free:
         return None
@@ -152,10 +154,10 @@ def _with_colocated_memory(problem: Problem, plan: Plan) -> Plan:
 
 
 def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
-    """Map each trainer layout that fits with minimal memory use to its resident GiB per GPU between steps.
+    """Map each feasible colocated trainer layout to the GiB per GPU that it occupies between steps.
 
-    For Libra's own trainer, this means offloading the optimizer state to the host. If possible, headroom is
-    left for NCCL's buffers and a sleeping engine.
+    Libra's own trainer is assumed to offload its optimizer state to the host, which minimizes its memory use.
+    If possible, it also leaves headroom for NCCL's buffers and a sleeping engine.
     """
     tried = [problem]
     if problem.trainer.implementation == "libra":

@@ -1,30 +1,30 @@
-"""Predicts a plan's step time, which the planner minimizes. docs/reference/planner.md gives its limits.
+"""Predicts a plan's step time, which the planner minimizes.
+
+Rollout and training overlap, so a step takes the longest of three times:
+
+- Training: the train step and the weight publication.
+- Rollout: the time to generate one batch. Little's law gives the throughput, from the concurrency limit or
+  the engines' capacity.
+- Staleness: (cycle + training) / (K + 1), for the staleness bound K (`max_head_offpolicyness`). The *cycle*
+  is the time to generate K + 1 batches, including their longest trajectory. At most K + 1 steps can end
+  before that trajectory is trained on and the weights are published.
 
 A decode step of n sequences takes `base + n * each` seconds, so m concurrent trajectories occupy a replica
 for
 
     base * (steps until the longest has ended)  +  work * m
 
-where `work` is the time that one trajectory's tokens and prefills add. Solving for m gives a replica's
-throughput, and throughputs add up. The work includes discarded groups, and contexts recomputed after a weight
-load or an eviction (`libra.planner._contexts`).
+Here `work` is the time that one trajectory's tokens and prefills add. Solving for m gives a replica's
+throughput, and throughputs add up. The longest trajectory may be on any replica. A length-aware router gives
+each replica what it can finish in the cycle. Other routers assign fixed shares, so the slowest replica sets
+the time.
 
-Rollout and training overlap, so a step takes the longest of three times:
+Other modules in `libra.planner` refine the model, and docs/reference/planner.md gives its limits:
 
-- Training: the train step and the weight publication.
-- Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines'
-  capacity.
-- Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end
-  while the longest trajectory is generated (the cycle), trained on and published. With streaming, only the
-  training left when the batch is complete counts (`libra.planner.streaming`). For K > 0 or dynamic sampling,
-  `libra.planner._staleness_model` refines this term with the variation in group and batch durations.
-
-Concurrency limits on tools and rewards put a lower bound on the rollout and cycle times
-(`libra.planner._slots`).
-
-A cycle must finish K + 1 batches, and the longest trajectory may be on any replica. A length-aware router
-gives each replica what it can finish in the cycle. Other routers assign fixed shares, so the slowest replica
-sets the time.
+- `_contexts`: The work includes discarded groups, and contexts recomputed after a weight load or an eviction.
+- `streaming`: The staleness term counts only the training left when the batch is complete.
+- `_staleness_model`: For K > 0 or dynamic sampling, that term accounts for varying group and batch durations.
+- `_slots`: Concurrency limits on tools and rewards bound the rollout and cycle times from below.
 """
 
 from dataclasses import dataclass, replace
@@ -76,10 +76,11 @@ class SideBySide:
             return np.where(speed > 0, (num + lost) / speed, np.inf).min(axis=1)
 
     def running_sums(self, counts: Floats) -> tuple[Floats, Floats]:
-        """Return the cumulative throughput, and trajectories lost to base time, over TP sizes sorted by `base_s`.
+        """Return `speed` and `lost`, such that replicas finish `speed * t - lost` trajectories in t seconds.
 
-        Both have shape [n, d]. A TP size whose base time exceeds the time available finishes nothing, so the
-        contributing sizes form a prefix of this order. The correct prefix is the one that finishes first.
+        A replica whose `base_s` exceeds t finishes nothing, so the line depends on which TP sizes contribute.
+        Column k counts only the k + 1 sizes with the lowest `base_s`. The valid column is the one that
+        finishes a given load first. Both arrays have shape [replica sets, TP sizes].
         """
         order = np.argsort(self.base_s, kind="stable")
         speed = counts[:, order] / self.work_s[order]
@@ -104,8 +105,8 @@ class Prediction:
     Attributes:
         train_s: The train step's time, including the weight publication.
         rollout_s: The time to generate a batch at the combined throughput of all replicas.
-        cycle_s: The time to finish the longest of the trajectories that the staleness bound allows in flight.
-        staleness_s: The step time that `cycle_s` imposes.
+        cycle_s: The time to finish all trajectories that the staleness bound allows in flight.
+        staleness_s: The shortest step time at which the slowest of those trajectories meets that bound.
         waits_for_slots: Whether concurrency limits on tools and rewards set the step time, so that more
             replicas would not help.
     """
@@ -162,17 +163,19 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
 
 
 class StepModel:
-    """Predicts the step times of plans for one planning problem and trajectory history.
+    """Predicts the step times of GPU allocation plans for one planning problem and trajectory history.
 
-    Everything independent of the plan is computed once. The methods take `counts`, the possibly fractional
-    replica counts per TP size of n replica sets, [n, d].
+    Everything independent of the plan is computed once. Many methods evaluate n candidate sets of rollout
+    replicas at once. Their `counts` has each set's possibly fractional replica count for each of d TP sizes,
+    [n, d].
 
     Attributes:
         tp: The TP sizes that have a cost model, ascending, [d].
-        cycle: The latency model for all trajectories of a staleness cycle.
+        cycle: The latency model for all trajectories that the staleness bound allows in flight.
         decoding: The latency model for the trajectories that decode concurrently.
         full: The latency model for engines that always run at capacity.
-        num_in_cycle, num_started: The number of trajectories generated per cycle and per step.
+        num_in_cycle: The number of trajectories that `cycle` covers.
+        num_started: The number of trajectories generated per train step.
     """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
@@ -221,7 +224,10 @@ class StepModel:
 
     @property
     def steps_in_a_cycle(self) -> float:
-        """The number of train steps that can end while the longest trajectory is generated, if training is free."""
+        """The most train steps that the staleness bound allows while the longest trajectory is generated.
+
+        This assumes that training takes no time.
+        """
         return self._pace.steps_in_a_cycle if self._pace else self.problem.cycle.num_steps
 
     def train_s(self, layout: TrainLayout) -> float:
@@ -231,15 +237,16 @@ class StepModel:
         return scale * modelled_train_s(problem, layout, problem.batch_size * mean_tokens, self._length)
 
     def rollout(self, counts: Floats) -> Floats:
-        """Return three predicted rollout times for each replica set, in seconds, [3, n].
+        """Return three predicted rollout times, in seconds, for each of n candidate replica sets, [3, n].
 
-        Row CYCLE is the time to finish all trajectories that the staleness bound allows in flight. Rows
-        UNDER_WAY and FULL are the time per batch allowed by the concurrency limit and by engine capacity.
+        - Row `CYCLE`: the time to finish all trajectories that the staleness bound allows in flight.
+        - Row `UNDER_WAY`: the time per batch, given the limit on concurrent trajectories.
+        - Row `FULL`: the time per batch if the engines always run at capacity.
         """
         return np.maximum(self.rollout_of_gpus(counts), self._floors_s)
 
     def rollout_of_gpus(self, counts: Floats) -> Floats:
-        """Return the times of `rollout`, assuming that tool calls and rewards never queue."""
+        """Predict rollout times as the `rollout` method does, but as if tools and rewards never queued."""
         rows = self._linear_rollout(counts)
         if not self.problem.counts_all_work:
             return rows
@@ -251,9 +258,9 @@ class StepModel:
         return rows
 
     def least_rollout(self, counts: Floats) -> Floats:
-        """Return the times of `rollout`, assuming that no KV cache overflows.
+        """Predict rollout times as the `rollout` method does, but as if no KV cache ever overflowed.
 
-        Only these times are linear, as the search's lower bounds require.
+        The search's lower bounds need a linear model, and the cost of overflow is not linear.
         """
         return np.maximum(self._linear_rollout(counts), self._floors_s)
 
@@ -264,7 +271,7 @@ class StepModel:
         return np.stack([self._cycle_s(counts), under_way_s, full_s])
 
     def _evictions_s(self, counts: Floats) -> Floats:
-        """Return the time that KV cache evictions add to each row of `rollout`, on the worst replica."""
+        """Return the seconds that KV cache evictions on the worst-hit replica add to each rollout time."""
         shares = self.tp if self.problem.routing == "by_length" else self.shares
         each = shares / np.maximum(counts @ shares, 1e-9)[:, None]
         held = self._peak.on_replica(each, self._num_ranks, self.problem.group_size) / self._capacity_tokens
@@ -275,25 +282,38 @@ class StepModel:
         return nums[:, None] * added_s.max(axis=1)
 
     def life_s(self, counts: Floats, num_under_way: Floats) -> Floats:
-        """Return a mean trajectory's latency on one replica set, for each concurrency in `num_under_way`.
+        """Return a mean trajectory's end-to-end latency, including decoding, tool waits and queueing.
 
-        The latency includes decoding, tool waits and queueing. Here `counts` has shape [d].
+        Args:
+            counts: The number of replicas of each TP size.
+            num_under_way: The numbers of concurrent trajectories for which to compute the latency.
         """
         counts, num = counts[None], num_under_way[:, None]
         return np.maximum(self._unqueued_latency_s(counts, num), self.full.seconds(counts, num))
 
     def step_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
-        """Return the step time of each replica set, given its `rollout` times and the training time."""
+        """Return each candidate plan's step time, the longest of its training, rollout and staleness times.
+
+        Args:
+            rollout: The times that the `rollout` method predicts.
+        """
         return np.maximum(self.rollout_side_s(rollout, train_s), train_s)
 
     def rollout_side_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
-        """Return the step time imposed by rollout throughput and staleness, ignoring the training limit."""
+        """Return the shortest step time that rollout throughput and the staleness bound allow.
+
+        Unlike `step_s`, the result may be below `train_s`.
+
+        Args:
+            rollout: The times that the `rollout` method predicts.
+        """
         return np.maximum(rollout[ROLLOUT].max(axis=0), self._staleness_s(rollout[CYCLE], train_s))
 
     def _staleness_s(self, cycle_s: Any, train_s: Any) -> Any:
-        """Return the step time that the staleness bound imposes, given the rollout cycle and training times.
+        """Return the shortest mean step time that the staleness bound allows.
 
-        The cycle and the train steps that must follow it are amortized over the cycle's steps.
+        The bound permits only a few train steps while the longest trajectory is generated, which takes
+        `cycle_s`, and then trained on. That total time is divided among those steps.
         """
         steps = self.problem.cycle
         if self._pace is not None:
@@ -310,7 +330,10 @@ class StepModel:
         return self.arrivals.end_s(finite_s, train_s) - finite_s
 
     def longest_cycle_s(self, step_s: float, train_s: float) -> float:
-        """Return the longest rollout cycle for which the staleness bound still allows a step time of `step_s`."""
+        """Return how long the slowest trajectory may take if steps are to last at most `step_s`.
+
+        Beyond this time, the staleness bound makes the trainer wait too long.
+        """
         if self._pace is not None:
             low_s, high_s = 0.0, step_s * self.steps_in_a_cycle
             for _ in range(_BISECTIONS):
@@ -355,11 +378,9 @@ class StepModel:
         return np.where(counts > 0, latency_s, 0.0).max(axis=1)
 
     def _unqueued_latency_s(self, counts: Floats, num: Floats | float) -> Floats:
-        """Return a mean trajectory's latency with `num` in flight, excluding queueing in the engines.
-
-        Solve for the decoding time Y: `speed * Y - lost` trajectories decode concurrently, and by Little's
-        law this equals `num * Y / (Y + waits)`.
-        """
+        """Return a mean trajectory's latency with `num` in flight, excluding queueing in the engines."""
+        # Solve for the decoding time Y. `speed * Y - lost` trajectories decode concurrently, and by Little's
+        # law this equals `num * Y / (Y + waits_s)`.
         speed, lost = self.decoding.running_sums(counts)
         waits_s = self.waits_s
         half = (speed * waits_s - num - lost) / 2

@@ -22,8 +22,8 @@ class Arrivals:
     """A profile of when a batch's groups reach the trainer, for modelling streaming training.
 
     Attributes:
-        done: The fraction of the rollout cycle at which each group completes.
-        later: The fraction of the training work in that group and all later ones.
+        done: When each group completes, as a fraction of the batch's rollout time, in ascending order.
+        later: For each group, the fraction of the batch's training work in it and all later groups.
     """
 
     done: Floats
@@ -36,10 +36,14 @@ class Arrivals:
 
     @classmethod
     def of(cls, life_s: Floats, tokens: Ints, group_size: int, batch_size: int) -> Self:
-        """Estimate the arrival profile by averaging over batches sampled evenly from the given trajectories.
+        """Estimate when a batch's groups complete, averaged over batches sampled from past trajectories.
 
-        The history does not record group membership, so a group's samples are treated as independent, which
+        Group membership is not recorded, so a group's trajectories are treated as independent. This
         overestimates its completion time.
+
+        Args:
+            life_s: Each trajectory's latency.
+            tokens: Each trajectory's length.
         """
         num_groups = max(1, batch_size // group_size)
         draws = np.arange(_NUM_BATCHES * num_groups * group_size, dtype=np.float64)
@@ -57,5 +61,8 @@ class Arrivals:
         return np.maximum.reduce(np.broadcast_arrays(*ends_s))
 
     def longest_cycle_s(self, end_s: float, train_s: float) -> float:
-        """Return the longest rollout time with which the train step still ends by `end_s`."""
+        """Return the longest that a batch's rollout may take if training on it is to end by `end_s`.
+
+        Both times count from the start of rollout.
+        """
         return float(((end_s - self.later * train_s) / self.done).min())

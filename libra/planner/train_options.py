@@ -105,15 +105,13 @@ def memory_plan_of(
 
 
 def _fits(problem: Problem, layout: TrainLayout) -> bool:
-    """Return whether the layout fits in GPU memory with the longest sequence.
-
-    A layout that Libra's own trainer can build must also fit in that trainer, whichever one is modelled.
-    """
+    """Return whether the layout fits in GPU memory with the longest sequence."""
     gpu, model, longest = problem.gpu, problem.model, problem.longest_sequence_tokens
     if not feasibility(gpu, model, layout, longest_sequence_tokens=longest).fits:
         return False
     if layout.implementation == "libra" or model.layers:
         return True
+    # Even if another trainer is modelled, a layout that Libra's own trainer can build must fit there too.
     own = replace(layout, implementation="libra")
     try:
         check_layout(model, own)

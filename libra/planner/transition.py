@@ -1,7 +1,7 @@
 """Plans and runs the transition between two GPU placements, with rollback.
 
 `plan_transition` orders the steps (`Drain`, `Stop`, `Start`, `Resize`), each of which is one driver action,
-and estimates their cost. Only `restart_all` touches replicas that both plans have.
+and estimates their cost. Only `restart_all` restarts replicas that keep their GPUs.
 
 | strategy | order |
 |---|---|
@@ -306,7 +306,7 @@ Strategy: TypeAlias = Literal["diff", "restart_all", "blue_green", "prewarm", "c
 
 @dataclass(frozen=True, slots=True)
 class TransitionConfig:
-    """Settings that control how a new plan is applied. The names follow the cluster manual.
+    """Settings that control how a new GPU allocation is applied. The names match the planner's config keys.
 
     Attributes:
         runtime_rollout_reconfigure_strategy: The order in which replicas stop and start.
@@ -409,7 +409,11 @@ def _choose(current: Placement, plan: Plan, config: TransitionConfig) -> tuple[S
 def _order(
     strategy: Strategy, before: Placement, after: Placement, schedule: Schedule, *, drain: bool
 ) -> int:
-    """Add the strategy's steps to `schedule`, and return how many new replica GPUs wait for old ones to stop."""
+    """Add the steps that move the cluster from `before` to `after` to `schedule`, in the strategy's order.
+
+    Returns:
+        The total GPU count of the new replicas that can start only after old replicas stop.
+    """
     in_turn = strategy in ("restart_all", "cluster_swap")  # Old replicas all stop before new ones start.
     kept: set[PlacedReplica] = set()
     if strategy != "restart_all":
@@ -483,15 +487,15 @@ class ActivePlan:
 
 
 class TransitionRun:
-    """A state machine that tracks the execution of a plan transition and rolls it back on failure.
+    """A state machine that tracks the switch to a new GPU allocation, and rolls it back on failure.
 
-    `start`, `done` and `failed` return the steps that the caller should begin next. Reports on steps that
-    have already ended or belong to another version are ignored. To cut a slow drain short, call `done` for
-    it. The following stop aborts the remaining requests.
+    The caller executes the steps that `start`, `done` and `failed` return, and reports each result. Reports
+    on steps that have already ended or belong to another transition are ignored. To cut a slow drain short,
+    report it as `done`. The replica's stop then aborts the remaining requests.
 
-    After a failure, running steps finish and completed steps are undone in reverse order, which restores the
-    old GPUs and ids. If an undo fails `UNDO_ATTEMPTS` times, the rollback undoes what it still can and ends
-    as `broken`. The next transition then starts from `placement`.
+    After a failure, running steps finish, and completed steps are undone in reverse order. This restores the
+    old GPU assignment and replica ids. If an undo fails `UNDO_ATTEMPTS` times, the rollback undoes what it
+    still can and ends as `broken`. The next transition then starts from whatever `placement` remains.
     """
 
     def __init__(self, transition: Transition, active: ActivePlan, version: int) -> None:
@@ -598,9 +602,10 @@ class TransitionRun:
     # Helpers
 
     def _end(self, step: Step) -> int | None:
-        """Mark a step as ended and return the number of the planned step that it executes or undoes.
+        """Remove a step from those in flight, and return its number in the transition's plan.
 
-        Return None for a stale report.
+        For a rollback step, return the number of the step that it undoes. Return None if the step is not in
+        flight.
         """
         if step.version != self.version or step.number not in self._under_way:
             return None
@@ -680,7 +685,10 @@ class TransitionRun:
         return tuple(begun)
 
     def _continue_undo(self, number: int) -> tuple[Step, ...]:
-        """Begin the next change that undoes a step or, if none remains, start undoing its dependencies."""
+        """Begin the next change needed to undo step `number`, and return the steps to execute.
+
+        Once that step is fully undone or is stuck, move on to undoing the steps that it depended on.
+        """
         for change in tuple(self._way_back[number]):
             if self._targets_dead_replica(change):
                 self._apply(change)

@@ -4,20 +4,15 @@ Python integers are exact at any size, so sums of durations do not depend on the
 skips a thousand steps lands on the same tick as one that simulates each. Seconds are used only at the
 interface to the controller and the record.
 
-The order of events within a tick must not depend on the engine implementation. SimPy orders events by (time,
+Both kinds of engine must also see simultaneous events in the same order. SimPy orders events by (time,
 priority, creation), so the priorities are fixed here:
 
-    ARRIVAL   everything that is not an engine step: tool returns, timers, end of a weight load, trainer,
-        faults
+    ARRIVAL   anything but an engine step: tool returns, timers, finished weight loads, trainer, faults
     STEP + i  the step boundary of engine i
     KICK + i  idle engine i starts stepping
 
 `Clock` tracks how far the current tick has advanced in this order, so that an engine that skips steps can
-tell whether a skipped boundary at this tick has passed. This works because a step lasts at least one tick, so
-all boundaries of a tick are known before it begins. Once engine j has processed its boundary, all engines i
-<= j with a boundary at this tick have passed theirs. Anything that engine j's callbacks schedule for this
-tick (ARRIVAL) runs before the next engine's boundary. Kicks trigger no callbacks, so nothing follows them
-within a tick.
+tell whether a skipped boundary at this tick has passed.
 """
 
 from collections.abc import Callable
@@ -121,14 +116,14 @@ class Clock:
         self._halted = True
 
     def call_later(self, delay: int, callback: Callable[[], None]) -> None:
-        """Schedule `callback()` after `delay` ticks, at `ARRIVAL` priority, which precedes engine steps."""
+        """Schedule `callback()` after `delay` ticks. It runs before any engine step still due at that tick."""
         self.wake([lambda _: callback()], ARRIVAL, delay)
 
     def take_indices(self, count: int) -> int:
         """Reserve `count` consecutive engine indices and return the first.
 
-        Pipelines that share a clock need this, because engines with the same index could not tell whose step
-        boundary has passed. A single pipeline simply counts from 0.
+        An engine's index orders its steps within a tick, so RL pipelines that share a clock must not reuse
+        indices. A pipeline with its own clock can simply count from 0.
         """
         first = self._num_indices
         self._num_indices += count
@@ -141,4 +136,8 @@ class Clock:
 
     def boundary_passed(self, engine_index: int) -> bool:
         """Return whether the engine's step boundary, if it falls on the current tick, has already passed."""
+        # A step lasts at least one tick, so all boundaries of a tick are known before it begins. Once engine j
+        # has processed its boundary, all engines i <= j with a boundary at this tick have passed theirs.
+        # Anything that engine j's callbacks schedule for this tick (ARRIVAL) runs before the next engine's
+        # boundary. KICK events trigger no callbacks, so nothing follows them within a tick.
         return self._tick == self.env._now and engine_index <= self._rank

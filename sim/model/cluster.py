@@ -106,7 +106,11 @@ def _evaluation(resolved: Resolved) -> EvaluationPlan | None:
 
 
 def _rollout_cost_config(resolved: Resolved) -> RolloutCostConfig:
-    """Return `cost.rollout`, resolving `dispersed_kv: multi_turn` from the workload's first trajectories."""
+    """Return the `cost.rollout` settings, adapted to the workload.
+
+    `dispersed_kv: multi_turn` models slower KV cache reads only for multi-turn workloads. It becomes `never`
+    if the workload's first trajectories are single-turn.
+    """
     config = resolved.experiment.cost.rollout
     if config.dispersed_kv == "multi_turn" and has_single_turns(resolved):
         return dataclasses.replace(config, dispersed_kv="never")
@@ -194,9 +198,10 @@ class _Replicas:
         )
 
     def _cost(self, tp: int) -> ReplicaCost:
-        """Return the cost model for a TP size, from the same source as those of the initial replicas.
+        """Return the cost model for a TP size, which may be one that no initial replica has.
 
-        A difference between two sources would otherwise look like a difference between TP sizes.
+        All sizes must use the same source of timing data, unless `cost.rollout.allow_mixed` is set. A
+        difference between sources would otherwise look like a difference between TP sizes.
         """
         known = self._costs.get(tp)
         if known is not None:
@@ -247,7 +252,7 @@ class _Replicas:
 class _Trainers:
     """A factory for simulated trainers of any parallel layout.
 
-    Settings outside `LAYOUT` are taken from the experiment's own layout, `layout`.
+    Only the parallel sizes and the micro-batch size vary. All other settings come from the experiment.
     """
 
     def __init__(self, experiment: ExperimentConfig) -> None:

@@ -62,10 +62,11 @@ class World:
         cluster: The node topology, or None if unknown. Without it, the replicas and trainer cannot change.
         solve: The plan search, or None if the run does not plan.
         colocated: Whether the trainer shares the GPUs of all replicas except `dedicated_replicas`.
-        train_part_s, train_shared_s: See `TrainerPlan`.
+        train_part_s: Predicts the time of one part of a streamed train step.
+        train_shared_s: Predicts training time if the trainer computes shared prompts once or skips groups.
         train_layout: The trainer's layout, used if `cluster` is None.
         broadcasts: Whether weight loads need the trainer, so that they cannot overlap with its steps.
-        skips_equal_rewards: Whether groups whose rewards are all equal are left out of `train_shared_s`.
+        skips_equal_rewards: Whether the trainer skips groups whose rewards are all equal.
         slots: The concurrency limits on tool calls and rewards, or None if unlimited.
         max_prompts: The number of groups after which the workload ends.
     """
@@ -113,7 +114,7 @@ def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | 
 
 
 def _evaluation_alone_s(world: World, config: SimConfig) -> float:
-    """Simulate one evaluation on otherwise idle engines and return its duration."""
+    """Return the seconds that one pass over the evaluation set takes on otherwise idle engines."""
     clock = Clock()
     evaluator = _evaluator(clock, world, config)
     assert evaluator is not None
@@ -254,10 +255,10 @@ class SimDriver:
             self._evaluator.last_version = version
 
     def evaluation_figures(self) -> dict[str, float]:
-        """Return the metrics of the run's evaluations, if any. Call this after the run ends.
+        """Return the metrics of the run's passes over the evaluation set, if any. Call this after `run`.
 
-        As in a real run's record, the evaluations before the first step and after the last are excluded from
-        the run's time.
+        As in a real run, the passes before the first train step and after the last do not count toward the
+        run's time.
         """
         if self._evaluator is None:
             return {}
@@ -301,7 +302,7 @@ class SimDriver:
         )
 
     def _check_end(self, event: ev.Event) -> None:
-        """End the run if it has finished or stalled. Called when the controller is at rest after `event`."""
+        """End the run if it has finished or stalled. `event` is the last event that was handled."""
         polled = isinstance(event, ev.MetricsSampled)
         reason = self._controller.end_reason()
         # With polling, a policy may be waiting for the next poll, so only a poll with no effect is a stall.

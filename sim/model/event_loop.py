@@ -49,13 +49,13 @@ class SimClockPort:
 class EventLoop:
     """Feeds simulated events to the controller in order, records each step and dispatches its actions.
 
-    Set `ports` before the first event. It is not a constructor argument, because building the ports requires
-    `emit`.
+    Set `ports`, the components that execute actions, before the first event. They cannot be passed to the
+    constructor, because building them requires this loop's `emit`.
 
     Args:
         record: Called with every controller step.
-        at_rest: Called with the last handled event when the queue is empty and `Controller.is_at_rest` is
-            true.
+        at_rest: Called with the last handled event whenever the run may be over (`Controller.is_at_rest`) and
+            no event is queued.
     """
 
     def __init__(
@@ -79,7 +79,10 @@ class EventLoop:
         self._last_acting: Step | None = None
 
     def begin(self, first: ev.Event, then: Callable[[], None]) -> None:
-        """Start the run by handling `first`, then the events that `then()` emits, then any that these trigger."""
+        """Start the run with the event `first`.
+
+        The events that `then()` emits are handled right after `first`, ahead of any that `first` triggers.
+        """
         self._handling = True
         then()
         self._handling = False

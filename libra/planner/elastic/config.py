@@ -1,6 +1,6 @@
 """Settings for lending rollout GPUs to the trainer, in the `global_resource_planner` section.
 
-The key names follow the cluster manual.
+The key names follow the cluster manual (docs/reference/cluster_manual.md).
 """
 
 from dataclasses import dataclass
@@ -31,7 +31,9 @@ class ElasticHybridConfig:
     elastic_hybrid_release_train_rollout_ratio: float = 0.90
     """The ratio of training time to rollout time at which the `published` rule recalls lent GPUs."""
     elastic_hybrid_max_rollout_pressure: float = 0.80
-    """The utilization of the rollout queue or slots at which the `published` rule lends no GPUs."""
+    """The rollout load at which the `published` rule recalls all lent GPUs and lends none. The load is the
+    larger of queued requests per engine sequence slot and the fraction of the concurrency limit in use.
+    """
     elastic_hybrid_min_gain_ratio: float = 0.05
     """The fraction of step time that the `paying` rule must expect to save before it lends or recalls GPUs."""
     elastic_hybrid_join_timeout_s: float = 180.0

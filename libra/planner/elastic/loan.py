@@ -78,10 +78,12 @@ class Loan:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """An instruction for the GPUs of a loan to enter `state` and carry out its work.
+    """An instruction for the rollout GPUs lent to the trainer to move to the next stage of their loan.
 
     Attributes:
-        membership_epoch: The `HybridPool` counter that increases whenever a loan starts or stops training.
+        generation: The loan's id.
+        membership_epoch: A counter that increases whenever any loan starts or stops training, so that
+            outdated gradients can be rejected.
     """
 
     generation: int
@@ -93,10 +95,11 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A message that some GPUs of a loan have completed the work of `state`.
+    """A message that some GPUs lent to the trainer have completed a stage (`state`) of their loan.
 
     Attributes:
-        state_version: In `fetching_state`, the version of the trainer state that they fetched.
+        generation: The loan's id.
+        state_version: The version of the weights that the GPUs fetched, if the stage is `fetching_state`.
     """
 
     generation: int

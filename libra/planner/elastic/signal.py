@@ -32,7 +32,8 @@ class PoolSituation:
         num_lent: The replicas on loan, including those still joining.
         capacity: The maximum that could be on loan (`HybridPool.capacity`).
         train_s, rollout_s: The predicted times per step.
-        pressure: The utilization of the rollout queue or of its slots, whichever is higher.
+        pressure: The rollout load: queued requests per engine sequence slot or, if higher, the fraction of
+            the concurrency limit in use.
         num_planned: The additional replicas that the planner's candidate plan gives the trainer.
     """
 
@@ -51,9 +52,11 @@ def borrow_signal(
     step_s: Callable[[int], float],
     change_s: Callable[[int], float],
 ) -> BorrowSignal:
-    """Decide how many trainer replicas to borrow from rollout, using the configured rule.
+    """Decide how many trainer replicas to run on borrowed rollout GPUs, using the configured rule.
 
-    `paying_signal` describes `step_s` and `change_s`.
+    Args:
+        step_s: Predicts the step time for a number of borrowed replicas.
+        change_s: Gives the cost, in seconds, of adding or removing a number of replicas.
     """
     if config.elastic_hybrid_rule == "published":
         return published_signal(config, situation)
@@ -61,9 +64,10 @@ def borrow_signal(
 
 
 def published_signal(config: ElasticHybridConfig, situation: PoolSituation) -> BorrowSignal:
-    """Decide how many trainer replicas to borrow, using the thresholds of the public Libra artifact.
+    """Decide how many trainer replicas to borrow, by thresholds on the ratio of training to rollout time.
 
-    This rule serves as a baseline.
+    This baseline is the rule in the code published with the Libra paper. High rollout load or a planned
+    larger trainer overrides the ratio.
     """
     ratio = situation.train_s / max(situation.rollout_s, 1e-6)
     reason = f"training takes {ratio:.2f} of rollout (predicted)"
@@ -90,9 +94,9 @@ def paying_signal(
 ) -> BorrowSignal:
     """Choose the number of borrowed trainer replicas that minimizes step time, if changing pays off.
 
-    A change must recoup its cost before the signal expires, and save more than
-    `elastic_hybrid_min_gain_ratio` of a step. Prediction errors within a quarter of that ratio, in either
-    direction, therefore cause at most one change.
+    A change must recoup its cost within `elastic_hybrid_signal_ttl_steps` steps. It must also save more than
+    `elastic_hybrid_min_gain_ratio` of a step. This margin prevents oscillation: prediction errors of up to a
+    quarter of that ratio cause at most one change.
 
     Args:
         step_s: Predicts the end-to-end step time for a number of borrowed replicas, or infinity if

@@ -10,10 +10,11 @@ Unit: TypeAlias = tuple[PlacedReplica, ...]
 
 
 def lending_units(replicas: Sequence[PlacedReplica], trainer_gpus: int, gpus_per_node: int) -> list[Unit]:
-    """Form minimal, disjoint groups of rollout replicas, each with a multiple of `trainer_gpus` GPUs.
+    """Group rollout replicas into the smallest disjoint units that can be lent to the trainer.
 
-    If a trainer replica fits on one node, no group spans nodes. Groups of replicas that appear early in
-    `replicas` come first.
+    A unit's GPU count is a multiple of `trainer_gpus`, the size of one data-parallel trainer replica. If that
+    size fits on one node, no unit spans nodes. Units are ordered by their last member's position in
+    `replicas`.
     """
     on_one_node = trainer_gpus <= gpus_per_node
     by_node: dict[int, list[Unit]] = {}

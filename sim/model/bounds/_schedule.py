@@ -13,7 +13,7 @@ class Samples:
 
     Attributes:
         batch: The index of the train step that consumed each trajectory, or 0 without a trainer.
-        num_resumed: An upper bound on how often each trajectory's turns were resumed.
+        num_resumed: An upper bound on how often each trajectory's generation was interrupted and resumed.
         max_staleness: The run's staleness bound.
     """
 
@@ -25,18 +25,22 @@ class Samples:
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """Lower bounds on the time that each trajectory requires.
+    """Lower bounds on the rollout time of each trajectory.
 
     Attributes:
-        alone_s: Its latency if it is served alone.
-        work_s: Its work divided by the combined capacity of all replicas.
+        alone_s: The trajectory's latency if nothing else is served.
+        work_s: The trajectory's compute divided by the combined throughput of all replicas.
     """
 
     alone_s: Floats
     work_s: Floats
 
     def by_batch(self, batch: Ints, num_batches: int) -> tuple[list[float], list[float]]:
-        """Return the maximum `alone_s` and the total `work_s` of each batch."""
+        """Return each batch's longest trajectory latency and its total work, both in seconds.
+
+        Args:
+            batch: Each trajectory's batch index.
+        """
         longest_s = np.zeros(num_batches)
         np.maximum.at(longest_s, batch, self.alone_s)
         return longest_s.tolist(), np.bincount(batch, self.work_s, num_batches).tolist()
@@ -48,8 +52,9 @@ def earliest_end_s(
     """Return a lower bound on the time at which the last train step ends.
 
     Args:
-        whole: The trajectories' minimum times, counted from the start of the run.
-        steps: The duration of each train step, and of the streamed gradient accumulation before it.
+        whole: The minimum time to generate each trajectory from start to end.
+        after_first_token: The same, counting only the part after its first output token.
+        steps: For each train step, its duration and that of the streamed gradient accumulation before it.
     """
     longest_s, work_s = whole.by_batch(samples.batch, len(steps))
     window_longest_s, window_work_s = after_first_token.by_batch(samples.batch, len(steps))

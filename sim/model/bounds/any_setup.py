@@ -23,9 +23,10 @@ from sim.model.world.plan import ReplicaPlan
 
 PATH_WEIGHTS: Final = (0.0, 0.01, 0.02, 0.035, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 0.7, 1.0)
 FIXED_SHARES: Final = (0.5, 0.75, 1.0)
-"""The fractions of an engine step's fixed time to charge to the critical path. With `PATH_WEIGHTS`, the
-weights of the path against GPU time, they form the grid of the joint bound. Every grid point gives a valid
-bound.
+"""The fractions of an engine step's fixed time to charge to the critical path.
+
+The bound that combines critical path and GPU time tries each fraction with each weight of the path in
+`PATH_WEIGHTS`. Every pair gives a valid bound.
 """
 _MANY_TOKENS: Final = 1e10
 """A token count so large that a train step's time per token equals that of full micro-batches."""
@@ -34,15 +35,15 @@ _MANY_TOKENS: Final = 1e10
 class SetupBounds(NamedTuple):
     """Lower bounds on a run's makespan that hold for any GPU split, TP sizes and router.
 
-    Above staleness 0, only `work_s` is a true bound and the others are estimates. If `start_ahead` is
-    enabled, all four account for it.
+    If the staleness bound is above 0, only `work_s` is a true bound and the others are estimates. If the run
+    enables sandbox prewarming (`start_ahead`), all four account for it.
 
     Attributes:
-        tail_s: The critical path: the longest trajectories that the staleness bound serializes, each served
-            alone and then trained on.
+        tail_s: The critical path: the time to generate and train on the longest trajectories of batches that
+            the staleness bound keeps from overlapping. Each is served alone.
         work_s: The time to process all tokens at their minimum GPU cost.
-        joint_s: A bound that combines both limits, and is at least as large as either.
-        started_ahead_s: The joint bound if environments start before their batch is admitted.
+        joint_s: A bound that combines `tail_s` and `work_s`, and is at least as large as either.
+        started_ahead_s: The value that `joint_s` would have with sandbox prewarming.
     """
 
     tail_s: float
@@ -91,7 +92,7 @@ def _bounds_s(
     trainers: Sequence[TrainCost],
     experiment: ExperimentConfig,
 ) -> tuple[float, float, float]:
-    """Return the critical-path, total-work and joint lower bounds on the makespan.
+    """Return makespan lower bounds from the critical path, from the total work, and from both combined.
 
     Args:
         trained_tokens: The number of tokens that the trainer processes for each trajectory.
@@ -158,8 +159,10 @@ def _chain_s(batches_s: Floats, staleness: int) -> float:
 def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) -> Floats:
     """Return a lower bound on each batch's duration, based on its slowest groups.
 
-    It is the maximum over groups of the group's earliest end, plus the time to train on it and on all groups
-    that cannot end earlier.
+    Once a group finishes, the trainer must still process it and all slower groups.
+
+    Args:
+        groups_s: The earliest time at which each group can finish, [batches, groups].
     """
     latest_first = np.argsort(-groups_s, axis=1)
     later_tokens = np.take_along_axis(tokens, latest_first, axis=1).cumsum(axis=1)
@@ -193,14 +196,14 @@ def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, fl
 def _joint_costs(
     pieces: makespan.Pieces, pools: Sequence[makespan.Pool], gpu_shares: Floats
 ) -> Iterator[tuple[float, Floats, Floats]]:
-    """Yield the per-trajectory costs for the joint makespan bound, at each point of its parameter grid.
+    """Yield trajectory costs for a makespan bound that is a weighted sum of GPU time and critical path.
 
-    An engine step that serves the critical path counts both as GPU time and as path time. The path pays the
-    step's fixed time, so other tokens can join the step at their marginal cost, or run elsewhere at full
-    cost.
+    An engine step that serves the critical path counts toward both terms. The path pays the step's fixed
+    time, so other tokens can join that step at their marginal cost, or run elsewhere at full cost.
 
     Yields:
-        The path's weight, each trajectory's cost, and its extra cost if it is on the path.
+        For each choice of the bound's parameters: the critical path's weight, each trajectory's cost, and its
+            extra cost if it is on the path.
     """
     for share in FIXED_SHARES:
         joining: list[makespan.Pool] = []
