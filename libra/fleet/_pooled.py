@@ -1,11 +1,12 @@
 """The protocol by which a training run uses a shared GPU pool, in both the simulator and the executor.
 
-    step      acquire the trainer's GPUs -> train -> publish -> sync the replicas that are awake -> release
-    streamed  acquire in the rollout's tail -> accumulate as groups complete -> as above
+For each train step, the run acquires the trainer's GPUs, trains, publishes the weights, syncs the rollout
+replicas that are awake, and releases the GPUs. Streaming training acquires them near the end of the rollout,
+to accumulate gradients as groups complete.
 
 The run's own controller decides when to train and how to route turns. This module reads that controller's
-state and decides what to send to the pool, and when. It never blocks or reads a clock itself. The driver
-supplies time and timers through `PoolPort`.
+state and decides what to send to the pool. It never blocks or reads a clock: `PoolPort` supplies time and
+timers.
 """
 
 from collections.abc import Callable
@@ -34,17 +35,19 @@ STALLED: Final = "it stalled: nothing is in flight, and its policies start nothi
 
 STREAM_TAIL: Final = 1 / 8
 """The fraction of a batch's groups (at least one group) that may be unfinished when a streaming trainer
-acquires its GPUs. It keeps them until the step, so an earlier start would leave them idle for most of the
-rollout.
+acquires its GPUs. The trainer keeps the GPUs until the step, so an earlier start would leave them idle for
+most of the rollout.
 """
 
 
 class DemandReporter:
     """Reports a pipeline's need for rollout GPUs (its demand) and its progress to the shared GPU pool.
 
-    Demand is open while any admitted trajectory is unfinished, so it opens before the first turn is routed.
+    The pipeline has demand while any trajectory is active, so the pool is notified before the first
+    generation request needs an engine.
 
     Args:
+        tell: Sends an event to the pool.
         serving_gpu_s: Returns the GPU-seconds that the pipeline's rollouts have used so far.
     """
 
@@ -66,9 +69,9 @@ class DemandReporter:
         self._told: tuple[int, int, int] | None = None
 
     def follow(self, view: ClusterView, total_steps: int) -> None:
-        """Report changes in rollout demand and progress to the pool. Call this after every controller step.
+        """Report the need for rollout GPUs and the progress to the pool. Call this after every controller step.
 
-        Each train step begins a new rollout.
+        Each new weight version is reported as a new rollout.
         """
         trainer, num_active = view.trainer, view.num_active
         self._num_ended = sum(map(view.count, (Place.FINISHED, Place.TRAINING, Place.TRAINED, Place.DROPPED)))
@@ -147,12 +150,14 @@ class StepClock(Protocol):
 class PoolPort:
     """The callbacks that the simulator or executor provides so that a run can use a shared GPU pool.
 
-    Each `Then` argument is a continuation, called once when the operation has finished.
+    Each `Then` argument is a callback, called once when the operation has finished.
 
     Attributes:
+        tell: Send an event to the pool.
         acquire, release: Acquire or release the trainer's GPUs.
         discard: Drop the accumulated gradients.
-        times: Return a step's timestamps by step number, creating them with `demand_s` set on first use.
+        times: Return the timestamps of a train step, by number. The first call creates them, and sets the
+            rollout's start time, `demand_s`.
         stalled: End the run because it has stalled.
     """
 
@@ -168,9 +173,9 @@ class PoolPort:
 
 
 class _Hold(Enum):
-    """The state of the trainer's GPU allocation.
+    """The state of the trainer's claim on its GPUs in the shared pool.
 
-    `TRAINED` means that the step has finished, but the controller has not been notified yet.
+    In `TRAINED`, the train step has finished, but the run's controller has not been notified yet.
     """
 
     FREE = auto()
@@ -182,10 +187,14 @@ class _Hold(Enum):
 
 
 class PoolProtocol:
-    """A run's client of the shared GPU pool, which reports rollout demand and acquires and releases trainer GPUs.
+    """A run's client of the shared GPU pool, which requests rollout GPUs and acquires and releases trainer GPUs.
 
-    The driver calls `follow` after every controller step, `acquire` before the trainer computes, and
-    `trained` before emitting `TrainStepFinished`. It routes the trainer's actions through a `StreamingGate`.
+    The simulator or executor must:
+
+    - call `follow` after every controller step;
+    - call `acquire` before the trainer computes;
+    - call `trained` before emitting `TrainStepFinished`;
+    - wrap its trainer in a `StreamingGate`.
     """
 
     def __init__(
@@ -216,7 +225,11 @@ class PoolProtocol:
         self._is_over = False
 
     def follow(self, step: Step) -> None:
-        """After a controller step, report rollout demand, and release the trainer's GPUs if weights are synced."""
+        """Update the pool after a step of the run's controller.
+
+        This reports the need for rollout GPUs, and releases the trainer's GPUs once a weight sync has
+        finished.
+        """
         event, view = step.event, self._view
         if isinstance(event, run.RunEnding):
             self._is_over, self._starving = True, None
@@ -250,7 +263,7 @@ class PoolProtocol:
         return bool(view.groups) if view.source_exhausted else view.supply is Supply.PULL
 
     def report_loads(self) -> None:
-        """Report to the pool how many tokens each replica would lose by sleeping, if the counts have changed."""
+        """Report each replica's in-flight tokens to the pool, if they changed. Sleeping would lose these tokens."""
         tokens, awake = [0] * self._num_ranks, self._awake()
         for trajectory in self._view.trajectories.values():
             if trajectory.replica_id in awake:
@@ -347,10 +360,10 @@ class PoolProtocol:
         self._port.release(self._released)
 
     def _watch_starvation(self) -> None:
-        """Start or cancel the timer that releases an idle trainer's GPUs while its rollout has no awake replica.
+        """Release an idle trainer's GPUs after a timeout, if its pipeline has no rollout replica awake.
 
-        Two streaming trainers can deadlock, each on the GPUs that the other's rollout needs. So a trainer
-        waits only as long as its gradients took to compute, and then discards them.
+        This breaks a deadlock in which two streaming trainers each occupy the GPUs that the other's rollout
+        needs. The timeout equals the time spent on the accumulated gradients, which are then discarded.
         """
         trainer = self._view.trainer
         if self._hold is not _Hold.HELD or trainer.stepping or trainer.accumulating or self._awake():
@@ -367,13 +380,14 @@ def spare_ranks(spec: PipelineSpec) -> set[int]:
 
 
 class StreamingGate:
-    """A `TrainerPort` wrapper that defers gradient accumulation until the trainer should take its pooled GPUs.
+    """A trainer wrapper that delays streaming training, so that shared GPUs are not taken too early.
 
-    A deferred accumulation is reported as finished immediately. The next accumulation or the train step
-    computes it, along with any gradients that were discarded.
+    Until the batch is nearly complete, a request to accumulate gradients is reported as finished but only
+    queued. The next accumulation that runs, or the train step, computes the queued work. It also recomputes
+    any gradients that were discarded to free the GPUs.
 
     Args:
-        now_s: The run's own clock.
+        now_s: Returns the time on the run's own clock.
     """
 
     def __init__(
@@ -389,9 +403,9 @@ class StreamingGate:
         return self._parts[num_parts if num_discards == self._protocol.num_discards else 0 :]
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
-        """Accumulate gradients for these groups and any deferred groups, or defer them if it is too early.
+        """Queue the action's groups, and compute all queued gradients if the trainer may use its GPUs now.
 
-        An action without groups discards the accumulated gradients.
+        An action without groups discards the queue and the accumulated gradients.
         """
         self._parts.append(action)
         if not action.group_ids:
@@ -408,7 +422,7 @@ class StreamingGate:
         self._emit(run.GradientsAccumulated(action_id, now_s, now_s))
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
-        """Start a train step, including the trajectories whose gradients were deferred or discarded."""
+        """Start a train step, adding the queued trajectories whose gradients are still missing."""
         tokens = tuple(
             chain(*(part.trajectory_tokens for part in self._uncomputed_parts()), action.trajectory_tokens)
         )

@@ -2,11 +2,11 @@
 
 `Coordinator` yields the operations that move an engine through these states:
 
-    shell -> offloaded -> loading -> active -> disabling -> offloaded -> ...
+    shell (not built) -> offloaded -> loading -> active -> disabling -> offloaded -> ...
 
 - To sleep, it closes routing, aborts turns, releases memory, and confirms that the memory is free.
 - To wake, it restores memory, loads the latest published weights (initially step -1), and opens routing.
-- A failure leaves the engine `broken`, which gets no turns, and is reported to the pool.
+- If either fails, the engine becomes `broken` and gets no turns. The caller reports the failure to the pool.
 - A weight sync reaches all active engines or raises. Paused engines resume either way.
 """
 
@@ -45,7 +45,7 @@ class ControlPlane:
     # Orchestrator
 
     def allocate_pipeline_id(self, kind: str) -> str:
-        """Return a pipeline id that this control plane has never issued before."""
+        """Return a pipeline id `<kind>_<12 hex digits>` that this control plane has never issued before."""
         pipeline_id = allocate_pipeline_id(kind, self._rng, self._given)
         self._given.add(pipeline_id)
         return pipeline_id
@@ -93,10 +93,15 @@ class ControlPlane:
     def request_gpus(
         self, now: float, cluster_id: str, priority: Priority, *, step: int = 0, target: int | None = None
     ) -> FleetStep:
-        """Request all GPUs of a cluster (one role of a pipeline, such as its trainer).
+        """Request GPUs for one role of a pipeline, such as its trainer or its rollout engines.
 
-        At `GENERATION` priority, instead request a variable number of engines for rollout number `step`,
-        which needs `target` trajectories.
+        At `GENERATION` priority, the pool decides how many engines to wake. Any other priority requests all
+        of the role's GPUs at once.
+
+        Args:
+            cluster_id: The pipeline and role, as `<pipeline_id>_<role>`.
+            step: The rollout's number, for `GENERATION`.
+            target: The number of trajectories needed, which `GENERATION` requires.
         """
         pipeline_id, role = split_cluster_id(cluster_id)
         if priority is not Priority.GENERATION:
@@ -108,7 +113,10 @@ class ControlPlane:
         return self._submit(now, ev.DemandOpened(pipeline_id, step, target))
 
     def notify_release_gpus(self, now: float, cluster_id: str) -> FleetStep:
-        """Notify the pool that a cluster's GPUs are free. A second release is rejected."""
+        """Notify the pool that a cluster (one role of a pipeline) has freed its GPUs.
+
+        A second release is rejected.
+        """
         return self._submit(now, ev.GpusReleased(*split_cluster_id(cluster_id)))
 
     def notify_release_then_request_gpus(
@@ -178,7 +186,7 @@ EngineSteps: TypeAlias = Generator[OnEngines, Any, None]
 class Coordinator:
     """Sequences the sleep, wake-up and weight sync operations of one pipeline's inference engines.
 
-    Engine i is rank i of the pipeline's rollout.
+    An engine's index is the `rank` in the GPU pool's commands.
     """
 
     def __init__(self, pipeline_id: str, num_engines: int) -> None:
@@ -245,9 +253,10 @@ class Coordinator:
             yield OnEngines(EngineWork.RESUME, active, step)
 
     def _wake_operations(self) -> Iterator[EngineWork]:
-        """Yield the operations that wake engines, reloading weights if newer ones are published meanwhile.
+        """Yield the operations that wake engines and load the latest weights.
 
-        The reload is needed because a weight sync reaches only active engines.
+        A weight sync skips engines that are still waking, so the load repeats if newer weights appear
+        meanwhile.
         """
         yield EngineWork.TAKE_MEMORY
         loaded_step = self._ready_step

@@ -1,14 +1,14 @@
 """The shared GPU pool's controller, and the policy that decides when to call the allocator.
 
-A driver runs this loop:
+The caller runs this loop:
 
     step = fleet.handle(now, event)
     for command in step.commands: send(command.pipeline_id, command)
     wake_me_at(step.look_again_s)      # and then handle(now, Tick())
 
 An invalid request sets `step.refused` and changes nothing. A pipeline that fails or responds too late is
-quarantined with its GPUs. With `strict`, that also stops all other pipelines. A pipeline that is silent for
-`lease_s` is closed.
+stopped, and its GPUs stay unavailable until it has exited. With `FleetConfig.strict`, all other pipelines are
+stopped too. A pipeline that is silent for `FleetConfig.lease_s` is also stopped.
 """
 
 from collections.abc import Iterable, Mapping
@@ -67,12 +67,12 @@ class FleetPolicy(Protocol):
 
 @value
 class FleetStep:
-    """The result of handling one GPU pool event: the plans applied and the commands to execute.
+    """The result of handling one GPU pool event: the allocation changes made and the commands to execute.
 
     Attributes:
         seq: The event's sequence number.
         refused: Why the event was rejected, or empty.
-        look_again_s: The time by which the driver must send a `Tick`.
+        look_again_s: The time by which the caller must send a `Tick` (timer event), or infinity.
     """
 
     seq: int
@@ -193,7 +193,10 @@ class FleetController:
         return []
 
     def _keeps_revision(self, event: ev.FleetEvent) -> bool:
-        """Return whether an event, not yet applied, is too minor to increment `FleetView.revision`."""
+        """Return whether an event, not yet applied, is too minor to justify a new allocation decision.
+
+        Such events, like most progress reports, leave the change counter `FleetView.revision` as it is.
+        """
         if isinstance(event, ev.RankAsleep):
             # If all of the rank's GPUs are promised to others, no further rank can wake on them.
             return not rank_gpus(self._ledger, event.pipeline_id, event.rank) & ~self._ledger.promised
@@ -292,9 +295,12 @@ to wake a replica.
 class Allocation:
     """A GPU pool policy that calls an allocator, skipping events that cannot change its decision.
 
-    An allocator with `minds_progress = False` is not called for mere progress reports, which are most events
-    (see `FleetView.revision`). Its call is also delayed after a replica wakes, unless a request is waiting
-    for that replica's GPUs. The allocator's `look_again_s` stays in effect until its next call.
+    An allocator can set `minds_progress = False` to be called even less:
+
+    - Routine progress reports, which are most events, are skipped (see `FleetView.revision`).
+    - Replica wake-ups are batched for `SETTLE_S`, unless a request is waiting for the replica's GPUs.
+
+    A timer that the allocator requests (`look_again_s`) stays in effect until its next call.
     """
 
     def __init__(self, allocator: Allocator) -> None:
@@ -322,6 +328,9 @@ class Allocation:
 
 
 def _blocks_request(event: ev.RankAwake, view: FleetView) -> bool:
-    """Return whether a GPU request is waiting on this replica, which had to finish waking before it can sleep."""
+    """Return whether a GPU request is waiting for the GPUs of the replica that just woke.
+
+    A waking replica cannot be put to sleep, so the request could not be served earlier.
+    """
     gpus = rank_gpus(view, event.pipeline_id, event.rank)
     return any(gang.state is GangState.WAITING for gang in view.gangs.values() if gang.gpus & gpus)

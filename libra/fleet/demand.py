@@ -1,8 +1,8 @@
 """Tracking of a pipeline's rollout demand: how many trajectories it still needs from a shared GPU pool.
 
-Demand persists from the signal that precedes a rollout until it is closed. A pipeline without open demand
-needs no rollout GPUs, and yields them to other pipelines. Demand is always counted in trajectories, and
-pipelines are compared by their cost per trajectory, `gpu_s_each`.
+A pipeline opens its demand before a rollout and closes it afterwards. Without open demand, it yields its
+rollout GPUs to other pipelines. Demand is always counted in trajectories, and pipelines are compared by their
+GPU-seconds per trajectory.
 """
 
 from collections.abc import Callable
@@ -65,8 +65,8 @@ class Demand:
     def report(self, rollout_id: int, completed: int, target: int) -> None:
         """Record a rollout's progress, ignoring reports for old or closed rollouts.
 
-        Neither count ever decreases, except that the first reported target replaces the target given to
-        `open`.
+        A report for a newer rollout opens that rollout. The first report replaces the initial `target`. After
+        that, `target` and `completed` can only grow.
         """
         self.open(rollout_id, target, self.gpu_s_each)
         if rollout_id == self.rollout_id and (self.is_open or self.state is DemandState.PAUSED):
@@ -119,9 +119,9 @@ class ToolWaits:
         self._is_paused = False
 
     def follow(self, view: ClusterView) -> None:
-        """Start the pause timer if all active trajectories are in tool calls, or else cancel it and resume.
+        """Schedule a pause of the pipeline's GPU demand if all active trajectories are waiting for tools.
 
-        Call this after every step of the pipeline's controller.
+        Otherwise, cancel any scheduled pause and resume the demand. Call this after every controller step.
         """
         if not 0 < view.num_active == view.count(Place.IN_TOOL):
             self._wait = None

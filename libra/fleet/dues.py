@@ -1,11 +1,11 @@
 """Fair-share accounting of rollout GPUs: each pipeline's allocation, fair share and accumulated deficit.
 
-A GPU's time is divided by weight among the pipelines that could use it at that moment: their rollout is
-mapped to it, their demand is open, and it is not held for another role, such as training. A fair share is
-capped at one replica per remaining trajectory, and the excess is not redistributed.
+Each GPU is divided by weight among the pipelines that currently need rollout GPUs and can run a replica on
+it. GPUs in other use, such as training, are excluded. A fair share is capped at one replica per remaining
+trajectory, and the excess is not redistributed.
 
 A pipeline's allocation is the GPUs of its waking, serving and draining replicas. Allocation and fair share
-count only while its demand is open, and are exact between changes.
+count only while the pipeline needs rollout GPUs. Both are updated at every change, not sampled.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,17 +32,18 @@ rotation evens out the deficits within one interval.
 
 
 def next_told_s(now_s: float) -> float:
-    """Return the next time at which the pipelines' fair-share deficits are published."""
+    """Return the time of the next periodic snapshot of how much GPU time each pipeline is owed."""
     return (now_s // TOLD_EVERY_S + 1.0) * TOLD_EVERY_S
 
 
 @value
 class Rates:
-    """One pipeline's current and fair-share number of rollout GPUs.
+    """The number of rollout GPUs that a pipeline has now, and its fair share.
 
     Attributes:
-        is_open: Whether the pipeline needs rollout GPUs.
+        is_open: Whether the pipeline needs rollout GPUs. If not, both counts are 0.
         is_unserved: Whether it needs them but has no serving replica.
+        due_gpus: The fair share.
     """
 
     is_open: bool = False
@@ -55,10 +56,11 @@ CLOSED: Final = Rates()
 
 
 class DueRates:
-    """A tracker of each pipeline's current and fair-share number of rollout GPUs in a shared pool.
+    """A tracker of how many rollout GPUs each pipeline has in a shared pool, and of its fair share.
 
     Attributes:
-        changed: The rates that the last event changed, with `CLOSED` for pipelines that have left.
+        changed: The counts that the last event changed, by pipeline. A pipeline that has left gets zeros
+            (`CLOSED`).
     """
 
     def __init__(self, view: FleetView) -> None:
@@ -136,7 +138,12 @@ class DueRates:
 
 @value
 class _Debt:
-    """A pipeline's GPU-second deficit at `since_s`, and how many GPUs below its fair share it has been since."""
+    """The GPU time that a pipeline is owed for having had less than its fair share.
+
+    Attributes:
+        owed_gpu_s: The deficit at time `since_s`.
+        lacks_gpus: The fair share minus the GPUs allocated, constant since `since_s`.
+    """
 
     since_s: float = 0.0
     owed_gpu_s: float = 0.0
@@ -151,8 +158,8 @@ class _Debt:
 class Arrears:
     """A tracker of each pipeline's deficit: its fair share of GPU-seconds minus what it received.
 
-    Deficits are published as of the last multiple of `TOLD_EVERY_S`. So an allocation decision does not
-    depend on its exact timing, on its own effects, or on events of pipelines that share no GPU.
+    Old deficits decay exponentially. The allocator sees only a snapshot, taken every `TOLD_EVERY_S` seconds.
+    This keeps a decision independent of its exact timing, its own effects and unrelated pipelines' events.
     """
 
     def __init__(self, view: FleetView) -> None:
@@ -165,7 +172,7 @@ class Arrears:
     def owed_gpu_s(self, now_s: float) -> Mapping[str, float]:
         """Return each pipeline's fair-share deficit in GPU-seconds, as of the last periodic snapshot.
 
-        A surplus is negative. Pipelines that joined after the snapshot are omitted.
+        A surplus is negative. Pipelines that had no deficit or surplus before the snapshot may be omitted.
         """
         if now_s >= self._next_told_s:
             self._next_told_s = next_told_s(now_s)

@@ -1,8 +1,10 @@
 """The events that pipelines send to a shared GPU pool, and the commands that the pool sends back.
 
-A command is acknowledged by an event with the same epoch, or by `PipelineFailed`. Acknowledgments with an old
-epoch are ignored. Drivers report GPUs as free (`RankAsleep`, `GpusReleased`, `PipelineStopped`) only after
-checking GPU memory, never on an engine's response alone.
+A sleep or wake command has a serial number, its `epoch`. The pipeline responds with an event of the same
+epoch, or with `PipelineFailed`. Responses with an old epoch are ignored.
+
+Pipelines report GPUs as free (`RankAsleep`, `GpusReleased`, `PipelineStopped`) only after checking GPU
+memory, never on an engine's response alone.
 """
 
 from math import inf
@@ -46,7 +48,7 @@ class PipelineStopped:
 
 @value
 class PipelineFailed:
-    """A pipeline has failed, so the pool quarantines it and its GPUs until it has stopped."""
+    """A pipeline has failed, so the pool stops it and lets no other pipeline use its GPUs until it has exited."""
 
     pipeline_id: str
     reason: str
@@ -69,7 +71,7 @@ class GpusRequested:
 
 @value
 class RequestCancelled:
-    """A pipeline has withdrawn a GPU request. If the GPUs were granted meanwhile, it has not used them."""
+    """A pipeline has withdrawn a GPU request. Any GPUs granted in the meantime are unused, and return to the pool."""
 
     pipeline_id: str
     role: Role
@@ -77,9 +79,13 @@ class RequestCancelled:
 
 @value
 class GpusReleased:
-    """A pipeline has released one role's GPUs, and atomically makes the request `then`, if given.
+    """A pipeline has released the GPUs of one role, such as its trainer.
 
-    A release by `actor_infer` after `INITIALIZATION` means that its engines are built and asleep.
+    The rollout role (`actor_infer`) releases its GPUs after initialization, once its engines are built and
+    asleep.
+
+    Attributes:
+        then: An optional GPU request, made atomically with the release.
     """
 
     pipeline_id: str
@@ -142,7 +148,7 @@ class RanksSampled:
 
 @value
 class Heartbeat:
-    """A signal that a pipeline is alive. Its other messages also count as heartbeats."""
+    """A signal that a pipeline is alive. Most of its other messages also count as heartbeats."""
 
     pipeline_id: str
 

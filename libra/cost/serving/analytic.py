@@ -114,14 +114,15 @@ class AnalyticShares:
     has_full_b200_bandwidth: bool = True
 
     def host_per_seq_s(self, tp: int) -> float:
-        """Return the host time per sequence that delays a step with prefill.
+        """Return the CPU time that each sequence adds to launching an engine step with prefill.
 
-        It is lower at TP > 1, because workers launch kernels while the engine's own process schedules.
+        The time is lower at TP > 1, because worker processes launch kernels while the engine process
+        schedules.
         """
         return self.host_seq_s * self.process_share(tp)
 
     def process_share(self, tp: int) -> float:
-        """Return the fraction of the per-sequence host time that is not overlapped at this TP size."""
+        """Return the fraction of the engine's CPU time per sequence that delays a step: 1 at TP 1, less above."""
         return 1.0 if tp == 1 else self.workers_share
 
 

@@ -85,14 +85,18 @@ class Points:
 
 
 def kind_of(columns: Mapping[str, Sequence[str]]) -> str:
-    """Identify a CSV file's format from its columns: `grid`, `mixed` or `other`."""
+    """Identify a benchmark CSV file's format from its columns.
+
+    Return `grid` for separate prefill and decode timings, `mixed` for timings that include steps with both,
+    or else `other`.
+    """
     if all(name in columns for name in GRID_COLUMNS):
         return "grid"
     return "mixed" if all(name in columns for name in MIXED_COLUMNS) else "other"
 
 
 def read_points(path: Path) -> Points:
-    """Read measured timings from a CSV file, raising `UserError` unless it has the grid or mixed format."""
+    """Read engine timings from a benchmark CSV file, raising `UserError` if its format is unknown or invalid."""
     table = read_table(path, (*GRID_COLUMNS, *MIXED_COLUMNS))
     kind = kind_of(table.columns)
     if kind == "other":
@@ -134,7 +138,7 @@ def _check_kinds(table: Table, known: tuple[str, ...]) -> None:
 
 
 def _is_measured(table: Table, row: int, seconds: float) -> bool:
-    """Return true for a positive time and false for `UNMEASURED_S`, and raise `UserError` otherwise."""
+    """Return whether a row has a positive time rather than -1 (not measured). Other values raise `UserError`."""
     if seconds > 0:
         return True
     if seconds == UNMEASURED_S:
@@ -258,11 +262,16 @@ def fit_points(points: Points, start: ReplicaCost, chunk_tokens: int) -> PointFi
 
 
 def front_end_per_token_s(rows: Sequence[tuple[int, int, float]], cost: ReplicaCost) -> float | None:
-    """Estimate the engine front end's time per prompt token from requests with a cached prefix.
+    """Estimate the CPU time per prompt token that an engine spends on a request before scheduling it.
 
-    This is the slope of the time to first token over the prefix length, minus the growth of the step itself.
-    Without a cached prefix, front end and GPU time grow with the same tokens and cannot be separated. Return
-    None unless the rows have at least two prefix lengths.
+    The estimate is how fast the time to first token grows with a cached prefix, minus the growth of the
+    prefill step itself. Uncached prompts would not do, because their CPU and GPU times grow together.
+
+    Args:
+        rows: Tuples of (cached tokens, new tokens, seconds to first token).
+
+    Returns:
+        The seconds per token, or None if the rows have fewer than two prefix lengths.
     """
     if len({cached for cached, _, _ in rows}) < 2:
         return None
@@ -330,7 +339,8 @@ def _fit_decode(rows: Sequence[tuple[int, float, float]], start: ReplicaCost) ->
 def _independent_columns(features: Floats) -> list[int]:
     """Return the indices of the columns that are linearly independent of earlier columns.
 
-    For example, with a single batch size, the fixed term absorbs what it shares with the per-sequence term.
+    Only their coefficients can be fitted. For example, timings at a single batch size cannot separate the
+    per-sequence time from the fixed time.
     """
     kept_columns: list[int] = []
     scale = np.abs(features).max(axis=0)
@@ -416,6 +426,10 @@ def scaled(cost: ReplicaCost, names: Sequence[str], factors: Floats) -> ReplicaC
 
 
 def left_out(error_without: Callable[[int], float], count: int) -> float:
-    """Return the mean absolute leave-one-out error over up to `MAX_LEFT_OUT` of `count` points."""
+    """Return the mean absolute leave-one-out error over up to `MAX_LEFT_OUT` of `count` points.
+
+    Args:
+        error_without: Returns the error at point i of a fit that excludes point i.
+    """
     chosen = np.unique(np.linspace(0, count - 1, min(count, MAX_LEFT_OUT)).astype(int))
     return float(np.mean([abs(error_without(int(index))) for index in chosen]))

@@ -1,8 +1,8 @@
-"""Generation of `catalogue/rollout.yaml` from aiconfigurator-core's operator-level estimates of step times.
+"""Generation of the step-time table `catalogue/rollout.yaml` from the aiconfigurator performance estimator.
 
-The source tables come from its static modes, which exclude queueing, scheduling and host time. The decode
-rows are fitted, while prefill attention and the host times come from `libra.cost.serving.analytic`.
-`fit_tables` regenerates the whole catalogue.
+The estimates come from aiconfigurator-core's fixed-batch (static) modes, which exclude queueing, scheduling
+and host time. Decode coefficients are fitted to the estimates, while prefill attention and host times come
+from `libra.cost.serving.analytic`. `fit_tables` regenerates the whole table.
 """
 
 from collections.abc import Mapping, Sequence
@@ -49,11 +49,14 @@ def read_rows(path: Path) -> list[dict[str, str]]:
 
 
 def oracle_costs(rows: Sequence[Mapping[str, str]], gpu: Gpu, model: Model, source: str) -> list[TableEntry]:
-    """Fit step-time coefficients to aiconfigurator's estimates for one GPU and model, for each TP size.
+    """Fit step-time coefficients for each TP size to aiconfigurator's estimates for one GPU and model.
 
-    It reads the columns tp, mode (`static_gen`, `static_ctx`), ctx, batch, tpot_ms and ttft_ms. The single
-    prefill row is matched exactly: attention follows from its FLOPs, the fixed time from the decode fit, and
-    the remainder is per token.
+    Each TP size has one prefill row, which is matched exactly: the per-token time is what remains after
+    attention (computed from FLOPs) and the decode fit's fixed time.
+
+    Args:
+        rows: The estimates, with the columns tp, mode (`static_gen` for decode, `static_ctx` for prefill),
+            ctx, batch, tpot_ms and ttft_ms.
     """
     entries: list[TableEntry] = []
     for tp in sorted({int(row["tp"]) for row in rows}):
@@ -146,7 +149,7 @@ def to_yaml(entries: Sequence[TableEntry]) -> str:
 
 
 def _fields(entry: TableEntry) -> dict[str, Any]:
-    """Return an entry as a dict, keeping values fitted to 0 except for a dense model's `experts_s`."""
+    """Return an entry's fields as a dict, omitting `experts_s` if it is 0, as for a dense model."""
     known = {each.name: getattr(entry, each.name) for each in fields(entry)}
     return known if entry.experts_s else {name: known[name] for name in known if name != "experts_s"}
 

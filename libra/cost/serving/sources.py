@@ -13,9 +13,10 @@ look like a difference between TP sizes. It is an error if the caller's calibrat
 engine or version, or lack a TP size. With `allow_mixed`, later sources fill the gaps, and each cost records
 its source.
 
-Models are matched by architecture and GPUs by the catalogue entry that they derive from, never by a folder or
-file name. For a GPU variant or another model precision, the analytic model scales the source's coefficients.
-No source may exceed the GPU's peak rates.
+GPUs are matched by the catalogue entry that they derive from. Models are matched by architecture, and by
+folder name only if a calibrated model's `config.json` is unavailable. For a GPU variant or another model
+precision, the analytic model scales the source's coefficients. With `bounded` (the default), no source may
+exceed the GPU's peak rates.
 """
 
 from collections.abc import Mapping, Sequence
@@ -92,19 +93,19 @@ class RolloutCostConfig:
     eager_factor: float = 1.0
     """A multiplier for the host time to launch a step without a CUDA graph, which depends on the engine's version."""
     bounded: bool = True
-    """Keep every predicted step within the GPU's peak FLOP/s and bandwidth. Records that predate this key
-    replay with false.
+    """Keep every predicted step within the GPU's peak FLOP/s and bandwidth. Runs recorded before this key
+    existed replay with false.
     """
     max_graph_tokens: int | None = None
     """The most tokens in a step that is modeled with a CUDA graph; null is vLLM's default of twice
     `max_num_seqs`, up to 512.
     """
     slow_kernels: bool = True
-    """Model sparse attention, recurrent layers and 4-bit experts at their measured kernel speeds. Older
-    records use false.
+    """Model sparse attention, recurrent layers and 4-bit experts at their measured kernel speeds. Older runs
+    replay with false.
     """
     network_latency: bool = True
-    """Add network latency to each token exchange between experts on different nodes. Older records use false."""
+    """Add network latency to each token exchange between experts on different nodes. Older runs replay with false."""
     dispersed_kv: Literal["always", "multi_turn", "never"] = "always"
     """When to model the slower reads from a fragmented KV cache that multi-turn traces showed. A training job
     uses `multi_turn`, which exempts single-turn workloads. The profiles of other frameworks were fitted with
@@ -112,15 +113,15 @@ class RolloutCostConfig:
     """
     resubmission_wait_s: float = 0.058
     """The delay of a request that resumes an unfinished turn on a GPU engine, beyond its admission and
-    prefill. The default is fitted to generation in 64-token chunks on an H200. Older records use 0.
+    prefill. The default is fitted to generation in 64-token chunks on an H200. Older runs replay with 0.
     """
     sleeping_gib: float = 0.0
     """The memory that a sleeping engine keeps on each GPU of a colocated trainer. A training job takes it
     from `executor.engines.sleeping_gib`.
     """
     full_b200_bandwidth: bool = True
-    """Assume that engines reach the same fraction of memory bandwidth on a B200 as on an H100. Older records
-    use false.
+    """Assume that engines reach the same fraction of memory bandwidth on a B200 as on an H100. Older runs
+    replay with false.
     """
 
     def __post_init__(self) -> None:
@@ -161,7 +162,10 @@ class RolloutCostConfig:
                     )
 
     def factors_at(self, tp: int) -> tuple[float, ...]:
-        """Return the three or four factors of `step_time_factors` for a TP size."""
+        """Return a TP size's multipliers for fixed, per-sequence and per-prefill-token time.
+
+        An optional fourth multiplier applies to requests that resume an unfinished turn.
+        """
         given = self.step_time_factors.get(tp, 1.0)
         return (given, given, given) if isinstance(given, int | float) else given
 
@@ -222,7 +226,7 @@ def rollout_costs(
 
 
 def _with_host(cost: ReplicaCost, config: RolloutCostConfig) -> ReplicaCost:
-    """Apply the settings that decide how much of the host's time a decode step waits for."""
+    """Return `cost` adjusted for the config's CPU overheads and asynchronous scheduling setting."""
     if config.eager_factor != 1:
         cost = replace(cost, eager_host_s=config.eager_factor * cost.eager_host_s)
     # The cost was measured without async scheduling, so its steps already include the engine's host time.
@@ -301,7 +305,12 @@ def _catalogue_names(gpu: Gpu, model: Model) -> tuple[str, str]:
 def _costs_by_source(
     gpu: Gpu, model: Model, capacity: Mapping[int, int], utilization: float, config: RolloutCostConfig
 ) -> dict[str, dict[int, ReplicaCost]]:
-    """Return costs by source and TP size, best source first. The last source covers all sizes in `capacity`."""
+    """Return step-time models by source (measured, table, analytic; best first) and then by TP size.
+
+    Args:
+        capacity: The KV cache tokens for each TP size wanted. Only the analytic source always covers every
+            size.
+    """
     model = replace(
         model, name=catalogue_name(model) or model.name
     )  # A fine-tuned model costs the same as its base model.
@@ -374,10 +383,10 @@ def _from_calibrations(
 
 
 def _calibrated_model(calibration: Calibration, model: Model) -> Model:
-    """Return the model in the precision that it was calibrated in, or raise `UserError` if it is another model.
+    """Return `model` in the precision that the calibration was measured in.
 
-    Models are compared by architecture, or by folder name if the calibrated model's `config.json` is not on
-    this machine.
+    Raise `UserError` if the calibration is for another model. Models are compared by architecture, or by
+    folder name if the calibrated model's `config.json` is not on this machine.
     """
     stamp = calibration.stamp
     try:
@@ -405,7 +414,8 @@ def _scale_calibration(
 ) -> ReplicaCost:
     """Scale a calibration from the `known` GPU and model to the `wanted` pair.
 
-    The KV capacity is based on the measured value if memory is configured as in the measurement.
+    The KV cache capacity is scaled from the measured capacity if the calibration was made on the `known` GPU
+    and `utilization` is the default. Otherwise the capacity is estimated.
     """
     (known_gpu, known_model), (gpu, model) = known, wanted
     cost = calibration.cost

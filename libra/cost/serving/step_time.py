@@ -47,7 +47,10 @@ def captured_tokens(max_num_seqs: int) -> int:
 
 
 def _term_of(coefficient: str) -> int:
-    """Classify a coefficient by name: 0 for fixed time, 1 for per-sequence, 2 for prefill, 3 for resubmission."""
+    """Return the index of the slowdown factor that applies to a coefficient, judging by its name.
+
+    0 is for fixed times, 1 for per-sequence times, 2 for prefill and 3 for resuming an unfinished turn.
+    """
     if coefficient.startswith("resubmission"):
         return 3
     if "_per_" not in coefficient:
@@ -86,19 +89,19 @@ class DraftStep(NamedTuple):
 class ReplicaCost:
     """The step-time model of an inference engine for one GPU type, model and TP size, in seconds.
 
-    At most ten coefficients are fitted, and one is a measured slope. A resubmission is a request that resumes
-    an unfinished turn, for example after a chunk of generation.
+    Calibration fits at most ten coefficients, and measures `admission_per_token_s` separately. A resubmission
+    is a request that resumes an unfinished turn, for example if a turn is generated in chunks.
 
     Attributes:
         decode_base_s: A decode step's fixed time, for reading weights, launching and scheduling.
         decode_per_seq_s: The time per decoding sequence, including padding.
         decode_per_context_token_s: The time per context token of decoding sequences, with an unfragmented KV
             cache.
-        prefill_base_s, prefill_per_token_s: The fixed and per-token times of a step with prefill (w and l in
-            the module's formula), counting all its tokens.
+        prefill_base_s, prefill_per_token_s: The fixed and per-token times of a step with prefill, counting
+            all its tokens.
         prefill_per_attention_s: The time per pair of a prefilled token and a context token that it attends
             to.
-        graph_host_s, eager_host_s: The host time to launch a step with prefill (H), up to and above
+        graph_host_s, eager_host_s: The host time to launch a step with prefill, up to and above
             `capture_tokens` tokens.
         host_per_seq_s: The extra launch time per prefilling or decoding sequence.
         admission_s: The time from submitting a request until the scheduler sees it, plus the time to return
@@ -110,15 +113,15 @@ class ReplicaCost:
         dispersed_kv_factor: The multiplier for `decode_per_context_token_s` once the KV cache is fragmented,
             as after minutes of multi-turn load. It is 1 for a fresh engine.
         experts_s: The time to read all experts of all layers once, or 0 for a dense model.
-        num_experts, experts_per_token: E and k in the module's formula.
+        num_experts, experts_per_token: The experts per layer, and how many each token is routed to.
         capture_tokens: The size of the largest CUDA graph. With 0 (`enforce_eager`), decode steps are also
             launched kernel by kernel. Like `async_scheduling` and `blocking_launch`, this is an engine
             setting.
         blocking_launch: Whether the scheduler's thread launches the steps, as in vLLM at TP 1. With
-            asynchronous scheduling, it neither returns tokens nor schedules while launching a step with
-            prefill, and prompts that arrive meanwhile spend their per-token time on that thread.
-        api_server_per_token_s: The API server's CPU time per generated token. It runs in one thread, parallel
-            to the engine, so it only caps the rate of decode steps.
+            asynchronous scheduling, that thread neither returns tokens nor schedules while launching a step
+            with prefill. Prompts that arrive meanwhile spend their per-token time on that thread.
+        api_server_per_token_s: The API server's CPU time per generated token. The server runs in one thread,
+            parallel to the engine, so it only caps the rate of decode steps.
         kv_capacity_tokens: The replica's KV cache capacity.
         source, method: The origin of the numbers, and its category.
         decode_host_per_seq_s: A decode step's host time per sequence, which overlaps with the GPU, or 0 if
@@ -186,7 +189,7 @@ class ReplicaCost:
         return self.kv_capacity_tokens // self.attention_ranks
 
     def fullest(self, count: int) -> int:
-        """Return how many of `count` evenly spread sequences land on the busiest data-parallel attention rank."""
+        """Return the most sequences on any data-parallel rank, if `count` sequences are spread evenly."""
         return -(-count // self.attention_ranks)
 
     def crowding(self, count: int) -> float:
@@ -194,7 +197,11 @@ class ReplicaCost:
         return self.fullest(count) * self.attention_ranks / count if count else 1.0
 
     def crowded_prefill_s(self, num_prompts: int, prefill_tokens: int, attention: float) -> float:
-        """Return the extra prefill time, beyond `prefill_gpu_s`, if prompts load data-parallel ranks unevenly."""
+        """Return the extra prefill time caused by prompts that do not divide evenly among data-parallel ranks.
+
+        Add this to `prefill_gpu_s`, which assumes an even load and takes the same `attention` count of token
+        pairs.
+        """
         own_s = self.prefill_per_rank_token_s * prefill_tokens + self.prefill_per_attention_s * attention
         return (self.crowding(num_prompts) - 1.0) * own_s
 
@@ -222,6 +229,8 @@ class ReplicaCost:
     ) -> "ReplicaCost":
         """Return a copy in which engine steps take `factor` times as long, on both GPU and host.
 
+        Request admission and API server times are not scaled.
+
         Args:
             per_seq: A separate factor for per-sequence times.
             per_prefill: A separate factor for times per prefilled token.
@@ -242,7 +251,8 @@ class ReplicaCost:
     def padded(self, batch: int) -> int:
         """Round a decode batch size up to the next CUDA graph that vLLM captures (1, 2, 4, 8, 16, 24, ...).
 
-        Every data-parallel attention rank runs the same graph as the busiest rank.
+        A batch above the largest graph is not rounded. With data-parallel attention, every rank is padded to
+        match the busiest rank.
         """
         each, ranks = self.fullest(batch), self.attention_ranks
         if batch > self.capture_tokens:
@@ -253,9 +263,7 @@ class ReplicaCost:
     def experts_read_s(self, tokens: int) -> float:
         """Return the expected time to read the weights of the experts that `tokens` tokens are routed to.
 
-        With expert parallelism, each layer waits for the GPU that reads the most experts. That count is the
-        expected maximum of `expert_ranks` binomial counts, by the normal approximation with Blom's plotting
-        position.
+        With expert parallelism, each layer waits for the GPU that reads the most experts.
         """
         if not self.num_experts:
             return 0.0
@@ -263,6 +271,8 @@ class ReplicaCost:
         ranks = self.expert_ranks
         if ranks == 1:
             return self.experts_s * (1.0 - missed)
+        # The busiest GPU's count is the expected maximum of `expert_ranks` binomial counts, by the normal
+        # approximation with Blom's plotting position.
         deviation = math.sqrt(missed * (1.0 - missed) * ranks / self.num_experts)
         busiest = 1.0 - missed + deviation * NormalDist().inv_cdf((ranks - 0.375) / (ranks + 0.25))
         return self.experts_s * min(1.0, busiest)
@@ -287,15 +297,15 @@ class ReplicaCost:
     def mixed_per_seq_s(self) -> float:
         """The time that each decoding sequence adds to a step that also prefills.
 
-        The sequence counts as one more prefill token, but never costs less than in a pure decode step.
+        This is the larger of a prefill token's time and the sequence's time in a pure decode step.
         """
         return max(self.decode_per_seq_s, self.prefill_per_token_s, self.least_per_seq_s)
 
     @property
     def resubmission_per_token_s(self) -> float:
-        """The admission time per prompt token of a request that resumes an unfinished turn.
+        """The CPU time per prompt token to accept a request that resumes an interrupted generation.
 
-        The prompt is always hashed, so a measured default applies if `admission_per_token_s` is unknown.
+        The engine always hashes the prompt, so a measured default applies if `admission_per_token_s` is 0.
         """
         return self.admission_per_token_s or _HASH_PER_TOKEN_S
 
@@ -303,7 +313,9 @@ class ReplicaCost:
         """Return the GPU time of a step that prefills `prefill_tokens` while `batch` sequences decode.
 
         Args:
-            attention: The sum over prefill chunks of chunk * (tokens before the chunk + chunk / 2).
+            context_tokens: The total context of the decoding sequences.
+            attention: The number of (query, key) token pairs in the prefill. A chunk of n prompt tokens after
+                m earlier tokens has n * (m + n / 2).
         """
         linear_s = (
             self.prefill_base_s
@@ -323,10 +335,10 @@ class ReplicaCost:
         return level_s + self.host_per_seq_s * num_seqs
 
     def decode_host_s(self, batch: int) -> float:
-        """Return the lower bound that host work puts on a decode step's time.
+        """Return the CPU time of a decode step, which is a lower bound on the step's duration.
 
-        This is the larger of the API server's time and the scheduler's, which includes kernel launches if no
-        CUDA graph applies.
+        The API server and the scheduler work in parallel, so the slower of the two counts. The scheduler's
+        time includes kernel launches if the batch exceeds the largest CUDA graph.
         """
         host_s = self.decode_host_per_seq_s * batch
         if batch > self.capture_tokens:

@@ -11,11 +11,13 @@ from libra.cost.training.streaming import part_s
 def groups_s(
     cost: TrainCost, groups: Sequence[Group], num_ranks: int, *, shares: bool, streamed: bool, last: bool
 ) -> float:
-    """Return the seconds to train on these groups, as a whole step or as one part of a streamed step.
+    """Return the seconds to train on these GRPO groups.
 
     Args:
         num_ranks: The number of data-parallel ranks that compute, or 0 for all.
         shares: Whether a group's common prompt is computed only once.
+        streamed: Whether the groups are only one part of a step's batch, as in streaming training.
+        last: Whether that part is the final one, which also updates the weights.
     """
     lengths, num_ranks = [n for _, members in groups for n in members], num_ranks or cost.layout.dp
     if not (lengths or (streamed and last)):

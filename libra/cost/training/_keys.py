@@ -9,7 +9,11 @@ from libra.cost.training.layout import Attention, Recompute
 
 @dataclass(frozen=True, slots=True)
 class TrainerKeys:
-    """The `trainer` config keys that have an alias in `executor.trainer` and reach the trainer's ranks."""
+    """The trainer settings that both the simulator and the real trainer use.
+
+    Each field is a key of `trainer`, is also accepted under `executor.trainer`, and is passed to the
+    trainer's processes.
+    """
 
     train_tp_size: int = 0
     """Tensor-parallel size; 0 picks the smallest TP x PP that fits, preferring TP within a node."""
@@ -50,9 +54,12 @@ class TrainerKeys:
 
 
 def positional_order(names: str) -> type[object]:
-    """Return a base class that puts the space-separated `names` first among a dataclass's arguments.
+    """Return a base class that fixes the order of a dataclass's first positional arguments.
 
-    List it as the last base class. It works regardless of which class declares the fields.
+    List the result as the dataclass's last base class.
+
+    Args:
+        names: The space-separated field names, in order. Any class in the hierarchy may declare them.
     """
     fields = [(name, object) for name in names.split()]
     return make_dataclass("_Order", fields, namespace={"__slots__": ()}, frozen=True)

@@ -10,7 +10,10 @@ from libra.cost.training.step_time import TrainCostConfig
 
 
 def priced_length(lengths: Sequence[int], config: TrainCostConfig) -> float:
-    """Return the mean sequence length to pass to `TrainCost.step`, token-weighted if the config says so."""
+    """Return the mean sequence length from which a batch's attention time is predicted.
+
+    With `config.weighted_attention`, the mean is weighted by tokens, because attention cost is quadratic.
+    """
     total = sum(lengths)
     if not total:
         return 0.0

@@ -13,8 +13,8 @@ from libra.cost.training._cudnn import CUDNN_FROM_TOKENS
 from libra.cost.training.step_time import TrainCost, forward_time
 
 _KV_COPY_DIVISOR: Final = 8
-"""The divisor for the memory of each extra bundle member's copy of the prompt's keys and values, which is at
-most an eighth of the prompt's activations.
+"""The minimum ratio of a prompt's activations to its keys and values, which each extra trajectory in a bundle
+copies.
 """
 _SLOWER_ATTENTION: Final = 1.7
 """The assumed slowdown of FlashAttention-2 relative to cuDNN on Hopper or newer. Without the custom kernels,
@@ -35,7 +35,7 @@ class Bundle(NamedTuple):
     Attributes:
         members: Indices into the concatenated trajectories of all groups.
         tokens: The number of tokens computed.
-        held_tokens: The number of tokens counted against a micro-batch's budget.
+        held_tokens: The bundle's memory use, in tokens: `tokens` plus copies of the prompt's keys and values.
         pairs: Twice the number of token pairs that attention visits.
     """
 
@@ -46,7 +46,11 @@ class Bundle(NamedTuple):
     pairs: int
 
     def work(self, attention_tokens: float) -> float:
-        """Return the bundle's compute cost, including attention, in units of one token's non-attention cost."""
+        """Return the bundle's compute cost, in units of the cost of one token without attention.
+
+        Args:
+            attention_tokens: The sequence length at which attention doubles a token's cost.
+        """
         return self.tokens + self.pairs * self.slowdown / attention_tokens
 
     @property
@@ -57,7 +61,7 @@ class Bundle(NamedTuple):
 
 
 def attention_tokens_of(model: Model) -> float:
-    """Return the sequence length at which attention costs as much as the weights."""
+    """Return the sequence length at which attention takes as many FLOPs as the model's weight matmuls."""
     return model.num_active_params / (model.num_layers * model.num_heads * model.head_dim)
 
 
@@ -69,9 +73,14 @@ def bundles_of(
     attention_tokens: float,
     cp_size: int = 1,
 ) -> list[Bundle]:
-    """Bundle trajectories that share a prompt, at the size limit that lets the busiest rank finish soonest.
+    """Pack trajectories into bundles that each compute their common prompt only once.
 
-    The result may be one bundle per trajectory.
+    Several bundle sizes are tried, and the size that lets the busiest data-parallel rank finish soonest wins.
+    That may leave every trajectory on its own.
+
+    Args:
+        budget_tokens: The size limit of a micro-batch.
+        attention_tokens: The sequence length at which attention doubles a token's cost.
     """
     # Under CP, a rank has two chunks of each member, and plain attention copies the whole prompt's keys for
     # both. The budget covers all CP ranks together.
@@ -89,9 +98,12 @@ def bundles_of(
 
 
 def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) -> tuple[float, float]:
-    """Return the factors by which prompt sharing scales the busiest rank's tokens and mean sequence length.
+    """Estimate how computing each group's prompt only once changes the busiest data-parallel rank's work.
 
     The output layer runs only on trained tokens, so sharing saves none of its time.
+
+    Returns:
+        Multipliers for the token count and for the mean sequence length, relative to no sharing.
     """
     layout, attention_tokens = cost.layout, attention_tokens_of(cost.model)
     has_cudnn = cost.gpu.peak_fp8_flops > 0 and layout.cp == 1 and layout.dtype == "bfloat16"
@@ -127,10 +139,12 @@ def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) ->
 def _pack_bundles(
     groups: Sequence[Group], limit_tokens: int, attention_tokens: float, num_copies: int = 1
 ) -> list[Bundle]:
-    """Fill bundles of at most `limit_tokens` first-fit, longest first, and undo those that save nothing.
+    """Pack each group's trajectories into bundles of at most `limit_tokens` that share one copy of the prompt.
+
+    Packing is first-fit, longest first. A bundle that saves no compute is split up again.
 
     Args:
-        num_copies: How often each further member copies the prompt's keys and values, over all CP ranks.
+        num_copies: The copies of the prompt's keys and values per extra trajectory, over all CP ranks.
     """
     found: list[Bundle] = []
     first = 0

@@ -41,8 +41,8 @@ class TrainLayout:
         optimizer_offload_fraction: The fraction of that optimizer state kept in host memory.
         reference_model: Whether there is a second set of bf16 weights, for a KL term.
         logits_chunk_tokens: The number of tokens whose logits exist at once, or 0 for a whole micro-batch.
-        implementation: The executor's trainer (`libra`) or stock Megatron-Core (`generic`). The manual
-            compares them.
+        implementation: The executor's trainer (`libra`) or stock Megatron-Core (`generic`).
+            docs/reference/costs.md compares them.
         mini_batches: The number of optimizer steps per train step.
         fp8, fsdp, grad_reduce_in_fp32, reference_offload: As in `TrainerLayoutConfig`. Of these, the
             executor's trainer supports only `fsdp`.
@@ -109,7 +109,10 @@ class TrainLayout:
         return tuple(getattr(self, name) for name in LAYOUT)
 
     def with_numbers(self, numbers: tuple[int, ...]) -> "TrainLayout":
-        """Return a copy with the sizes in `numbers`, in `LAYOUT` order, or raise `UserError` if they are invalid."""
+        """Return a copy with new parallel and micro-batch sizes, or raise `UserError` if they are invalid.
+
+        `numbers` is ordered like `libra.core.events.LAYOUT`.
+        """
         return replace(self, **dict(zip(LAYOUT, numbers, strict=True)))
 
     @property
@@ -124,7 +127,11 @@ class TrainLayout:
 
     @property
     def copy_gpus(self) -> int:
-        """The number of GPUs that store one whole model: TP x PP x CP, or a multiple if the experts span more."""
+        """The number of GPUs that together store one complete copy of the model.
+
+        This is TP x PP x CP, or a multiple of it if the experts are spread over several data-parallel
+        replicas.
+        """
         return self.pp * math.lcm(self.tp * self.cp, self.ep * self.etp)
 
     @property
@@ -139,7 +146,7 @@ class TrainLayout:
 
     @property
     def sequence_shards(self) -> int:
-        """The number of GPUs over which sequence parallelism shards norm and residual activations, excluding CP."""
+        """The number of GPUs that split the norm and residual activations: TP with sequence parallelism, else 1."""
         return self.tp if self.sequence_parallel else 1
 
     def recomputed_share(self, model: Model) -> float:
@@ -224,8 +231,8 @@ def _check_tp(model: Model, layout: TrainLayout) -> None:
 def is_searched(model: Model, tp: int, pp: int) -> bool:
     """Return whether an automatic layout search should consider these TP and PP sizes.
 
-    So that the executor can run the result, TP must divide the KV heads, and stages must be equal for models
-    below `_UNEVEN_FROM_PARAMS` parameters.
+    TP must divide the KV heads and PP must divide the layers, as the executor's trainer requires. Models
+    above `_UNEVEN_FROM_PARAMS` parameters may also use any PP that is a power of two.
     """
     if any(layer.mixer.kv_heads % tp for layer, _ in model.kinds if layer.mixer.kind != "latent"):
         return False

@@ -37,7 +37,7 @@ class TrainerOptimizerConfig:
     use_distributed_optimizer: bool = True
     """Shard optimizer state over data-parallel ranks."""
     optimizer_cpu_offload: bool | None = False
-    """Keep optimizer state in host memory. With null, the default in a training job, the memory plan decides
+    """Keep optimizer state in host memory. With null, the default in a training job, `plan_memory` decides
     for a colocated trainer, and other trainers do not offload.
     """
     optimizer_offload_fraction: float = 1.0
@@ -170,9 +170,14 @@ def choose_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, 
 
 
 def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, place: str) -> TrainLayout:
-    """Return the first allowed layout that fits in memory, or else the layout that needs the least.
+    """Return the smallest layout that matches `config` and fits in GPU memory, or else the closest to fitting.
 
-    With `recompute: auto`, layouts that stay within `AUTO_MEMORY_SHARE` of the memory are preferred.
+    Layouts are ordered by TP x PP. With `recompute: auto`, fitting means using at most `AUTO_MEMORY_SHARE` of
+    the memory.
+
+    Raises:
+        UserError: If no layout can be built. `place` is the config key reported if no single setting is at
+            fault.
     """
     if config.fp8 and not pool.gpu.peak_fp8_flops:
         raise UserError(f"{pool.gpu.name} has no FP8 matrix units; set it to false", key="trainer.fp8")
@@ -209,7 +214,9 @@ def working_layout(
     accepts: Callable[[TrainLayout], bool] = lambda layout: True,
     most_gpus: int = 0,
 ) -> str:
-    """Return advice on a layout that fits and the fewest changes to `config` that reach it, or "" if none fits.
+    """Return a hint for an error message that says which settings would make the trainer fit in memory.
+
+    The hint changes as few settings as possible, and is "" if no layout fits.
 
     Args:
         accepts: An extra condition on the layout, such as fitting in host memory.
@@ -264,7 +271,7 @@ def _memory_saving_variants(config: TrainerLayoutConfig) -> Iterator[TrainerLayo
 
 
 def _valid_layouts(config: TrainerLayoutConfig, model: Model, pool: TrainerPool) -> Iterator[TrainLayout]:
-    """Yield every valid layout with the options of `config`, ignoring its parallel sizes."""
+    """Yield every layout that can be built on the pool, varying the parallel sizes even if `config` sets them."""
     for cp in (1,) if config.implementation == "libra" and config.fsdp else CONTEXT_DEGREES:
         sizes = dict.fromkeys(_SIZE_KEYS, 0) | {"train_cp_size": cp, "expert_tensor_parallel_size": 1}
         for layout in _candidates(replace(config, **sizes), model, pool):

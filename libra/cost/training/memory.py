@@ -146,7 +146,7 @@ class TrainMemory:
         return sum(_MEMORY_PARTS(self)) - self.host_gib
 
     def parts(self) -> str:
-        """Format the breakdown as `weights 28.0, gradients 55.0, ...`, omitting zeros after the first five parts."""
+        """Format the memory breakdown in GiB as `weights 28.0, gradients 55.0, ...`, omitting empty minor parts."""
         named = [(f.name.removesuffix("_gib"), getattr(self, f.name)) for f in dataclasses.fields(self)]
         shown = [f"{name} {gib:.1f}" for i, (name, gib) in enumerate(named) if i < 5 or gib >= 0.05]
         return ", ".join(shown).replace("host", "and in host memory")
@@ -173,7 +173,7 @@ def _linear_bytes(model: Model, layout: TrainLayout, footprint: Footprint) -> fl
 
 
 def _kept_bytes(layer: Layer, hidden: int, layout: TrainLayout, footprint: Footprint) -> float:
-    """Return a layer's saved activation bytes per token, counting each tensor once at two bytes per element."""
+    """Return the activation bytes per token that a layer saves for backward on one GPU, in bf16."""
     mixer, ffn = layer.mixer, layer.ffn
     residual = BF16_BYTES * 2 * layer.num_blocks * hidden  # Inputs and outputs of the norms.
     residual += 4 * ffn.num_experts  # The router's logits.
@@ -217,7 +217,7 @@ def activation_bytes_per_token(
     footprint: Footprint = FUSED_BF16,
     stage_layers: int = 0,
 ) -> float:
-    """Return the activation bytes on one GPU of a pipeline stage, per token of its micro-batch slice.
+    """Return the peak activation bytes on one GPU of a pipeline stage, per micro-batch token on that GPU.
 
     Args:
         stage_layers: The number of layers in the stage, or 0 for an even split.
@@ -375,8 +375,10 @@ def _gathered_bytes(model: Model, layout: TrainLayout, number_bytes: int) -> flo
 def fit_recompute(gpu: Gpu, model: Model, layout: TrainLayout) -> TrainLayout:
     """Resolve `recompute: auto` to the fewest recomputed layers that keep within `AUTO_MEMORY_SHARE` of the GPU.
 
-    All layers are recomputed if even that exceeds the share. Version 2 of the memory plan counts the layers as if
-    the layout had no offloading, precision-aware optimizer or logit chunks, so that these lower the peak.
+    If no number of layers is enough, all layers are recomputed.
+
+    With `memory_plan_version` 2, the choice ignores the memory saved by offloading, the precision-aware
+    optimizer and logit chunking. Those options then lower peak memory instead of reducing recomputation.
 
     Raises:
         UserError: If the layout cannot be built.
@@ -416,7 +418,7 @@ class Feasibility:
     explanation: str
 
     def require(self, place: str) -> None:
-        """Raise `UserError` for the config key `place` if the layout does not fit."""
+        """Raise `UserError` if the layout does not fit in GPU memory, blaming the config key `place`."""
         if not self.fits:
             raise UserError(
                 self.explanation,

@@ -145,12 +145,12 @@ class ComputeConfig:
     bfloat16 on a GPU.
     """
     bounded: bool = True
-    """Keep all predicted matrix products within the GPU's peak FLOP/s. Records that predate this key replay
-    with false.
+    """Keep all predicted matrix products within the GPU's peak FLOP/s. Runs recorded before this key existed
+    replay with false.
     """
     fitted_to_ranks: bool = True
     """With `fused_kernels`, use the MoE and attention speeds measured on trainer ranks with large models and
-    long sequences. Older records use false.
+    long sequences. Older runs replay with false.
     """
 
     def __post_init__(self) -> None:
@@ -251,16 +251,17 @@ def forward_time(
 
 
 def _is_fused(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> bool:
-    """Return whether the measured speeds of the fused kernels in Libra's Megatron trainer apply."""
+    """Return whether to model the trainer with fused kernels, as in Libra's Megatron trainer in bf16 on a GPU."""
     is_megatron = layout.implementation == "libra" and not layout.fsdp
     is_flash = layout.dtype != "float32" and layout.attention == "flash"
     return config.fused_kernels and is_megatron and is_flash and not is_cpu(gpu)
 
 
 def _fused_attention(gpu: Gpu, sustained_flops: float, config: ComputeConfig) -> float:
-    """Return the multiplier for `attention_efficiency` with fused kernels.
+    """Return the attention speed of Libra's Megatron trainer, relative to `config.attention_efficiency`.
 
-    A GPU slower than an H100 gets closer to its own peak, but never overtakes the H100.
+    The speed was measured on Hopper. A slower GPU is assumed to get closer to its own peak, without
+    overtaking an H100.
     """
     if not config.bounded:
         return _FUSED_ATTENTION if has_cudnn_attention(gpu) else 1.0
@@ -284,7 +285,10 @@ def _adapter_s(lora: LoraConfig, layer: Layer, tokens: float, peak: float, bandw
 
 
 def _rates(gpu: Gpu, layout: TrainLayout, config: ComputeConfig) -> tuple[float, float]:
-    """Return the sustained FLOP/s and memory bandwidth for the trainer's dtype, with traffic counted in bf16."""
+    """Return the GPU's sustained FLOP/s and memory bandwidth (bytes/s) for the trainer's dtype.
+
+    Callers count memory traffic in bf16, so a GPU's bandwidth is halved for float32.
+    """
     peak = _sustained_flops(gpu, config)
     if layout.dtype == "float32" and not is_cpu(gpu):  # A CPU's rough rates apply to either dtype.
         return peak * FLOAT32_SHARE, gpu.memory_bytes_per_s / 2
@@ -372,7 +376,7 @@ class TrainCostConfig:
     """Exclude groups whose rewards are all equal from a step's work, as the executor does; true in a training job."""
     weighted_attention: bool = True
     """Model attention with the token-weighted mean sequence length, which accounts for a long tail. Older
-    records use false.
+    runs replay with false.
     """
 
     def __post_init__(self) -> None:
@@ -532,7 +536,7 @@ class TrainCost:
         return (1 + BACKWARD) * forward - frozen
 
     def mfu(self, num_tokens: float, mean_sequence_tokens: float = 0.0) -> float:
-        """Return a train step's model FLOPs utilization (MFU), as a fraction of the GPUs' peak."""
+        """Return a train step's model FLOPs utilization (MFU), as a fraction of the GPUs' bf16 peak."""
         useful = self.flops_per_token(mean_sequence_tokens) * num_tokens
         seconds = self.step_s(num_tokens, mean_sequence_tokens)
         return useful / (seconds * self.layout.num_gpus * self.gpu.peak_bf16_flops) if seconds else 0.0
@@ -666,7 +670,7 @@ class TrainCost:
     def _optimizer_s(self) -> float:
         """Return the time of an Adam step, from its memory traffic.
 
-        The `generic` trainer updates offloaded state on the host, copying gradients there and weights back.
+        Stock Megatron-Core updates offloaded state on the host, copying gradients there and weights back.
         Libra's trainer instead copies the offloaded state to the GPU and back.
         """
         layout, config, gpu = self.layout, self.config, self.gpu
