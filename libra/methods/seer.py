@@ -20,7 +20,9 @@ from typing import Any
 from libra import api
 
 _MOVE_THRESHOLD = 4
-"""The extra free KV cache, in multiples of a chunk's need, that justifies leaving its prefix cache."""
+"""The extra free KV cache that another replica needs before a trajectory moves there and loses its prefix
+cache, in multiples of the KV tokens that the trajectory needs.
+"""
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,7 @@ class Seer:
         return 1, -self.longest.get(t.group_id, math.inf)
 
     def submit(self, view: api.ClusterView) -> Iterator[api.Action]:
-        """Submit queued generation chunks in priority order, stopping at the first that fits no replica."""
+        """Submit the next `chunk_tokens` of each queued turn, in priority order, until a turn fits no replica."""
         chunk = self.config.chunk_tokens
         while self.queue:
             rank, trajectory_id = self.queue[0]
@@ -92,9 +94,9 @@ class Seer:
             heappop(self.queue)
 
     def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> api.ReplicaId | None:
-        """Return the replica for a chunk that needs `need` KV tokens, or None if none has capacity.
+        """Return the replica for the next piece of a turn, or None if none has `need` KV tokens free.
 
-        An empty replica accepts a chunk of any size.
+        An empty replica accepts a piece of any size.
         """
         best, most, home = None, -math.inf, view.replicas.get(t.replica_id)
         for r in view.replicas_in(api.ReplicaStatus.READY):

@@ -125,9 +125,9 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
 
 
 def misspelt_overrides(policy: object) -> Iterator[str]:
-    """Yield a warning for each uncalled method of a policy subclass that overrides nothing.
+    """Yield warnings about probably misspelt overrides in a user's subclass of a built-in policy.
 
-    Such a method is probably a misspelt override.
+    If the subclass overrides nothing, each of its public methods that no method calls gets a warning.
     """
     base, methods = libras_base(policy), own_methods(policy)
     if base is None or overrides_of(policy):
@@ -157,7 +157,7 @@ def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
 
 
 def _placement_problem(policy: object) -> str:
-    """Describe how a stalled router misuses `Placement` or `choose`, or return ""."""
+    """Describe the mistake that stalls a user's router built on the `Placement` helper, or return ""."""
     placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
     if any(map(len, placements)):
         return "must return a replica from choose(), which returned None for the waiting turns"

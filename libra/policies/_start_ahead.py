@@ -1,8 +1,9 @@
-"""Sandbox prewarming (`start_ahead`): starts environments for trajectories that await admission.
+"""Sandbox prewarming (`start_ahead`), which starts the environments of trajectories not yet admitted.
 
-Admission is unaffected: trajectories are admitted in the same order, and sample no token before that.
-Prewarmed environments always belong to the front of the backlog. An admission policy that admits in order
-therefore uses them all before it starts any other, which preserves the environment limit (invariant I12).
+Trajectories are still admitted in the same order, and generate no token before admission. Only the
+trajectories at the front of the backlog are prewarmed. An admission policy that admits in order therefore
+uses all prewarmed environments before it starts another, which keeps the total within `max_environments`
+(invariant I12).
 """
 
 from collections.abc import Iterable, Iterator
@@ -57,7 +58,13 @@ class StartAheadConfig:
 
 @dataclass(frozen=True, slots=True)
 class AheadLimits:
-    """The limits on live and prewarmed rollout environments. `total_steps` is None without a trainer."""
+    """The limits on sandbox prewarming.
+
+    Attributes:
+        max_live: The maximum number of environments, in use or prewarmed.
+        max_waiting: The maximum number of prewarmed environments.
+        total_steps: The run's number of train steps, or None without a trainer.
+    """
 
     max_live: int
     max_waiting: int
@@ -109,7 +116,7 @@ class StartAhead:
             yield FetchPrompts(int(wanted), _REASON)
 
     def _groups_needed(self, view: ClusterView) -> float:
-        """Return how many more groups must be admitted to reach the last step, replacing dropped ones."""
+        """Return how many more groups must be admitted to fill all remaining train steps."""
         limits = self._limits
         if limits.total_steps is None:
             return inf

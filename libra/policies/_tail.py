@@ -1,8 +1,9 @@
-"""Sizing of gradient accumulation chunks for colocated streaming training (`streaming_rule: large_parts`).
+"""The choice of how much a colocated trainer trains on at a time while rollout finishes a batch.
 
-Each chunk (a "part" of a train step) has a fixed overhead, which favors few chunks. But ranks that become
-free during a chunk cannot join it. The two losses are minimized together if a chunk's duration is
-proportional to sqrt(busy ranks / other ranks).
+Under `streaming_rule: large_parts`, a train step is split into gradient accumulation passes ("parts"). Each
+pass has a fixed overhead, which favors long passes. But data-parallel ranks that become free during a pass
+cannot join it, which favors short ones. The least time is lost if a pass's duration is proportional to
+sqrt(busy ranks / other ranks).
 """
 
 from collections.abc import Sequence
@@ -15,17 +16,20 @@ from libra.core.ids import NextStep, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 
 _PART_TIME_FRACTION: Final = 0.3
-"""The duration of a chunk on half of the ranks, as a fraction of a whole train step. It suits a per-chunk
-overhead of about 4 % of a step.
+"""The duration of a gradient accumulation pass on half of the ranks, as a fraction of a whole train step. It
+suits an overhead per pass of about 4 % of a step.
 """
 _MIN_TOKEN_FRACTION: Final = 0.03
-"""The smallest fraction of a batch's tokens that is worth the overhead of an accumulation chunk."""
+"""The smallest fraction of a batch's tokens that is worth the overhead of a gradient accumulation pass."""
 _SLACK: Final = 1.3
-"""The factor by which an accumulation chunk may grow in order to include all waiting groups."""
+"""The factor by which a gradient accumulation pass may grow in order to include all waiting groups."""
 
 
 class Tail:
-    """Sizes a streaming trainer's accumulation chunks, and tracks trajectories that await their reward."""
+    """Decides how many tokens a colocated trainer trains on at a time before its batch is complete.
+
+    It also detects when only rewards are outstanding, so that the trainer can take all shared GPUs.
+    """
 
     def __init__(self, groups_per_step: int, max_staleness: float) -> None:
         self._groups_per_step = groups_per_step
@@ -66,7 +70,11 @@ class Tail:
         return bool(waiting) and _tokens(waiting) >= _MIN_TOKEN_FRACTION * self._batch_tokens(view)
 
     def part_tokens(self, waiting: Sequence[GroupView], num_ranks: int, view: ClusterView) -> float:
-        """Return how many of the waiting tokens to accumulate now on `num_ranks` data-parallel ranks."""
+        """Return the number of tokens for the next gradient accumulation pass on `num_ranks` DP ranks.
+
+        Args:
+            waiting: The complete groups whose gradients have not been accumulated.
+        """
         all_ranks = view.trainer.layout[3]
         step_share = _PART_TIME_FRACTION * sqrt(num_ranks / max(1, all_ranks - num_ranks))
         tokens = step_share * num_ranks / all_ranks * self._batch_tokens(view)

@@ -98,7 +98,11 @@ def overrides_of(policy: object) -> list[str]:
 
 
 def check_action(policy: Any, answer: object, action: object) -> None:
-    """Raise `WrongAnswer` if a field of `action` has a type that cannot be written to the run record."""
+    """Raise `WrongAnswer` if a field of `action` has a type that cannot be written to the run record.
+
+    Args:
+        answer: The return value of `on_event`, used to locate the faulty line.
+    """
     for name, (plain, fits, kind) in _checks_of(type(action)):
         value = getattr(action, name)
         if type(value) is not plain and not fits(value):
@@ -107,7 +111,7 @@ def check_action(policy: Any, answer: object, action: object) -> None:
 
 
 def check_callable(what: str, function: Any, parameters: str) -> None:
-    """Raise TypeError unless `function` accepts the comma-separated positional `parameters`."""
+    """Raise TypeError unless `function` takes the positional `parameters`, such as "event, view"."""
     if not callable(function):
         raise TypeError(f"{what} is {function!r:.60}; give a function of ({parameters})")
     if not takes(function, parameters):

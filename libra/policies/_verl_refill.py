@@ -1,9 +1,11 @@
 """The `verl_refill` admission policy, which imitates verl's synchronous trainer under `filter_groups`.
 
-verl starts a batch, then two more groups for each group that it filters out, until it has kept a full batch.
-It then waits for the remaining groups. Here, a step's batch is everything that verl generated, and each
-finished group releases an equal fraction of the extra groups, so no rewards are needed. A group occupies its
-concurrency slots until its last sample finishes.
+verl starts a batch, and then two more groups for each group that it filters out, until it has kept a full
+batch. It then waits for the groups still running.
+
+This policy reproduces that timing without reading rewards. `batch_size` covers everything that verl generated
+for a step. `kept_groups` groups start immediately, and each group that finishes lets an equal fraction of the
+others start. A group counts against the concurrency limit until its last sample finishes.
 """
 
 import math

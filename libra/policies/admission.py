@@ -110,10 +110,12 @@ class Intake:
     ) -> list[Action]:
         """Return actions that start waiting trajectories in the given order, up to the concurrency limit.
 
-        Stops at the first group beyond `new_groups` new ones. The view does not change during the call.
+        Args:
+            new_groups: The maximum number of groups that may start their first trajectory. The list ends
+                before the first group that would exceed it.
         """
         actions: list[Action] = []
-        room = self.room(view)
+        room = self.room(view)  # Read once, since the view does not change during this call.
         begun: set[GroupId] = set()
         for trajectory in order if room > 0 else ():
             if trajectory.group_id not in begun and view.groups[trajectory.group_id].num_started == 0:
@@ -128,9 +130,10 @@ class Intake:
         return actions
 
     def fetch(self, view: ClusterView, num_starting: int, num_set_aside: int = 0) -> Sequence[Action]:
-        """Return a `FetchPrompts` action if too few trajectories are waiting to start.
+        """Return a `FetchPrompts` action if too few trajectories are waiting and more can be fetched.
 
-        Those that are about to start (`num_starting`) or deferred (`num_set_aside`) do not count.
+        Trajectories that are about to start (`num_starting`) or deferred (`num_set_aside`) do not count as
+        waiting.
         """
         num_backlog = len(view.backlog) - num_starting - num_set_aside
         if (
@@ -183,11 +186,11 @@ def _validated_order(order: Any) -> Iterator[TrajectoryView]:
 def _completing_groups(
     view: ClusterView, order: Iterable[TrajectoryView], num_groups: int
 ) -> Iterator[TrajectoryView]:
-    """Reorder the backlog so that every started group gets completed.
+    """Yield the waiting trajectories in `order`, adjusted so that no group is left partly started.
 
-    Yields the remaining members of partly started groups, then `order` up to `num_groups` new groups, then
-    the remaining members of those new groups. The trainer waits for whole groups, so a started group must
-    never queue behind a group that the admission limits block.
+    The trainer waits for whole groups, so a started group must never queue behind a group that the admission
+    limits block. The members of partly started groups therefore come first. Then `order` follows, up to
+    `num_groups` new groups. Any members of those new groups that were left out come last.
     """
     yield from (each for each in view.backlog.values() if view.groups[each.group_id].num_started)
     begun: dict[GroupId, set[TrajectoryId]] = {}

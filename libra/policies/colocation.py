@@ -24,7 +24,7 @@ def shared_in(view: ClusterView, status: ReplicaStatus) -> Sequence[ReplicaView]
 
 
 def shared_replicas(view: ClusterView) -> list[ReplicaView]:
-    """Return the rollout replicas that share GPUs with a colocated trainer."""
+    """Return the rollout replicas that share GPUs with the trainer, assuming that it is colocated."""
     dedicated = view.trainer.dedicated_replicas
     return [each for each in view.replicas.values() if each.replica_id not in dedicated]
 
@@ -73,15 +73,20 @@ class Spreading:
         self._aborted: set[TrajectoryId] = set()
 
     def after_wake(self, view: ClusterView) -> Iterator[Action]:
-        """Evict the dedicated replicas' excess trajectories for rerouting, once all colocated replicas are up."""
+        """Rebalance trajectories once all replicas that share the trainer's GPUs have woken.
+
+        Trajectories pile up on the replicas with their own GPUs during a train step, so some are evicted for
+        rerouting.
+        """
         if any(each.status is not ReplicaStatus.READY for each in shared_replicas(view)):
             return
         yield from self.from_replicas(view.trainer.dedicated_replicas, view)
 
     def from_replicas(self, replica_ids: Iterable[ReplicaId], view: ClusterView) -> Iterator[Action]:
-        """Evict the excess trajectories from the given ready replicas, so that they are rerouted.
+        """Evict the trajectories beyond each given replica's fair share, so that the router reassigns them.
 
-        Each replica keeps a share proportional to its GPUs, with an even mix of long and short contexts.
+        The replicas must be ready. Each keeps a share proportional to its GPUs, with an even mix of long and
+        short contexts.
         """
         self._aborted.clear()
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
@@ -99,7 +104,7 @@ class Spreading:
                     yield EvictTrajectory(trajectory.trajectory_id, self._reason)
 
     def after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
-        """Evict a trajectory whose turn has just failed, if that turn was aborted for rebalancing."""
+        """Evict a trajectory from its replica, if its turn has just been aborted in order to move it."""
         if trajectory_id in self._aborted:
             self._aborted.remove(trajectory_id)
             if trajectory_id in view.trajectories:

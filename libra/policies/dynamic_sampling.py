@@ -1,7 +1,8 @@
 """DAPO's dynamic sampling (arXiv 2503.14476), which drops groups whose rewards are all equal.
 
 Admission does not count dropped groups, so it starts replacements. A group with an unknown reward (`nan`) is
-kept, and placeholder rewards are ignored. Only the rewards of live groups stay in memory.
+kept. The placeholder reward of a masked trajectory whose grader failed is left out of the comparison. Only
+the rewards of live groups stay in memory.
 """
 
 from collections.abc import Iterator

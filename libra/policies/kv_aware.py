@@ -50,7 +50,7 @@ class KvAwareConfig(AdmissionConfig):
 
 @dataclass(slots=True)
 class _Account:
-    """The context tokens of one replica's running and paused trajectories, with the total of each."""
+    """The context length in tokens of each running and each paused trajectory on one replica."""
 
     running: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
     paused: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
@@ -93,7 +93,10 @@ class KvBudget:
         return home is not None and trajectory_id in self._accounts[home].paused
 
     def learn(self, turn: ev.TurnFinished) -> None:
-        """Update the moving average of the tokens that a running turn adds to its context (half its output)."""
+        """Update the estimate of the KV tokens that a turn adds to its context while it runs.
+
+        The estimate is half the mean output of recent turns, because a turn's context grows gradually.
+        """
         self._num_turns += 1
         self._output += (turn.output_tokens / 2 - self._output) / min(self._num_turns, _AVERAGING_TURNS)
 
@@ -120,7 +123,7 @@ class KvBudget:
             self._resume(former, view)
 
     def rebalance(self, view: ClusterView) -> None:
-        """Forget dropped trajectories, recount those that changed replica, and resume the oldest that fit."""
+        """Bring the KV usage per replica up to date, and resume the oldest paused trajectories that fit."""
         if len(self._homes) <= view.num_active and not any(each.paused for each in self._accounts.values()):
             return
         for trajectory_id, home in list(self._homes.items()):
@@ -203,7 +206,10 @@ class HeldRouting:
         self._held: dict[TrajectoryId, ev.ToolReturned] = {}
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
-        """Forward the event to the router unless it is withheld, plus the tool results of resumed trajectories."""
+        """Forward an event to the router, except for the tool result of a paused trajectory.
+
+        Withheld tool results are forwarded once their trajectories have resumed.
+        """
         budget = self._budget
         if isinstance(event, ev.ToolReturned):
             trajectory = view.trajectories.get(event.trajectory_id)

@@ -55,23 +55,16 @@ class OverProvisionConfig:
 class OverProvision:
     """Starts more groups than a train step needs, so that the step can use the first to complete.
 
-    At most `over_provision_factor` x (batch_size / n_samples) groups are started but unconsumed. Once a step
-    has its groups, `surplus` decides what happens to the others:
+    At most `over_provision_factor` x (batch_size / n_samples) started groups await training at any time. Once
+    a step has its groups, the setting `surplus` decides what happens to the others:
 
-    - `carry`: They continue, even across a weight sync, and new groups top up the next round (partial rollout
-      as in APRIL, arXiv 2509.18521). Their tokens are then one version older, which requires a staleness
-      bound of at least 1. The staleness limit on admission still applies, so nothing starts that could not be
-      trained on in time. With `on_stale: wait`, the trainer still waits for groups that would become too
-      stale.
-    - `drop`: They are dropped as whole groups (`DropReason.SURPLUS`) and their turns are aborted, so no group
-      is partly trained on. A group may start only if it would be fresh enough for the next step. Dropped
-      prompts are lost to the run, and long ones are lost more often.
-
-    The policy aborts turns before dropping them, and sets an immediate timer, so that records from earlier
-    releases still replay. A new policy needs neither: `DropTrajectory` aborts the turn, and
-    `TrajectoriesDropped` wakes the trainer.
-
-    It stores only the trajectories being aborted and the dropped groups that are still in the view.
+    - `carry`: They continue, even across a weight sync, and new groups start beside them (partial rollout as
+      in APRIL, arXiv 2509.18521). Their tokens are then one version older, which requires a staleness bound
+      of at least 1. Admission still starts nothing that could not be trained on in time. With `on_stale:
+      wait`, the trainer still waits for groups that would become too stale.
+    - `drop`: They are aborted and dropped as whole groups (`DropReason.SURPLUS`), so no group is partly
+      trained on. A group may start only if it would be fresh enough for the next step. Dropped prompts are
+      lost to the run, and long ones are lost more often.
     """
 
     ignores = frozenset({ev.TrajectoryStarted})
@@ -85,11 +78,14 @@ class OverProvision:
         self._most_lag = min(config.max_head_offpolicyness, batches_ahead(config))
         self._done_for = -1  # The version of the step whose surplus was already dropped.
         self._doomed: set[TrajectoryId] = set()  # To be dropped once their aborted turns end.
-        self._dropped: set[GroupId] = set()
+        self._dropped: set[GroupId] = set()  # Pruned to the groups still in the view, to bound memory.
         self._woken = False
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Drop surplus groups, start the trajectories that the limits allow, and fetch prompts if needed."""
+        # This policy aborts turns before dropping them, and sets an immediate timer, so that records from
+        # earlier releases still replay. A new policy needs neither: `DropTrajectory` aborts the turn, and
+        # `TrajectoriesDropped` wakes the trainer.
         has_dropped = False
         if self._drops:
             num_live = len(view.trajectories)
@@ -145,8 +141,8 @@ class OverProvision:
     def _drop_group(self, group: GroupView) -> Iterator[Action]:
         """Drop a surplus group, aborting the turns of the members that are generating.
 
-        Finished members are dropped first. Otherwise the group would count as complete once the others are
-        gone.
+        Finished members are dropped first, because a group with only finished members left would count as
+        complete.
         """
         self._dropped.add(group.group_id)
         for member in sorted(group.members(), key=lambda member: member.place is not Place.FINISHED):
@@ -157,7 +153,11 @@ class OverProvision:
                 yield AbortTurn(member.trajectory_id, member.submit_id, _DROP_REASON)
 
     def _drop_doomed(self, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Drop a surplus trajectory once its aborted turn ends, or if it arrives after its group was dropped."""
+        """Drop the members of surplus groups that could not be dropped with the rest of their group.
+
+        A member that was generating is dropped when its aborted turn ends. A member that the prompt source
+        had not yet supplied is dropped on arrival.
+        """
         match event:
             case ev.TurnFinished() | ev.TurnFailed() if event.trajectory_id in self._doomed:
                 self._doomed.discard(event.trajectory_id)

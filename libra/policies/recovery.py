@@ -138,17 +138,17 @@ class Recovery:
 
     This policy runs first, so the others see its drops immediately.
 
-    - A failed turn returns to the router. Its trajectory is dropped if the prompt is too long, if the turn
-      fails `max_turn_failures` times in a row, or if the environment does not start.
+    - A failed turn returns to the router. A trajectory is dropped if its prompt is too long, if a turn fails
+      `max_turn_failures` times in a row, or if its environment does not start.
     - An episode that ends with an error instead of a reward is dropped. Too many such errors stop the run
       (`max_failure_rate`).
     - If a node failure destroys an episode's sandbox, its group is sampled again. This does not count as a
       failure.
-    - A lost replica that is still wanted restarts in place, at most `max_restarts` times. If it cannot,
-      `StopReplica` retires it and frees its GPUs.
+    - A lost replica restarts in place, at most `max_restarts` times, unless a policy had stopped it. If it
+      cannot restart, `StopReplica` retires it and frees its GPUs.
     - If no train step starts within `batch_collection_timeout_s`, turns in flight are aborted and rerouted
-      with their tokens. After `batch_collection_max_retries` such rounds, unfinished trajectories are dropped
-      and finished ones are kept.
+      with their tokens. After `batch_collection_max_retries` such retries, unfinished trajectories are
+      dropped and finished ones are kept.
     """
 
     ignores = frozenset({ev.TurnFinished, ev.ToolReturned, ev.TrajectoryStarted})
@@ -228,7 +228,10 @@ class Recovery:
 
 
 def _restart(replica: ReplicaView, view: ClusterView) -> Iterable[Action]:
-    """Restart a replica that is still down and wanted, or retire it if its GPUs have been taken."""
+    """Restart a lost replica, or retire it if its GPUs have been taken.
+
+    Does nothing if the replica is already back, or if a policy has drained or stopped it.
+    """
     if replica.status not in GONE or not replica.wanted:
         return ()
     if not _has_free_gpus(replica, view):

@@ -44,9 +44,8 @@ class PolicyEntry:
     """A registry entry with a policy's name, role, class and config class.
 
     Attributes:
-        asks: The constructor's parameters after `(config, rng)`, which are keys of
-            `libra.policies.base.GIVEN`.
-        digest: The hash of the original class, if this one was copied from another process.
+        asks: The extra dependencies that the constructor requests, as keys of `libra.policies.base.GIVEN`.
+        digest: For a class copied from another process, the hash of the original class. Otherwise empty.
     """
 
     kind: str
@@ -166,9 +165,9 @@ def load_file(kind: str) -> PolicyEntry:
 
 
 def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> PolicyEntry:
-    """Build the registry entry for a policy class that was restored from a pickled snapshot.
+    """Build the registry entry for a policy class that was restored from a pickle.
 
-    Stored jobs refer to this function by name.
+    Saved pickles refer to this function by name, so renaming it would break them.
     """
     return dataclasses.replace(entry_for_class(role, policy, kind), digest=digest)
 

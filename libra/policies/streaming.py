@@ -54,10 +54,10 @@ def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:
 
 
 def first_groups(waiting: list[GroupView], num_ranks: int, tokens: float) -> list[GroupView]:
-    """Return the first waiting groups to accumulate on a subset of the data-parallel ranks.
+    """Return the leading groups of `waiting` to train on while only `num_ranks` DP ranks are free.
 
-    Other ranks cannot join later, so take only enough groups to reach `tokens` and to balance the load over
-    `num_ranks`.
+    Ranks that become free cannot join a running gradient accumulation pass, so the pass is kept short. It
+    takes just enough groups to reach `tokens` tokens and to balance the load over the ranks.
     """
     total = longest = 0
     for count, group in enumerate(waiting, 1):

@@ -51,13 +51,13 @@ class TailBatching:
     prompt is long if the mean length of its finished trajectories (siblings, earlier epochs, earlier runs)
     exceeds the `tail_quantile` of all lengths. A prompt with no finished trajectory counts as short.
 
-    A round is the groups of one train step. A short round leaves long prompts in the backlog. Once they fill
-    a step, the next round is long and starts only those. Rounds are admitted and consumed in the same order,
-    oldest first. The limits of `concurrency_and_staleness` apply, and started groups are completed first.
+    Batches normally start only short prompts. Once the deferred prompts would fill a batch, the next batch
+    starts only long ones. Batches are admitted and trained on in the same order. The limits of
+    `concurrency_and_staleness` apply, and started groups are completed first.
 
-    No prompt is deferred forever. A short round that runs out of prompts waits for more, but takes long ones
-    if the source is exhausted or push-based, or if two rounds' worth have accumulated. A long round that runs
-    out of prompts ends.
+    No prompt is deferred forever. A short batch that runs out of prompts waits for more. It takes long
+    prompts instead if no more can be fetched, or if two batches' worth are deferred. A long batch that runs
+    out of prompts ends early.
 
     Lengths are stored for at most `MAX_PROMPTS` prompts.
     """
@@ -81,7 +81,7 @@ class TailBatching:
         self._num_set_aside = 0  # Deferred trajectories, as of the last scan of the backlog.
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Update the length estimates, start the trajectories that are due, and fetch prompts if needed."""
+        """Update the length estimates, start the trajectories that the limits allow, and fetch prompts if needed."""
         if self._lengths.on_event(event, view) is not None:
             self._limit = self._long_threshold()
         if isinstance(event, ev.TurnFinished | ev.TrajectoryStarted) or opens_no_gate(event, view):
@@ -102,7 +102,7 @@ class TailBatching:
         return tokens is not None and tokens > self._limit
 
     def _ordered(self, view: ClusterView, new_groups: int) -> Iterator[TrajectoryView]:
-        """Yield waiting trajectories in start order, advancing the current batch as groups are consumed."""
+        """Yield the waiting members of partly started groups, and then up to `new_groups` new groups."""
         if not new_groups:
             yield from (known for known in view.backlog.values() if view.groups[known.group_id].num_started)
             return
@@ -129,7 +129,11 @@ class TailBatching:
             yield from waiting[group_id]
 
     def _next_group(self, view: ClusterView, short: list[GroupId], long: list[GroupId]) -> GroupId | None:
-        """Pop the next group to start from `short` or `long`, or return None to wait for more prompts."""
+        """Pop the next group to start, or return None to wait for more prompts.
+
+        Args:
+            short, long: The waiting groups with short and with long predicted outputs.
+        """
         size = self._intake.groups_per_step
         if self._left <= 0 or (self._is_long_round and not long):
             self._left = size

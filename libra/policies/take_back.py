@@ -1,4 +1,4 @@
-"""Reclaiming of GPUs from rollout by a colocated, streaming trainer."""
+"""The transfer of shared GPUs from rollout to a colocated trainer before its batch is complete."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -20,15 +20,15 @@ _NEWEST_WEIGHT: Final = 0.3
 _MAX_KV_FRACTION: Final = 0.8
 """The fraction of their KV caches that the replicas left awake may need at most, since contexts keep growing."""
 _WAIT_MARGIN: Final = 5.0
-"""A safety margin: each batch in flight adds this many times the expected wait. Tuned on simulations at
-staleness 0 to 4.
+"""A safety margin against taking GPUs too early. Each batch's worth of trajectories in flight adds this many
+times the expected wait for the batch. Tuned on simulations at staleness 0 to 4.
 """
 _GPU_HEADROOM: Final = 1.5
 """The GPUs to reclaim per GPU that the complete groups would keep busy for the expected wait. It exceeds 1
 because more groups will complete.
 """
 _CHUNK_TIME_FRACTION: Final = 0.3
-"""The maximum duration of an accumulation chunk, as a fraction of the batch's expected remaining time."""
+"""The maximum duration of a gradient accumulation pass, as a fraction of the expected wait for the batch."""
 _FIRST_STEP_MAX_LOAD: Final = 0.25
 """In the first step, the maximum load on a replica left awake, as a fraction of its load under a full batch."""
 _FIRST_STEP_KV_FRACTION: Final = 0.05
@@ -39,8 +39,9 @@ class _Point(NamedTuple):
     """A snapshot of the progress in collecting the next batch.
 
     Attributes:
-        finished: The batch's finished trajectories.
-        tokens: The tokens of all complete groups, or 0 in off-policy runs.
+        finished: The number of the batch's trajectories that have finished.
+        tokens: The number of tokens in all complete groups. It is tracked only in on-policy runs, and is
+            otherwise 0.
     """
 
     time_s: float
@@ -53,13 +54,14 @@ def _no_estimate(view: ClusterView) -> float | None:
 
 
 class TakeBack:
-    """Decides when a colocated, streaming trainer reclaims its GPUs from rollout.
+    """Decides when a colocated trainer takes GPUs from rollout to train on part of an unfinished batch.
 
-    Data-parallel ranks accumulate gradients independently, so they are reclaimed one by one. The trainer
-    takes as many GPUs as the complete groups (on-policy, also those expected next) would keep busy until the
-    batch is complete. That is few while much remains to be generated, and all but the last replica's as the
-    tail drains. Taking an empty replica costs nothing. Trainer speed and batch progress are estimated from
-    earlier steps.
+    Data-parallel ranks accumulate gradients independently, so their GPUs are reclaimed one rank at a time.
+    The trainer takes as many GPUs as it could keep busy until the batch is complete. The available work is
+    the complete groups and, in on-policy runs, the groups expected next.
+
+    The trainer thus takes few GPUs early in a batch, and all but one replica's near the end. Taking an empty
+    replica costs nothing. Trainer speed and batch progress are estimated from earlier steps.
 
     Args:
         wait_s: Returns the policy's own estimate of the time until the batch is complete, or None.
@@ -117,9 +119,9 @@ class TakeBack:
                 pass
 
     def may_take(self, view: ClusterView) -> bool:
-        """Return whether `replicas_to_take` might return any replica.
+        """Return False if a cheap check shows that the trainer should take no replica from rollout now.
 
-        This check is cheap and has no false negatives.
+        True means only that the full check, `replicas_to_take`, is needed.
         """
         held, complete = view.trainer.accumulated, view.complete_groups
         if view.trainer.stepping or view.trainer.accumulating or len(complete) == len(held):
@@ -155,7 +157,7 @@ class TakeBack:
         return taken
 
     def chunk_tokens(self, num_ranks: int, view: ClusterView) -> float:
-        """Return how many tokens `num_ranks` DP ranks can train on before more ranks are likely to become free."""
+        """Return how many tokens `num_ranks` DP ranks can train on before rollout is likely to free more ranks."""
         remaining_s = self._wait_s(view)
         if remaining_s is None:
             remaining_s = float(self._remaining_s[self._progress[-1].finished])
@@ -198,7 +200,10 @@ class TakeBack:
         return self._token_gpu_s * tokens_per_s / (1 + _WAIT_MARGIN * view.num_active / self._batch_size)
 
     def _guessed_gpus(self, view: ClusterView) -> float:
-        """Return how many GPUs the trainer can take in the first step while barely slowing down decoding."""
+        """Return how many GPUs the trainer can take from rollout while barely slowing down decoding.
+
+        This heuristic serves the first step, when there are no timings yet.
+        """
         unfinished = self._batch_size - view.count(Place.FINISHED) - view.count(Place.TRAINING)
         ready = shared_in(view, _READY)
         polled = sum([each.sampled.kv_used_fraction * each.tp for each in ready if each.sampled])
@@ -233,7 +238,10 @@ class TakeBack:
         return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
 
     def _update_progress_curve(self, num_tokens: int) -> None:
-        """Update the expected remaining time and tokens, by number of finished trajectories, from the last batch."""
+        """Update the estimates of a batch's remaining time and tokens, using the batch just trained on.
+
+        There is one estimate for each possible number of finished trajectories.
+        """
         times_s, counts, tokens = [np.array(column) for column in zip(*self._progress, strict=True)]
         counts = np.maximum.accumulate(counts)
         passed = np.arange(int(counts[0]) + 1, int(counts[-1]))
@@ -270,9 +278,10 @@ def _load(block: Sequence[ReplicaView]) -> float:
 
 
 def _has_capacity(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
-    """Return whether the replicas in `left` have capacity for all active trajectories.
+    """Return whether the replicas that would stay awake (`left`) have capacity for all active trajectories.
 
-    Polled KV usage is checked too, because only it includes the tokens of turns in flight.
+    The KV usage that the engines report is checked too, because only it includes the tokens of turns in
+    flight.
     """
     room = _MAX_KV_FRACTION * sum([each.kv_capacity_tokens for each in left])
     polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])

@@ -11,14 +11,14 @@ Ties are broken by completion order, or by prompt order (as in AReaL) if `max_ba
 - `drop`: The step starts, and groups that become too stale are dropped, even in flight.
 - `drop_finished`: As in verl, a stale group continues, and is replaced once the trainer finds it complete.
 
-`wait` assumes that a group in flight may continue on the replica with the oldest weights, after rerouting or
-the loss of its replica. If replicas start with older weights than admission assumed, it eventually has
-nothing left to wait for, and drops the groups that no step can use.
+`wait` assumes the worst case, that a group in flight moves to the replica with the oldest weights. If
+replicas start with older weights than admission assumed, waiting cannot save every group, and the groups that
+no step can use are dropped.
 
 A group with fewer than `min_group_size` finished trajectories gives no advantage to learn from, and is
 dropped. With `dynamic_sampling`, so are groups whose rewards are all equal
-(`libra.policies.dynamic_sampling`). Once the source is exhausted and nothing is in flight, the remaining
-groups form a final, smaller step.
+(`libra.policies.dynamic_sampling`). Once the prompts run out and nothing is in flight, the remaining groups
+form a final, smaller step.
 
 Every `sync_interval` steps, the weights are published, and the replicas load them all at once (`parallel`) or
 one at a time (`serial`). With `partial_rollout`, turns in flight continue under the new weights. Without it,
@@ -26,13 +26,13 @@ loading waits until no trajectory is in flight, so that none mixes versions. A f
 retried after `sync_retry_s`.
 
 A colocated trainer puts the replicas to sleep once it has a batch, and wakes them when it has none left.
-Without `partial_rollout`, it first waits for the trajectories in flight, unless dedicated replicas can finish
-them.
+Without `partial_rollout`, it first waits for the trajectories in flight, unless replicas with their own GPUs
+can finish them.
 
 With `stream_training`, an idle trainer accumulates the gradients of complete groups
-(`libra.policies.streaming`). A colocated trainer reclaims its GPUs for this as the tail drains
-(`libra.policies.take_back`), and keeps them until the step is published. It takes the last replica once only
-rewards are outstanding (`libra.policies._tail`).
+(`libra.policies.streaming`). A colocated trainer reclaims its GPUs for this as rollout nears the end of the
+batch (`libra.policies.take_back`), and keeps them until the new weights are published. It takes the last
+replica once only rewards are outstanding (`libra.policies._tail`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -209,9 +209,10 @@ class TrainLoop:
                 return self._advance(view)
 
     def _after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
-        """Handle a failed turn or a tool result, dropping the trajectory if it was aborted as stale.
+        """Handle a trajectory's failed turn or tool result.
 
-        Then advance the training loop, because a dropped trajectory may have completed its group.
+        If the trajectory's turn was aborted for staleness, the trajectory is dropped. A drop may complete its
+        group, so a train step may start too.
         """
         if trajectory_id in self._doomed:
             self._doomed.discard(trajectory_id)
@@ -308,7 +309,10 @@ class TrainLoop:
             yield self._step(batch, view)
 
     def _keeps_stale_groups(self, view: ClusterView) -> bool:
-        """Return whether to delay dropping stale complete groups, so that their replacements get the next weights."""
+        """Return whether dropping stale complete groups should wait for the running step or weight sync.
+
+        Under `on_stale: drop_finished`, the delay lets the replacement groups start with the newer weights.
+        """
         if self._config.on_stale != "drop_finished":
             return False
         trainer = view.trainer
@@ -383,7 +387,11 @@ class TrainLoop:
             yield accumulate(waiting, view)
 
     def _wake_for_rollout(self, view: ClusterView) -> Iterator[Action]:
-        """Wake the replicas on an idle trainer's GPUs, unless a trajectory could then mix weight versions."""
+        """Wake the replicas on an idle trainer's GPUs.
+
+        Without partial rollout, they stay asleep while replicas with their own GPUs finish trajectories under
+        older weights. Otherwise a trajectory could move to a woken replica and mix weight versions.
+        """
         if not view.trainer.dedicated_replicas or not self._would_mix_versions(view):
             yield from wake_replicas(view)
 
@@ -392,9 +400,10 @@ class TrainLoop:
         return not self._config.partial_rollout and behind and view.num_active > 0
 
     def _awaits_wake(self, view: ClusterView) -> bool:
-        """Return whether weight loads should wait for the colocated replicas to wake.
+        """Return whether weight loads should wait for the replicas on the trainer's GPUs to wake.
 
-        A load admits the next batch, which would otherwise crowd onto the dedicated replicas.
+        New weights let the next batch start, and it would otherwise crowd onto the replicas that are already
+        awake.
         """
         waking = (ReplicaStatus.ASLEEP, ReplicaStatus.STARTING)
         return not view.trainer.blocks_replicas and any(shared_in(view, status) for status in waking)
@@ -459,10 +468,9 @@ class TrainLoop:
     def _other_groups_stay_fresh(self, batch: list[GroupView], view: ClusterView) -> bool:
         """Return whether, after a step on `batch`, all other started groups can meet the staleness bound.
 
-        Groups are assumed to be consumed oldest first. Checking only the next step is not enough: younger
-        groups could overtake until more old groups remain than the steps before their deadline can consume,
-        which would block every step. Also returns True if no group is in flight, since waiting would not
-        help.
+        All later steps are checked, assuming that they take the oldest groups first. Checking only the next
+        step would let old groups pile up until they could not all be trained on in time, which would block
+        every step. Also returns True if no group is in flight, since waiting would not help.
         """
         taken = {group.group_id for group in batch}
         complete, serving = view.complete_groups, view.serving_version
@@ -482,7 +490,11 @@ class TrainLoop:
         return all(first + k // self._groups_per_step <= oldest for k, oldest in enumerate(versions))
 
     def load_weights(self, view: ClusterView) -> Iterable[Action]:
-        """Yield the `LoadWeights` actions that are due, by default for every replica with outdated weights."""
+        """Yield `LoadWeights` actions for the ready replicas whose weights are outdated.
+
+        The `serial` reload strategy loads one replica at a time. Without `partial_rollout`, nothing loads
+        while trajectories are in flight.
+        """
         target = view.trainer.published_version
         if view.serving_version >= target or (not self._config.partial_rollout and view.num_active):
             return
@@ -498,7 +510,10 @@ class TrainLoop:
                     return
 
     def _drop_unusable_groups(self, view: ClusterView) -> Iterator[Action]:
-        """Drop complete groups that have too few finished samples or are too stale, regardless of `on_stale`."""
+        """Drop the complete groups that have too few finished samples or are too stale to train on.
+
+        This happens under every `on_stale` setting.
+        """
         limit = self._oldest_allowed(view)
         useless = [
             group
@@ -532,7 +547,10 @@ class TrainLoop:
 
 
 def _is_serving(view: ClusterView) -> bool:
-    """Return whether any replica is serving, or will serve again, without the GPUs that the trainer occupies."""
+    """Return whether rollout can continue while the trainer keeps the GPUs that it has taken.
+
+    It can if any replica is ready, or if a replica with its own GPUs is expected back.
+    """
     dedicated = view.trainer.dedicated_replicas
     return any(
         each.status is ReplicaStatus.READY or (each.wanted and each.replica_id in dedicated)

@@ -1,7 +1,8 @@
 """Per-prompt length statistics of finished samples, for the remaining-length predictor.
 
-At most `max_prompts` prompts are stored, and the least recently finished is evicted first. Samples still in
-the caller's fitting window have full weight and may be re-centered. Older ("settled") samples decay.
+At most `max_prompts` prompts are stored, and the least recently finished is evicted first. The recent samples
+to which the predictor is fitted have full weight, and each refit may adjust their statistics. Older
+("settled") samples are fixed, and their weight decays.
 """
 
 from collections import OrderedDict
@@ -26,11 +27,11 @@ class PromptEvidence:
     """Tables of the lengths of each prompt's finished samples, with one row (slot) per prompt.
 
     Attributes:
-        sums: The summed deviations of the samples' log lengths from the mean of their time, [prompts,
-            MAX_TURNS + 1].
+        sums: How far the samples' log remaining lengths were from the mean over all prompts, summed, with one
+            column per turn. A last column does the same for the log number of turns.
         counts: The number of samples in each entry of `sums`.
-        totals: The latest samples' total lengths relative to the typical total, [prompts, MAX_TOTALS].
-            Entries are unordered, and 0 if empty.
+        totals: The total lengths of the last `MAX_TOTALS` samples, divided by the typical total. Entries are
+            unordered, and 0 if empty.
     """
 
     __slots__ = (
@@ -38,7 +39,12 @@ class PromptEvidence:
     )  # fmt: skip
 
     def __init__(self, max_prompts: int, keep: float) -> None:
-        """Create empty tables. `keep` is the decay factor for a prompt's older samples, applied by `settle`."""
+        """Create empty tables.
+
+        Args:
+            keep: The factor by which a prompt's old samples decay each time that another of its samples
+                leaves the fitting window.
+        """
         self._max_prompts = max_prompts
         self._keep = keep
         self._slots: OrderedDict[PromptId, int] = OrderedDict()
@@ -57,10 +63,14 @@ class PromptEvidence:
         return self._slots.get(prompt_id)
 
     def add(self, prompt_id: PromptId, columns: Ints, distances: Floats, share: float) -> tuple[int, int]:
-        """Add a finished sample's length statistics, and return its row and column in `totals`.
+        """Record a finished sample of a prompt, and return the row and column of its entry in `totals`.
 
         The row is valid until the prompt is evicted, and the column until the prompt has `MAX_TOTALS` more
         samples.
+
+        Args:
+            distances: The deviations of the sample's log lengths from the mean, to add at `columns`.
+            share: The sample's total length divided by the typical total.
         """
         slot = self._slots.get(prompt_id)
         if slot is None:
@@ -75,7 +85,10 @@ class PromptEvidence:
         return slot, place
 
     def settle(self, slot: int, columns: Ints, distances: Floats) -> None:
-        """Freeze a sample that has left the fitting window, so that its weight decays from now on."""
+        """Start decaying the weight of a sample that is no longer among those the predictor is fitted to.
+
+        The arguments are the sample's row, and its entries in that row of `sums`.
+        """
         sums, counts = self._settled_sums[slot], self._settled_counts[slot]
         self.sums[slot] -= (1 - self._keep) * sums
         self.counts[slot] -= (1 - self._keep) * counts

@@ -81,20 +81,28 @@ remaining lengths by turn and by tokens count half each.
 
 
 def deviation(log_tokens: Floats) -> Floats:
-    """Return the `SO_FAR` feature (centered, clipped log length) for an array of logs of at least 1 token."""
+    """Return the regression feature for tokens generated so far, given the logs of the token counts.
+
+    The feature is the clipped difference from a typical log count. Counts must be at least 1.
+    """
     return np.clip(log_tokens - TYPICAL_LOG_SO_FAR, -FAR, FAR)
 
 
 def so_far_feature(tokens: float) -> float:
-    """Return the centered, clipped log of the tokens generated so far, or 0 if there are none."""
+    """Return the log of the tokens generated so far, minus a typical value and clipped, or 0 for no tokens."""
     return min(max(math.log1p(tokens) - TYPICAL_LOG_SO_FAR, -FAR), FAR) if tokens else 0.0
 
 
 def failures_feature(excess: Floats, num: Floats) -> Floats:
-    """Return the number of failed tool calls above expectation (`excess`), damped by the call count `num`."""
+    """Return the regression feature for how unusually often a trajectory's tool calls have failed.
+
+    Args:
+        excess: The number of failed calls minus the expected number.
+        num: The number of calls.
+    """
     return excess / (1.0 + num / FAILURES_WEIGHT)
 
 
 def prompt_feature(tokens: float) -> float:
-    """Return the centered, clipped log of the first prompt's length."""
+    """Return the log of the first prompt's length in tokens, minus a typical value and clipped."""
     return min(max(math.log1p(tokens) - TYPICAL_LOG_PROMPT, -FAR), FAR)

@@ -1,4 +1,4 @@
-"""Correction of length predictions for the bias that short trajectories finish first."""
+"""Correction of length predictions, which are biased low because short trajectories finish first."""
 
 from collections.abc import Sequence
 
@@ -11,9 +11,9 @@ from libra.policies.causal.rest import Rest
 
 
 class _Group:
-    """Totals over one prompt's samples in flight.
+    """The number of one prompt's samples in flight, and how far in total they exceed their predicted log lengths.
 
-    `first` caches the prompt's predicted total length until one of its samples ends.
+    `first` caches the total length predicted for a new sample of the prompt, until one of the samples ends.
     """
 
     __slots__ = ("excess", "first", "num")
@@ -36,28 +36,25 @@ class _Progress:
 class GroupProgress:
     """Adjusts remaining-length predictions using the progress of trajectories that have not finished.
 
-    Short trajectories finish first, so finished samples alone underestimate a prompt's length, and all
-    lengths after a start or a drift. A trajectory that has generated S tokens is a censored observation of
-    its total T. Under the distribution predicted for T at its start, the expected log length rises by
+    Short trajectories finish first, so finished samples alone underestimate lengths. A trajectory that has
+    generated S tokens shows that its total T exceeds S. Compared with the prediction at its start, its
+    expected log length rises by
 
         excess = E[log T | T > S] - E[log T]   >= 0
 
-    The mean log length shifts by the sum of the excesses divided by the number of observations, including
-    finished ones. This is one step of expectation maximization for censored data (Dempster, Laird and Rubin
-    1977), applied both globally and per prompt. Expectations include the global shift found so far, so that
-    progress common to all trajectories is not a surprise. The shift therefore settles somewhat below that of
-    a full maximization.
+    The mean log length is raised by the average excess, where finished trajectories count as 0. This is one
+    step of expectation maximization for censored data (Dempster, Laird and Rubin 1977). It is applied per
+    prompt, and also over all prompts, which matters early in a run and after lengths drift.
 
     A trajectory's own progress is excluded from its per-prompt correction, and progress never shortens a
     prediction. Unlike in `RestPredictor`, a query changes state, since it records the trajectory's progress.
-    There is one record per live trajectory. Those of dropped trajectories are purged when a train step ends
-    or a turn fails.
     """
 
     __slots__ = ("_excess", "_groups", "_known", "_predictor")
 
     def __init__(self, predictor: RestPredictor) -> None:
         self._predictor = predictor
+        # One record per live trajectory. Dropped ones are purged when a train step ends or a turn fails.
         self._known: dict[TrajectoryId, _Progress] = {}
         self._groups: dict[PromptId, _Group] = {}
         self._excess = 0.0  # The sum over all tracked trajectories.
@@ -74,11 +71,12 @@ class GroupProgress:
         returns: Sequence[ToolReturn],
         done_tokens: float = 0.0,
     ) -> Rest:
-        """Record a trajectory's progress and predict its remaining length, given all unfinished trajectories.
+        """Record a trajectory's progress, and predict its remaining length using all trajectories' progress.
 
         Args:
-            done_tokens: Tokens generated beyond `output_tokens`. They count as progress, but the prediction
-                is not conditioned on them.
+            output_tokens: The generated tokens from which the remaining length is counted.
+            done_tokens: Any further tokens already generated. They count as progress, but are not subtracted
+                from the prediction.
         """
         known = self._known.get(trajectory_id)
         if known is None:
@@ -92,6 +90,8 @@ class GroupProgress:
             first = group.first
             if first is None:
                 first = group.first = predictor.rest(prompt_id, prompt_tokens, 0, ())
+            # Include the global shift found so far, so that progress common to all trajectories is not a
+            # surprise. The shift therefore settles somewhat below that of a full maximization.
             excess = first.excess(tokens, predictor.shift(self._excess, len(self._known)))
             self._excess += excess - known.excess
             group.excess += excess - known.excess

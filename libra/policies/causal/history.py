@@ -16,7 +16,12 @@ _PURGE_EVERY: Final = 256
 
 
 class ToolReturn(NamedTuple):
-    """One tool result. `output_tokens` counts all tokens that the trajectory had generated before it."""
+    """One tool result within a trajectory.
+
+    Attributes:
+        payload_tokens: The length of the tool's output.
+        output_tokens: The tokens that the model had generated so far, over all turns.
+    """
 
     tool: str
     status: ToolStatus

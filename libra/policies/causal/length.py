@@ -25,7 +25,7 @@ from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.causal.history import CompletedTrajectory, Histories
 
 MAX_PROMPTS: Final = 16_384
-"""The maximum number of prompts stored. It exceeds an epoch of a day-long run, and takes a few MiB."""
+"""The maximum number of prompts stored. It exceeds the prompts per epoch of a day-long run, and takes a few MiB."""
 _RECENT: Final = 16
 """The number of recent trajectories kept per prompt. It is one typical group, so that lengths from older
 weights are forgotten.
@@ -70,7 +70,10 @@ class Lengths:
         self.weight += 1.0
 
     def beyond(self, tokens: int) -> tuple[float, float]:
-        """Return the count and mean of the lengths in the bin of `tokens` and above, or (0, 0) if there are none."""
+        """Return the count and mean of the lengths of at least `tokens`, or (0, 0) if there are none.
+
+        The whole histogram bin that contains `tokens` is included.
+        """
         cell = _cell(tokens)
         number = sum(self._number[cell:])
         return (number, sum(self._tokens[cell:]) / number) if number else (0.0, 0.0)

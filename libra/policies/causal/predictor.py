@@ -79,9 +79,10 @@ data doubles.
 
 
 class ReturnSums:
-    """Cached running sums over one trajectory's tool results, so that predictions process each result once.
+    """A cache of one trajectory's tokens-per-turn and tool failure statistics, for length prediction.
 
-    Always use an instance with the same, growing `returns` sequence.
+    It saves repeated predictions from reprocessing earlier tool results. Always use an instance with the same
+    trajectory's growing list of results.
     """
 
     __slots__ = ("before", "estimates", "excess", "num", "precision", "weighted")
@@ -104,24 +105,23 @@ class _OfPrompt(NamedTuple):
 class RestPredictor:
     """Predicts a trajectory's remaining output length, learning online from finished trajectories.
 
-    The log remaining length is estimated in levels. Each corrects the previous one, and is shrunk if it has
-    few samples:
+    The prediction starts from the mean log remaining length at the current turn, or from a prior if there is
+    no data. A regression (`libra.policies.causal.window`) then adds corrections for:
 
-    - All trajectories: the mean by turn, or a prior if there is no data.
-    - The trajectory's progress: its tokens so far, its last tool result, and its tokens per turn and failed
-      calls relative to the norm for its tools.
-    - The prompt: how far its finished samples were from the mean, in total length and in number of turns.
-    - The prompt at this point: its samples' remaining lengths at the same turn, and at the same token count.
+    - The trajectory's progress: its tokens so far, last tool result, tokens per turn and failed tool calls.
+      The last two are relative to the norm for its tools.
+    - The total lengths and turn counts of the prompt's finished samples.
+    - The remaining lengths of those samples at the same turn, and at the same token count.
 
-    The weight of each correction is learned separately for early and late turns
-    (`libra.policies.causal.window`). The residuals give the spread, which is mixed with the remaining lengths
-    of the prompt's other samples (`libra.policies.causal.spread`). As in prediction, each trajectory is
-    fitted against only the *other* samples of its prompt.
+    Corrections with little data are shrunk towards 0, and their weights differ between early and late turns.
+    The predicted distribution mixes the regression's errors with the remaining lengths of the prompt's other
+    samples (`libra.policies.causal.spread`). In fitting, a trajectory is left out of its own prompt's
+    statistics.
 
-    The same trajectories in the same order give the same predictions, and queries have no side effects.
-    Means, weights and spread come from the last `window` trajectories. A prompt's older samples decay over
-    `horizon_samples`, and are stored relative to the mean of their time so that they follow drift.
-    `max_prompts`, `window`, `MAX_TURNS`, `MAX_TOTALS` and `MAX_TOOLS` bound the memory.
+    The model is fitted to the last `window` trajectories. A prompt's older samples decay over
+    `horizon_samples`, and are stored relative to the overall mean so that they follow drift. Predictions are
+    deterministic, and no query affects a later one. `max_prompts`, `window`, `MAX_TURNS`, `MAX_TOTALS` and
+    `MAX_TOOLS` bound the memory.
     """
 
     __slots__ = (
@@ -164,10 +164,11 @@ class RestPredictor:
         return len(self._evidence)
 
     def shift(self, excess: float, num: int) -> float:
-        """Return the correction to all predicted log lengths that unfinished trajectories imply.
+        """Return the amount to add to all predicted log lengths because unfinished trajectories are running long.
 
         Args:
-            excess: The total by which the `num` trajectories in flight exceed their expected log lengths.
+            excess: The summed rise in the expected log lengths of the `num` trajectories in flight, given
+                their progress.
         """
         return excess / (len(self._window) + num + _SHIFT_WEIGHT)
 
@@ -187,10 +188,9 @@ class RestPredictor:
         Args:
             output_tokens: The tokens generated so far.
             returns: The tool results so far, oldest first.
-            shift: The global log length correction from unfinished trajectories
-                (`libra.policies.causal.group_progress`).
-            group_excess: The total by which the prompt's `group_num` other unfinished samples exceed their
-                expected log lengths.
+            shift: An amount to add to the predicted log length (`libra.policies.causal.group_progress`).
+            group_num: The number of the prompt's other samples in flight.
+            group_excess: The summed rise in those samples' expected log lengths, given their progress.
             own_sums: A cache of sums over `returns`, which the caller keeps between queries.
         """
         estimates, config = self._estimates, self._config
@@ -324,7 +324,7 @@ class RestPredictor:
     def _tool_result_features(
         self, returns: Sequence[ToolReturn], sums: ReturnSums | None
     ) -> tuple[float, float]:
-        """Return the features for tokens per turn (`RATE`) and for excess failed tool calls (`FAILURES`)."""
+        """Return the features for tokens per turn and for failed calls, each relative to the norm for the tools."""
         estimates = self._estimates
         tools, codes = estimates.tools, self._tools
         if not tools:
@@ -357,7 +357,9 @@ class RestPredictor:
         """Compare the tokens generated so far with the total lengths of the prompt's finished samples.
 
         Returns:
-            The features `LONGER` and `OVER`, and the remaining length of each longer sample, with weight 1.
+            The feature for how much further the longer samples ran (`LONGER`), the feature for the fraction
+                that had already ended (`OVER`), and a (remaining tokens, weight 1) pair for each longer
+                sample.
         """
         typical = self._estimates.mean_list[0]
         token = math.exp(-typical)  # One token, as a fraction of the typical total.

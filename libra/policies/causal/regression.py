@@ -24,13 +24,15 @@ def banded_ridge(
     num_rows_whole: float,
     num_rows_band: float,
 ) -> Floats:
-    """Fit y ~ x . coefficients[band] by ridge regression, and return the coefficients, [num_bands, d].
+    """Fit a ridge regression of `y` [n] on `x` [n, d], with separate coefficients for each subset of rows.
+
+    The coefficients of each subset ("band") are shrunk towards a fit to all rows, which is shrunk towards
+    `prior` [d]. The result has shape [num_bands, d].
 
     Args:
-        band: The subset that each row belongs to, [n]. `x` is [n, d] and `y` is [n].
-        prior: The prior coefficients, [d].
-        num_rows_whole: The weight of the prior in the pooled fit, in rows.
-        num_rows_band: The weight of the pooled fit in each band's fit, in rows.
+        band: The subset of each row, [n].
+        num_rows_whole: The weight of the prior in the fit to all rows, in rows.
+        num_rows_band: The weight of the fit to all rows in each subset's fit, in rows.
     """
     size = x.shape[1]
     moments, products = np.zeros((num_bands, size, size)), np.zeros((num_bands, size))

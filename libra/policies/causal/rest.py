@@ -53,7 +53,7 @@ def normal_mass(sigma: float) -> Floats:
 
 
 class Shape:
-    """A histogram distribution of the log residuals of length predictions.
+    """A histogram of the errors of length predictions, as log residuals: log(actual / predicted).
 
     Args:
         mass: The weight of each of the `NUM_BINS` bins, with any positive sum.
@@ -110,7 +110,7 @@ class Shape:
         return max(0.0, mean - self.log_above[0])
 
     def quantile(self, q: float) -> float:
-        """Return the `q`-quantile of the log residual."""
+        """Return the `q`-quantile of the prediction error, log(actual length / predicted length)."""
         index = min(max(bisect_right(self.below, q) - 1, 0), NUM_BINS - 1)
         low, high = self.below[index], self.below[index + 1]
         within = (q - low) / (high - low) if high > low else 1.0
@@ -134,10 +134,11 @@ class Rest:
         siblings: Sequence[tuple[float, float]] = (),
         weight: float = 0.0,
     ) -> None:
-        """Create a mixture of a residual distribution and the lengths of the prompt's other samples.
+        """Create a mixture of the regression's prediction and the remaining lengths of the prompt's other samples.
 
         Args:
-            place: The natural log of the typical remaining tokens.
+            place: The natural log of the predicted remaining tokens.
+            shape: The distribution of errors around `place`.
             siblings: The other samples, as positive (remaining tokens, weight) pairs.
             weight: The siblings' total weight in the mixture, in [0, 1].
         """
@@ -157,7 +158,7 @@ class Rest:
         return (1 - self._weight) * mean + self._weight * (total / num) * _SIBLING.mean_factor
 
     def mean_beyond(self, tokens: float) -> float:
-        """Return the expected further tokens, given that `tokens` more were generated without finishing."""
+        """Return the expected tokens left, given that `tokens` were generated since this prediction."""
         if tokens <= 0:
             return self.mean_tokens
         log_tokens = math.log(tokens)
@@ -174,9 +175,9 @@ class Rest:
         return max(mean / mass - tokens if mass > _MIN_MASS else 0.0, BIN_WIDTH * tokens)
 
     def excess(self, tokens: float, shift: float = 0.0) -> float:
-        """Return the rise (at least 0) in expected log length once `tokens` are generated without finishing.
+        """Return E[log L | L > `tokens`] - E[log L] for the remaining length L. The result is at least 0.
 
-        The sibling components of the mixture are ignored.
+        Only the regression's prediction is used, without the mixed-in lengths of the prompt's other samples.
 
         Args:
             shift: A known offset to add to the predicted log length.

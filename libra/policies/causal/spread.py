@@ -48,9 +48,12 @@ def known_class(num_samples: float) -> int:
 class Spread(NamedTuple):
     """The fitted error distributions of the remaining-length predictor.
 
+    Both fields distinguish prompts with no, few and many finished samples (`known_class`).
+
     Attributes:
-        shapes: The log residual histograms, by band of turns and then by `known_class`.
-        sibling_weights: The mixture weight of the prompt's other samples, by `known_class`.
+        shapes: The histograms of log errors, indexed by range of turns and then by that class.
+        sibling_weights: For each class, the probability that a trajectory ends like another sample of its
+            prompt.
     """
 
     shapes: list[list[Shape]]
@@ -58,14 +61,19 @@ class Spread(NamedTuple):
 
 
 def no_spread(sigma: float) -> Spread:
-    """Return the prior error distributions, which are log-normal with the given `sigma`."""
+    """Return the length predictor's error distributions before any fit: log-normal, with the given `sigma`."""
     return Spread([[Shape(normal_mass(sigma))] * NUM_CLASSES for _ in BAND_STARTS], [0.0] * NUM_CLASSES)
 
 
 def sibling_density(log_rest: Floats, siblings: Floats, counts: Floats) -> Floats:
-    """Return the kernel density of each log remaining length [n] under those of its siblings [n, m].
+    """Return how likely each log remaining length is, judging by the prompt's other samples.
 
-    `counts` [n, m] weights the siblings. Rows with no weight give NaN.
+    This is a Gaussian kernel density estimate, or NaN for a row whose weights are all 0.
+
+    Args:
+        log_rest: The log remaining lengths, [n].
+        siblings: The log remaining lengths of the other samples, [n, m].
+        counts: The weights of the other samples, [n, m].
     """
     far = np.square(log_rest[:, np.newaxis] - siblings) / (2 * SIBLING_SIGMA**2)
     total = counts.sum(axis=1)
@@ -74,13 +82,15 @@ def sibling_density(log_rest: Floats, siblings: Floats, counts: Floats) -> Float
 
 
 def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Floats, sigma: float) -> Spread:
-    """Fit the prediction error histograms and the sibling mixture weights by expectation maximization.
+    """Fit the length predictor's error distributions by expectation maximization.
+
+    Each array has one entry per turn of the fitted trajectories.
 
     Args:
-        num_known: The number of the prompt's other finished samples. Like all the arrays, it has one entry
-            per row.
+        band: The index of the range of turns that the turn falls in.
+        num_known: The number of the prompt's other finished samples.
         errors: The log residuals of the regression.
-        by_siblings: The result of `sibling_density`.
+        by_siblings: The density of the true remaining length under those samples (`sibling_density`).
         sigma: The sigma of the log-normal prior.
     """
     known = np.searchsorted(np.array(_CLASS_LIMITS), num_known, side="right")
@@ -106,9 +116,13 @@ def fit_spread(band: Ints, num_known: Floats, errors: Floats, by_siblings: Float
 
 
 def _mass(cell: Ints, weight: Floats, size: tuple[int, int, int], sigma: float) -> Floats:
-    """Return the residual histograms by band and class, each shrunk towards the pooled histogram.
+    """Return weighted histograms of prediction errors, each smoothed towards the histogram of all errors.
 
-    All bins near 0 have positive mass.
+    Smoothing gives every bin near 0 a positive mass.
+
+    Args:
+        cell: Each error's flat index into the result.
+        size: The result's shape: (ranges of turns, classes of sample count, bins).
     """
     mass = np.bincount(cell, weight, math.prod(size)).reshape(size)
     whole = mass.sum(axis=(0, 1)) + PRIOR_ROWS * normal_mass(sigma)

@@ -45,11 +45,11 @@ class _Calls:
 
 
 class ToolWaits:
-    """Tracks recent tool call latencies by tool name, to estimate how much work a call can hide.
+    """Tracks recent latencies by tool name, to estimate how much other work can overlap with a tool call.
 
     Each tool keeps its last `_WINDOW` calls. A rarely called tool uses the last `_WINDOW` calls of all tools
-    instead. Before the first call, no work is assumed to be hidden. To bound memory, names beyond the first
-    `MAX_TOOLS` share one entry.
+    instead. Before the first call, no overlap is assumed. To bound memory, names beyond the first `MAX_TOOLS`
+    share one entry.
     """
 
     __slots__ = ("_all", "_by_tool", "_others")
@@ -71,7 +71,7 @@ class ToolWaits:
         calls.learn(wait_s)
 
     def beyond(self, tool: str, work_s: Floats) -> Floats:
-        """Return the expected seconds by which work would outlast a call of `tool` that starts with it.
+        """Return the expected seconds by which background work would outlast a simultaneous call of `tool`.
 
         Args:
             work_s: A non-empty vector of work durations, in seconds.

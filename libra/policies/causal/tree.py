@@ -29,14 +29,15 @@ _TREE_BYTES: Final = 700
 class TreeConfig:
     """The size limits and options of the prefix trees that predict remaining length.
 
+    There is one tree per prompt and one global tree. A node is a sequence of tool results.
+
     Attributes:
-        min_support: The visits that a node needs before lookups use it.
-        window: The recent visits kept per node of a prompt's tree. `global_window` applies to the global
-            tree.
-        max_depth: The maximum number of tool results in a path.
-        max_nodes: The node limit of a prompt's tree. `global_max_nodes` applies to the global tree.
-        by_prompt: Whether each prompt has its own tree.
-        ordered: Whether a path is the whole sequence of tool results, or only the last.
+        min_support: The number of lengths that a node must have seen before lookups use it.
+        window, global_window: The recent lengths kept per node, in a prompt's tree and in the global tree.
+        max_depth: The maximum number of tool results in a sequence.
+        max_nodes, global_max_nodes: The node limits of a prompt's tree and of the global tree.
+        by_prompt: Whether to build the per-prompt trees.
+        ordered: Whether a node is the whole sequence of tool results, or only the last.
         count_payloads: Whether lengths include tool outputs, from the latest result onward.
     """
 
@@ -180,14 +181,12 @@ class PrefixTrees:
     """Predicts remaining output tokens from past trajectories that had the same sequence of tool results.
 
     There is one tree per prompt and one global tree. A node represents a sequence of tool result categories
-    (`CausalState`), or only the last one if `ordered` is false. The root is the empty sequence, and stores
-    total lengths. Each node counts its visits and keeps the remaining tokens of the last `window` visits,
-    both in arrival order and sorted. The mean and the 90th percentile (nearest rank) are therefore exact and
-    cover the same trajectories.
+    (`CausalState`), or only the last one if `ordered` is false. Each node keeps the remaining lengths of the
+    last `window` trajectories that reached it, and gives their mean and 90th percentile (nearest rank). The
+    root stores total lengths, so it is used only before the first tool result.
 
-    A lookup uses the deepest node with `min_support` visits in the prompt's tree, or else in the global tree,
-    so one sibling cannot outweigh all other data. The root is not used after a tool result, since it stores
-    total rather than remaining lengths.
+    A lookup uses the deepest matching node with at least `min_support` visits, so that a single sample cannot
+    outweigh all other data. It tries the prompt's tree first, and then the global tree.
 
     Paths end at `max_depth`. A tree with `max_nodes` nodes first prunes the leaves that no lookup would use,
     then stops growing. Beyond `max_prompts`, the least recently updated prompt is evicted. Memory thus stays

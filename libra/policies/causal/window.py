@@ -1,6 +1,6 @@
 """Fitting of the remaining-length predictor to a sliding window of finished trajectories.
 
-The fit is leave-one-out: each trajectory's prompt features exclude that trajectory.
+The fit is leave-one-out: each trajectory is excluded from the statistics of its own prompt.
 """
 
 import math
@@ -30,11 +30,14 @@ _MIN_VARIANCE: Final = 0.05
 
 
 class Sample:
-    """The regression data of one finished trajectory in the predictor's fitting window.
+    """The regression data of one finished trajectory, with one array entry per turn unless noted.
 
-    Arrays have one entry per turn, beginning at the start of the trajectory. `failed`, `log_tokens` and
-    `tool` have one per tool result. `columns` and `distances` have an extra entry for the number of turns.
-    `share` is `total` divided by the typical total, exp(means[0]).
+    Attributes:
+        failed, log_tokens, tool: One entry per tool call.
+        distances: The deviations of the log remaining lengths from the mean, plus one for the log number of
+            turns.
+        columns: The column of the per-prompt statistics for each of `distances`.
+        share: The total length divided by the typical total, exp(means[0]).
     """
 
     __slots__ = (
@@ -82,9 +85,10 @@ class Estimates(NamedTuple):
 
     Attributes:
         means: The mean log remaining length at each turn, followed by the mean log number of turns.
-        effects: The effect of each tool result category.
-        tools: The mean log tokens per turn, its precision and the failure rate, by tool.
-        coefficients: The regression coefficients, by band of turns.
+        effects: The shift in log remaining length after each category of tool result.
+        tools: For each tool, the mean and inverse variance of the calling turn's log tokens, and the failure
+            rate.
+        coefficients: The regression coefficients for each range of turns.
     """
 
     means: Floats
@@ -112,7 +116,8 @@ def no_estimates(prior: Prior) -> Estimates:
 class Fit:
     """One fit of the remaining-length predictor to a non-empty window of finished trajectories.
 
-    Fitting re-centers the deviations stored in the samples and in `evidence` on the new means.
+    Fitting modifies its inputs. The samples and the per-prompt statistics store lengths relative to the mean,
+    so both are updated for the new mean.
     """
 
     def __init__(
@@ -122,9 +127,10 @@ class Fit:
         """Flatten the window into one regression row per turn.
 
         Args:
-            progress: Whether to use the features of a trajectory's own progress.
-            num_states: The number of tool result categories in use.
-            num_tools: The number of tool codes in use.
+            evidence: The per-prompt length statistics.
+            progress: Whether to use a trajectory's tokens so far and tokens per turn as features.
+            num_states: The number of distinct tool result categories.
+            num_tools: The number of distinct tools.
         """
         self._window = window
         self._evidence = evidence
@@ -215,15 +221,16 @@ class Fit:
         return distances
 
     def _effects(self, state: Ints, y: Floats) -> Floats:
-        """Return the mean of `y` for each tool result category, shrunk towards 0."""
+        """Return the mean deviation in log remaining length (`y`) per tool result category, shrunk towards 0."""
         known = state >= 0
         counts = np.bincount(state[known], minlength=self._num_states)
         return np.bincount(state[known], y[known], self._num_states) / (counts + _STATE_WEIGHT)
 
     def _tools(self) -> Floats:
-        """Return three statistics per tool: mean log tokens of the calling turn, precision and failure rate.
+        """Return three statistics for each tool.
 
-        The precision is that of one turn's log tokens within a trajectory.
+        They are the mean log tokens of the turns that call the tool, the inverse variance of those log tokens
+        within a trajectory, and the tool's failure rate.
         """
         tool = np.array([code for sample in self._window for code in sample.tool], dtype=np.int64)
         log_tokens = np.concatenate([sample.log_tokens for sample in self._window])
@@ -248,10 +255,11 @@ class Fit:
         return np.column_stack([means, 1 / np.maximum(variance, _MIN_VARIANCE), rates])
 
     def _add_failures(self, x: Floats, after_return: npt.NDArray[np.bool_], own: Floats) -> None:
-        """Fill in the feature column of `x` for excess failed tool calls.
+        """Fill in the column of the feature matrix `x` that counts failed tool calls beyond the expected number.
 
         Args:
-            own: For each row, the statistics of the tool that just returned.
+            after_return: Whether each row follows a tool result.
+            own: For each row, that tool's statistics, with the failure rate last.
         """
         excess = -own[:, 2]
         excess[after_return] += [each for sample in self._window for each in sample.failed]
@@ -275,17 +283,21 @@ class Fit:
         x[:, ft.SO_FAR_RATE] = x[:, ft.SO_FAR] * x[:, ft.RATE]
 
     def _cumsum_per_trajectory(self, values: Floats) -> Floats:
-        """Return cumulative sums that restart with each trajectory, whose first entry in `values` must be 0."""
+        """Return the cumulative sums of `values` within each trajectory.
+
+        Each trajectory's first value must be 0.
+        """
         sums = np.cumsum(values)
         return sums - sums[self._starts - np.arange(len(self._starts))][self._who]
 
     def _add_prompts(
         self, x: Floats, so_far: Floats, distances: Floats, means: Floats
     ) -> tuple[Floats, Floats]:
-        """Fill in the features of `x` that come from the other samples of each row's prompt.
+        """Fill in the columns of the feature matrix `x` that describe other samples of the same prompt.
 
         Returns:
-            The number of those samples and the `sibling_density`, for each row.
+            For each row, the number of other samples, and the density of the row's remaining length under
+                theirs (`sibling_density`).
         """
         evidence, sample_of_row, turn = self._evidence, self._who, self._turn
         own_sums, own_counts = np.zeros((2, len(self._slots), MAX_TURNS + 1))

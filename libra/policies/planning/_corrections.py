@@ -21,7 +21,9 @@ _MIN_STANDARD_ERRORS: Final = 1.5
 
 
 class Corrections:
-    """Calibrates the planning problem with measured step times and the dynamic sampling keep rate.
+    """Calibrates the GPU planner's inputs (`Problem`) with measurements from the current run.
+
+    It measures step times, and the fraction of groups that dynamic sampling keeps.
 
     Attributes:
         trials: The measured results of the plans that have run. Empty unless `undo_losing_changes` is set.
@@ -38,7 +40,7 @@ class Corrections:
         self.trials = Trials(config.min_gain_ratio)
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Update the measurements. Call this with every event."""
+        """Record step times and dynamic sampling's decisions. Call this with every event."""
         if self._step_times is not None:
             self._step_times.on_event(event, view)
         if self._filtering is not None:
@@ -46,26 +48,30 @@ class Corrections:
 
     @property
     def kept_share(self) -> float:
-        """The fraction of recent groups that dynamic sampling kept, or 0 if none has been checked."""
+        """The fraction of recent groups that dynamic sampling kept, or 0 if it has not been measured."""
         return 0.0 if self._filtering is None else self._filtering.kept_share
 
     @property
     def known(self) -> Problem:
-        """The planning problem with the most recent calibration applied."""
+        """The GPU planner's inputs, as last calibrated with measured step times."""
         return self._problem if self._step_times is None else self._step_times.problem
 
     def corrected(self, sizes: TrajectorySizes) -> Problem:
-        """Return the planning problem calibrated for trajectories of these sizes. May raise UserError."""
+        """Return the GPU planner's inputs, calibrated with the run's measurements for trajectory lengths `sizes`.
+
+        Raises:
+            UserError: If the step time cannot be predicted.
+        """
         kept_share = self.kept_share or 1.0
         if self._step_times is None:
             return replace(self._problem, kept_share=kept_share)
         return self._step_times.corrected(sizes, kept_share)
 
     def chance_gain(self, sizes: TrajectorySizes) -> float:
-        """Return the fraction of step time that a plan could appear to save from sampling noise in `sizes`.
+        """Return the fraction of step time that a GPU plan could appear to save through sampling noise alone.
 
-        Training time follows the mean length, while rollout time often follows the longest, so an error in
-        the mean shifts their balance.
+        `sizes` is only a sample of trajectory lengths. An error in its mean misjudges training time relative
+        to rollout time, which often depends on the longest trajectory instead.
         """
         size = self._problem.group_size
         num_groups = len(sizes) // size
@@ -75,9 +81,10 @@ class Corrections:
         return _MIN_STANDARD_ERRORS * float(tokens.std() / tokens.mean()) / sqrt(num_groups)
 
     def faster_earlier_plan(self, plan: Plan, sizes: TrajectorySizes) -> Plan | None:
-        """Record the current plan's step time, and return an earlier plan that was faster, or None.
+        """Record the current GPU plan's step time, and return an earlier plan that was faster, or None.
 
-        May raise UserError.
+        Raises:
+            UserError: If the step time cannot be predicted.
         """
         if self._step_times is None or not self._undoes:
             return None

@@ -19,7 +19,8 @@ _MIN_STANDARD_ERRORS: Final = 2.0
 class Filtering:
     """Tracks which complete groups dynamic sampling keeps or drops.
 
-    The training policy filters a group before the planner receives the event that completed it.
+    The training policy handles each event first, so a rejected group is already gone from the view when this
+    class sees it complete.
     """
 
     def __init__(self) -> None:
@@ -27,9 +28,9 @@ class Filtering:
         self._num_discarded = 0
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
-        """Record whether a group completed by this event was kept. Call this with every event.
+        """Record whether dynamic sampling kept the group that this event completed, if any.
 
-        Groups dropped on other events were stale, and are not counted.
+        Call this with every event, so that groups dropped for staleness are not counted as filtered.
         """
         is_discarded = view.num_groups_discarded > self._num_discarded
         self._num_discarded = view.num_groups_discarded
@@ -45,7 +46,8 @@ class Filtering:
     def kept_share(self) -> float:
         """The fraction of recent groups that dynamic sampling kept, or 0 before the first group.
 
-        It is measured over the longest window that agrees with all shorter ones.
+        To follow drift, it uses the longest recent window whose fraction is within sampling error of every
+        shorter window's. The result is at least `LEAST_KEPT_SHARE`.
         """
         if not self._are_kept:
             return 0.0

@@ -1,4 +1,7 @@
-"""Measurement of how the router divides work among TP sizes, which the step time model only assumes."""
+"""Measurement of how the router divides work among replicas of different TP sizes.
+
+The planner's step time model otherwise has to assume this division.
+"""
 
 from collections import Counter
 from dataclasses import replace
@@ -28,9 +31,13 @@ class RoutedShares:
             self._tokens.clear()
 
     def slowdown(self, problem: Problem, plan: Plan, sizes: TrajectorySizes, view: ClusterView) -> float:
-        """Return the factor (at least 1) by which the measured routing lengthens the plan's predicted step time.
+        """Return the factor (at least 1) by which the router's actual division of work slows a plan's steps.
 
-        May raise UserError.
+        The step time is predicted with the measured share of tokens per TP size, and with the share that the
+        planner assumes.
+
+        Raises:
+            UserError: If the step time cannot be predicted.
         """
         if len(set(plan.rollout_tp)) < 2 or not self._tokens.total():
             return 1.0

@@ -24,7 +24,7 @@ class Mean(NamedTuple):
 
 
 class SettledSteps:
-    """The timings of recent train steps under one GPU plan.
+    """The timings of recent train steps under one plan (a division of GPUs between trainer and rollout).
 
     The plan's first steps are skipped, because their batches started under the previous plan.
     """
@@ -54,10 +54,11 @@ class SettledSteps:
             self._works.append(0.0)
 
     def forget_unlike(self, work: float) -> None:
-        """Discard the recorded steps whose workload differs from the current one.
+        """Discard the recorded steps up to the last one whose workload differs from the current workload.
 
         Args:
-            work: The current predicted rollout time per trained token. It is also assigned to the new steps.
+            work: The current workload, as predicted rollout time per trained token. Steps added since the
+                last call are taken to have this workload.
         """
         self._works = deque((each or work for each in self._works), maxlen=_MAX_STEPS)
         while any(not 1 / _MAX_WORKLOAD_RATIO <= each / work <= _MAX_WORKLOAD_RATIO for each in self._works):
@@ -65,15 +66,15 @@ class SettledSteps:
             self._rows.popleft()
 
     def step(self, sizes: TrajectorySizes) -> Mean:
-        """Return the mean step time, scaled to batches with these trajectory lengths."""
+        """Return the mean step time, rescaled to a batch with the mean trajectory length of `sizes`."""
         return self._mean(0, sizes)
 
     def wait(self, sizes: TrajectorySizes) -> Mean:
-        """Return the trainer's mean wait for a batch, scaled to batches with these trajectory lengths."""
+        """Return the trainer's mean wait for a batch, rescaled to the mean trajectory length of `sizes`."""
         return self._mean(1, sizes)
 
     def _mean(self, column: int, sizes: TrajectorySizes) -> Mean:
-        """Return the mean and standard error of a timing column, scaled to the given trajectory lengths.
+        """Return the mean step time (`column` 0) or wait (1), rescaled to the mean trajectory length of `sizes`.
 
         Times are averaged per trained token, so that neither length drift nor dropping long groups looks like
         a speedup.
