@@ -1,4 +1,4 @@
-"""Helpers for the two limits of asynchronous training: rollout lookahead and token staleness."""
+"""Helpers for two async RL limits: how far rollout may run ahead, and how stale trained tokens may be."""
 
 from collections.abc import Mapping
 from math import floor
@@ -14,7 +14,7 @@ _ROUNDING_TOLERANCE: Final = 1e-9
 def batches_ahead(config: Any) -> float:
     """Return how many batches rollout may run ahead of training, from an experiment or policy config.
 
-    Falls back to `max_head_offpolicyness`, since the config may predate `max_batches_ahead`.
+    This is `max_batches_ahead`, or `max_head_offpolicyness` if that key is None or absent (in older configs).
     """
     given: float | None = getattr(config, AHEAD, None)
     return config.max_head_offpolicyness if given is None else given
@@ -35,14 +35,14 @@ def groups_ahead(batches: float, groups_per_step: int) -> int:
 
 
 def describe_limits(ahead: float, age: int) -> str:
-    """Format the rollout lookahead (in batches) and the staleness bound for a message."""
+    """Format the async limits for a message, such as "2 batches ahead, staleness bound 4"."""
     return in_words(limits_label(ahead, age))
 
 
 def limits_label(ahead: float, age: int) -> str:
-    """Format the rollout lookahead and the staleness bound as a row label for result tables.
+    """Format the async limits as a result table's row label, such as "2 batches ahead, age limit 4".
 
-    The wording must not change, because programs select rows by this label.
+    `age` is the staleness bound. The wording must not change, because programs select rows by this label.
     """
     limit = "no age limit" if age >= NO_AGE_LIMIT else f"age limit {age:,}"
     return f"{ahead:g} {'batch' if ahead == 1 else 'batches'} ahead, {limit}"

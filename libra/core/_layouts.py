@@ -1,8 +1,8 @@
-"""Helpers that format rollout engines' parallel layouts and `heterogeneous_rollout.instances`.
+"""Helpers that format rollout engines' parallel layouts and `heterogeneous_rollout.instances` entries.
 
-Outside that config key, an engine is identified by its GPU count, which is called `tp` whatever the layout. A
-job has one layout per GPU count. `attention_dp` lists (GPU count, data-parallel size) pairs for the layouts
-that are not pure TP.
+In those entries, an engine has `tp` x `dp` GPUs. Everywhere else, `tp` means the engine's total GPU count,
+which identifies its layout because a job has only one layout per count. `attention_dp` lists (GPU count, DP
+size) pairs for the layouts with data-parallel attention.
 """
 
 from collections import Counter

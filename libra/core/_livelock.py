@@ -70,7 +70,7 @@ class ProgressWatch:
         self._dropper = ""
 
     def on_step(self, step: Step) -> str:
-        """Check a controller step and return an error message if the run is livelocked, else "".
+        """Observe one event and its actions, and return an error message if the run is livelocked, else "".
 
         The message includes the responsible policy and a fix.
         """
@@ -97,7 +97,8 @@ class ProgressWatch:
     def _check_unstarted_groups(self, step: Step) -> str:
         """Return an error message if a policy keeps fetching prompts without starting any, else "".
 
-        Work in flight excuses this as long as time advances, since it may change the policy's decision.
+        No error is reported while other work is in flight and time advances, since that work may lead the
+        policy to start a prompt.
         """
         if not (name := _issuing_policy(step, FetchPrompts) or _issuing_policy(step, RequeueGroup)):
             return ""
@@ -113,7 +114,10 @@ class ProgressWatch:
         )
 
     def _check_discarded_groups(self, step: Step) -> str:
-        """Return an error message if too many started groups in a row were discarded, else ""."""
+        """Return an error message if too many started prompt groups in a row were dropped, else "".
+
+        This applies only if the drops could continue forever: the run is endless, or the groups are requeued.
+        """
         view, name = self._view, _issuing_policy(step, DropTrajectory)
         drop = next(each for each in reversed(step.actions) if isinstance(each, DropTrajectory))
         self._dropper = f"policy {name} leaves them out as {drop.drop_reason.value} ({drop.reason})"
@@ -127,7 +131,11 @@ class ProgressWatch:
         return f"{count:,} groups in a row were started and none was kept: {self._dropper}; let it keep some"
 
     def _check_repeated_actions(self, step: Step) -> str:
-        """Return an error message after too many fruitless actions or idle timer firings, else ""."""
+        """Return an error message if too many actions in a row led to no token or train step, else "".
+
+        Timers that fire with nothing in flight count too. An endless run that stays idle too long is also an
+        error.
+        """
         for name, action in zip(step.policies, step.actions, strict=True):
             # Do not blame a router, which only resubmits after an abort.
             if self._suspect is None or type(action) is not SubmitTurn:

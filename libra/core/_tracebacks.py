@@ -58,9 +58,9 @@ def _chained_to(error: BaseException) -> BaseException | None:
 
 
 def _show_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Print an uncaught exception, shortening the traceback if user code triggered a Libra error.
+    """Print an uncaught exception, hiding Libra's frames if user code triggered a Libra error.
 
-    An error that escapes Libra's own programs is a bug, so it is printed in full.
+    A traceback without user frames indicates a bug in Libra, so it is printed in full.
     """
     if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
         explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]

@@ -1,13 +1,13 @@
-"""Actions, which are the controller's commands to the simulator or the real executor (the driver).
+"""Actions, which are the controller's commands to the backend (the simulator or the real executor).
 
 1. An action is only a request. Issuing it changes nothing in the backend, and its outcome arrives as an
    event.
-2. The controller gives each action an `ActionId`. The id is passed alongside the action and returns in the
-   `closes` field of the event that completes it.
-3. Every action that starts work has closing events for success and for failure. `CLOSING_EVENTS` lists them,
-   and invariant I6 enforces them. `ReplicaLost` closes no action: the driver emits a separate failure event
-   for each action pending on the replica.
-4. `reason` is a short note for readers of the run record. No decision depends on it.
+2. The controller gives each action an `ActionId`. The event that completes the action carries this id in its
+   `closes` field.
+3. Every action that starts work is completed by a success event or a failure event, as listed in
+   `CLOSING_EVENTS` (invariant I6). `ReplicaLost` completes no action: each action pending on the replica gets
+   its own failure event.
+4. An action's `reason` is a short note for readers of the run record. No decision depends on it.
 """
 
 from typing import Final, TypeAlias
@@ -101,9 +101,9 @@ class AbortTurn:
 class MigrateTrajectory:
     """Move a trajectory to another replica by copying its KV cache there.
 
-    The trajectory must be ready or in a tool call. Its next turn cannot be submitted until the copy ends
-    (invariant I7), but a tool call can return meanwhile. Dropping or finishing the trajectory does not cancel
-    the copy.
+    The trajectory must be between turns (`READY` or `IN_TOOL`). Its next turn cannot be submitted until the
+    copy ends (invariant I7), but a tool call can return meanwhile. Dropping or finishing the trajectory does
+    not cancel the copy.
 
     Attributes:
         source: The replica whose prefix cache is copied, and left intact. It may be draining or drained, and
@@ -120,7 +120,7 @@ class MigrateTrajectory:
 class DropTrajectory:
     """Drop a trajectory immediately, aborting any turn in flight and tearing down its environment.
 
-    A pending turn, start, prewarming or migration still ends with its own event.
+    The trajectory's pending actions, such as a turn or a migration, still get their completion events.
     """
 
     trajectory_id: TrajectoryId
@@ -151,7 +151,7 @@ class RequeueGroup:
 class EvictTrajectory:
     """Clear a trajectory's replica assignment, so that the router places it like a new trajectory.
 
-    The trajectory must be ready or in a tool call.
+    The trajectory must be between turns (`READY` or `IN_TOOL`), and not migrating.
     """
 
     trajectory_id: TrajectoryId
@@ -163,11 +163,11 @@ class StartTrainStep:
     """Run one train step on complete prompt groups.
 
     Attributes:
-        group_ids: The groups, which must include all whose gradients are already accumulated.
+        group_ids: The groups, including all that `AccumulateGradients` has already processed for this step.
         num_trajectories: The number of finished trajectories in the groups.
         num_tokens: The total length of those trajectories.
-        trajectory_tokens: If some groups are already accumulated, the length of each trajectory in the
-            others.
+        trajectory_tokens: The length of each trajectory whose gradients are not accumulated yet. It is
+            required only after `AccumulateGradients`.
     """
 
     group_ids: tuple[GroupId, ...]
@@ -179,10 +179,11 @@ class StartTrainStep:
 
 @value
 class AccumulateGradients:
-    """Compute gradients for complete groups ahead of the next train step, without changing its update.
+    """Compute the gradients of complete prompt groups early, for use in the next train step.
 
-    The groups are committed to that step and cannot be dropped. An empty `group_ids` discards the accumulated
-    gradients and releases their groups, as does a failure of this action or of the step.
+    The step's weight update stays the same. The groups are committed to that step and cannot be dropped. An
+    empty `group_ids` discards the accumulated gradients and releases their groups, as does a failure of this
+    action or of the step.
 
     Attributes:
         trajectory_tokens: The length of each trajectory.
@@ -236,10 +237,10 @@ class DrainReplica:
 
 @value
 class StopReplica:
-    """Shut down a replica. Its turns in flight fail with `aborted`.
+    """Shut down a replica so that it is not restarted. Its turns in flight fail with `aborted`.
 
-    If the replica is already down (lost, or failed to start), the action fails with `replica_lost`. It still
-    clears `ReplicaView.wanted`, so that the replica is not restarted.
+    If the replica is already down, the action fails with `replica_lost`, but still prevents a restart
+    (`ReplicaView.wanted`).
     """
 
     replica_id: ReplicaId
@@ -267,17 +268,17 @@ class WakeReplica:
 
 @value
 class ResizeTrainer:
-    """Change the trainer's parallel layout and GPU allocation.
+    """Change the trainer's parallel layout and GPU allocation between two train steps.
 
-    This may be requested at any time. It takes effect after any running train step or weight publication, and
-    the next step waits for it. From the request until the change succeeds or fails, the trainer reserves the
-    larger of its old and new GPU counts on each node. Afterwards it keeps only the GPUs of the resulting
-    layout.
+    This may be requested at any time. A running step or weight publication finishes first, and the next step
+    waits. Until the change succeeds or fails, the trainer reserves the larger of its old and new GPU counts
+    on each node.
 
     Attributes:
         train_layout: The new layout, as in `libra.core.events.LAYOUT`.
         node_gpus: The trainer's new GPU count on each node.
-        lent: The full list of stopped replicas whose GPUs the new layout borrows (`libra.planner.elastic`).
+        lent: All stopped replicas whose GPUs the new layout temporarily borrows, including earlier loans
+            (`libra.planner.elastic`).
     """
 
     train_layout: tuple[int, ...]
@@ -296,13 +297,17 @@ class SolvePlan:
     Attributes:
         recent_prompt_tokens: The first prompt's length.
         recent_context_tokens: The final context length.
-        recent_waits_s: The total time spent in tools.
-        train_layout, rollout_tp: The current plan.
-        wanted_train_gpus, wanted_rollout_tp: A required split. 0 and empty leave it to the search.
-        train_scale, rollout_scale: Correction factors for the predicted times, from the run's measured steps.
+        recent_waits_s: The total time spent in the environment, such as in tools.
+        train_layout: The trainer's current parallel layout.
+        rollout_tp: The current TP size of each replica.
+        wanted_train_gpus: The trainer's required GPU count, or 0 to let the search choose.
+        wanted_rollout_tp: The replicas' required TP sizes, or empty to let the search choose.
+        train_scale: A correction factor for predicted training times, from measured steps.
+        rollout_scale: The same for rollout times.
         kept_share: The fraction of groups that dynamic sampling recently kept, or 0 to use the workload's.
-        start_share, reward_share: The fractions of `recent_waits_s` spent on environment startup and on
-            rewards, in a job that limits concurrent calls.
+        start_share: The fraction of `recent_waits_s` spent on environment startup, if the job limits
+            concurrent calls.
+        reward_share: The same for reward computation.
     """
 
     recent_prompt_tokens: tuple[int, ...]

@@ -12,9 +12,9 @@ class ControllerConfig:
         total_steps: The train step after which the run ends.
         max_head_offpolicyness: The staleness bound (invariant I5).
         debug: Verify all counters after every event, and check that no policy modifies its view (I10).
-        max_environments: The limit on active and prewarmed environments (I12), or 0 without `start_ahead`.
+        max_environments: The limit on active plus prewarmed environments (I12), or 0 if prewarming is off.
         tool_slots, reward_slots: The limits on concurrent tool calls and reward computations, or None.
-        rewards_are_calls: Whether rewards count against `tool_slots`.
+        rewards_are_calls: Whether reward computations count against `tool_slots`.
     """
 
     training: bool

@@ -4,8 +4,8 @@
 and exit with status 2. `PolicyError` is a bug in a policy, and exits with status 1. Any other exception is a
 bug in Libra and shows its traceback.
 
-A `UserError` stores its location, config key and the options it mentions as data (`libra.core._error_parts`). The
-CLI and the Python API each render those parts their own way, and leave other text unchanged.
+A `UserError` keeps the location, config key and options in its message as structured data
+(`libra.core._error_parts`). The same error can thus mention `--out` on the command line and `out=` in Python.
 """
 
 import sys
@@ -24,11 +24,11 @@ Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
 class UserError(ShownBriefly):
     """An error in the user's input, shown as one line of the form `place: key: problem; fix`.
 
-    Only `problem` is required. `UserError(error, place=...)` prefixes an existing error with an outer
-    location and keeps its data.
+    Only `problem` is required. To add a location to an existing error and keep its other fields, use
+    `UserError(error, place=...)`.
 
     Args:
-        place: The source of the input: a file, `file:line` or an option.
+        place: The source of the input: a file, `file:line` or a command-line option.
         key: The dotted path of the invalid config key.
         also: Further errors to report on the same line.
     """
@@ -63,7 +63,7 @@ class UserError(ShownBriefly):
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """All parts of the message, including the fix and any further errors."""
+        """The whole message as a sequence of text, keys and options, including the fix and further errors."""
         others = tuple((ALSO, each) for each in self.also)
         return parts_of((self.statement, ("; ", self.fix) if self.fix else "", others))
 
@@ -78,12 +78,15 @@ class UserError(ShownBriefly):
         return next((each.path for each in reversed(self.statement) if isinstance(each, Subject)), "")
 
     def worded(self, word: Callable[[Part], str] = str) -> str:
-        """Return the message, rendering each part with `word`. The default is the CLI's wording."""
+        """Return the message, formatting each piece (text, key or option) with `word`, by default for the CLI."""
         return "".join(map(word, self.parts))
 
 
 def parts_of(text: object) -> tuple[Part, ...]:
-    """Flatten nested message content into a tuple of parts, converting other objects with `str`."""
+    """Flatten nested tuples and `UserError`s into one tuple of error message pieces.
+
+    Any other object, such as another exception, becomes a string.
+    """
     if isinstance(text, tuple):
         return tuple(part for each in cast(tuple[object, ...], text) for part in parts_of(each))
     if isinstance(text, UserError):
@@ -97,13 +100,13 @@ def all_of(errors: Sequence[UserError]) -> UserError:
 
 
 def changed(error: UserError, change: Callable[[Part], Text]) -> UserError:
-    """Return a copy of the error with `change` applied to each part of its message."""
+    """Return a copy of the error with `change` applied to each piece of its message (text, key or option)."""
     statement, fix = (parts_of(tuple(map(change, parts))) for parts in (error.statement, error.fix))
     return UserError(statement, fix=fix, also=[changed(each, change) for each in error.also])
 
 
 def without_place(error: UserError, place: str) -> UserError:
-    """Return a copy of the error with the location `place` removed from its message."""
+    """Return a copy of the error whose message omits the location prefix `place`, such as a file name."""
     return changed(error, lambda part: "" if part == Place(place) else part)
 
 
@@ -114,9 +117,9 @@ def python_line(error: UserError) -> str:
 
 @contextmanager
 def worded_for_python(word: Callable[[UserError], str] = python_line) -> Generator[None]:
-    """Reword any `UserError` from this block or function to use Python arguments instead of CLI flags.
+    """Reword any `UserError` from this block or function to mention Python arguments, not CLI flags.
 
-    Only the message changes, not the structured data.
+    `word` builds the new message. The error's other fields do not change.
     """
     try:
         yield

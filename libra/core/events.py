@@ -1,16 +1,16 @@
-"""Events, which the simulator or the real executor (the driver) reports to the controller.
+"""Events, which the backend (the simulator or the real executor) reports to the controller.
 
 1. An event states what happened, in the past tense. It never requests anything.
-2. `closes` is the id of the action that the event completes (`libra.core.actions.CLOSING_EVENTS`). It is
-   `NO_ACTION` if no action caused the event, under the rules in `libra.core._bookkeeping.reduce`.
+2. The `closes` field is the id of the action that the event completes (`libra.core.actions.CLOSING_EVENTS`),
+   or `NO_ACTION` if no action caused it. `libra.core._bookkeeping.reduce` says when that is allowed.
 3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event can be stored as one
    table row and rebuilt exactly. `tests/unit/libra/record` checks the round trip for every type.
-4. Timestamps (`*_s`) are seconds since the start of the run, on the clock of the event's source. The time at
-   which the controller handles the event is passed separately, so that the delay can be measured.
+4. Timestamps are seconds since the start of the run, on the clock of the event's source. The time at which
+   the controller handles the event is passed separately, so that the delay can be measured.
 5. No event reveals the future, such as a remaining length or the latency of a running tool.
 
-A trainer's layout is a tuple (`LAYOUT`), and its placement is its GPU count on each node. Both are empty if
-there is no trainer.
+`train_layout` holds the trainer's parallel sizes (`LAYOUT`), and `node_gpus` its GPU count on each node. Both
+are empty if there is no trainer.
 """
 
 from math import nan
@@ -45,8 +45,10 @@ class RunStarted:
     Attributes:
         supply: Whether prompts are fetched on demand or arrive on their own schedule.
         version: The initial weight version. It is nonzero when resuming from a checkpoint.
-        num_nodes, gpus_per_node: The cluster size, or 0 if unreported, which disables GPU accounting (I11).
-        train_layout, node_gpus: The trainer's parallel layout and its GPU count on each node.
+        num_nodes: The number of nodes, or 0 if unreported, which disables GPU accounting (invariant I11).
+        gpus_per_node: The GPUs per node, or 0 if unreported.
+        train_layout: The trainer's parallel layout.
+        node_gpus: The trainer's GPU count on each node.
         colocated: Whether the trainer and the replicas take turns on the same GPUs.
         dedicated_replicas: The replicas of a colocated run that do not share the trainer's GPUs.
     """
@@ -65,18 +67,19 @@ class RunStarted:
 class PlanReady:
     """The planner has found the best trainer layout and rollout replica sizes, in reply to `SolvePlan`.
 
-    The solver may simulate its analytical model's best candidates. In that case `step_s` and `current_step_s`
-    are simulated, while `train_s`, `rollout_s` and `lower_bound_s` still come from the model. Otherwise the
-    `modelled_*` fields are empty or nan.
+    Times come from an analytical model. If the planner also simulated the best candidates, `step_s` and
+    `current_step_s` are simulated times. Without simulation, the `modelled_*` fields are empty or nan.
 
     Attributes:
         rollout_tp: The TP size of each replica, largest first.
         step_s: The predicted step time under this plan.
-        train_s, rollout_s: The predicted time per step of training alone and of rollout alone.
+        train_s: The predicted training time per step.
+        rollout_s: The predicted rollout time per step.
         current_step_s: The predicted step time under the current plan.
         lower_bound_s: A lower bound on the step time of any plan.
         solve_s: The solver's running time.
-        modelled_layout, modelled_rollout_tp: The plan that the model alone would have chosen.
+        modelled_layout: The trainer layout of the plan that the analytical model alone would choose.
+        modelled_rollout_tp: That plan's replica TP sizes.
         modelled_plan_s: That plan's simulated step time.
     """
 
@@ -114,8 +117,9 @@ class TrajectoryArrived:
     """A new trajectory has entered the backlog and can be started.
 
     Attributes:
-        prompt_tokens: The first prompt's length, or 0 if it is unknown until `TrajectoryStarted`. That
-            happens with an external agent, or an asynchronous `reset` under `start_ahead`.
+        prompt_tokens: The first prompt's length, or 0 if it is unknown until `TrajectoryStarted`. It is
+            unknown with an external agent, or a prewarmed environment (`start_ahead`) whose `reset` is
+            asynchronous.
         columns: The dataset columns that policies requested (`GroupView.columns`) as JSON, or empty if none.
         data_source: The dataset or environment that the prompt comes from, or empty if unknown.
     """
@@ -132,7 +136,7 @@ class TrajectoryArrived:
 
 @value
 class PromptsFetched:
-    """All trajectories requested by a `FetchPrompts` or `RequeueGroup` have arrived.
+    """A `FetchPrompts` or `RequeueGroup` has completed, and all trajectories that it fetched have arrived.
 
     Attributes:
         exhausted: Whether the source has run out of prompts.
@@ -145,7 +149,7 @@ class PromptsFetched:
 
 @value
 class SourceExhausted:
-    """A push-based source, such as a request trace, has delivered its last trajectory."""
+    """The last trajectory has arrived from a source with its own schedule, such as a request trace."""
 
 
 @value
@@ -189,8 +193,8 @@ class TurnFinished:
             prompt.
         cached_tokens: The prompt tokens found in the prefix cache when the turn was first scheduled.
         recomputed_tokens: The tokens prefilled again after preemptions.
-        version_first, version_last: The weight versions of the first and last tokens, and hence the oldest
-            and newest (I4). They are -1 if there are no tokens.
+        version_first: The weight version of the first token, which is the oldest, or -1 without tokens.
+        version_last: The weight version of the last token, which is the newest, or -1 without tokens.
         version_token_sum: The sum of the generated tokens' weight versions. Divide by `output_tokens` for the
             mean.
     """
@@ -219,11 +223,12 @@ class TurnFinished:
 class TurnFailed:
     """A turn ended early. Its generated tokens are kept, and the router resubmits it to continue.
 
-    The kind `aborted` does not count as a failure. This event also ends a dropped trajectory's turn, in which
-    case the trajectory is no longer in the view.
+    A `kind` of `aborted` is a deliberate interruption, and does not count as a failure. The trajectory may
+    have been dropped already, and is then missing from `ClusterView.trajectories`.
 
     Attributes:
-        started_s, first_token_s: As in `TurnFinished`, or -1 if unknown or no token was generated.
+        started_s: When the engine started the turn, or -1 if unknown or no token was generated.
+        first_token_s: When the first token was generated, or -1 likewise.
     """
 
     closes: ActionId
@@ -249,11 +254,11 @@ class TurnFailed:
 class TrajectoryMigrated:
     """A trajectory's KV cache has been copied from one replica's prefix cache to another's.
 
-    If the trajectory has finished or been dropped meanwhile, it is not reassigned.
+    The trajectory moves to the target, unless it has finished or been dropped meanwhile.
 
     Attributes:
-        num_tokens: The tokens copied (possibly 0): the whole blocks that the source had and the target
-            lacked. The next turn's `cached_tokens` shows how many the target kept.
+        num_tokens: The tokens copied, possibly 0. Only whole KV blocks that the target lacked are copied. The
+            next turn's `cached_tokens` shows how many the target kept.
         started_s: When the copy began, after queueing behind other copies.
     """
 
@@ -272,8 +277,8 @@ class ToolReturned:
     """A tool call has returned, so the trajectory is ready for its next turn.
 
     Attributes:
-        payload_tokens: The tool result's length. For an external agent, this is all of the next prompt after
-            the prefix that it shares with the previous turn.
+        payload_tokens: The tool result's length. With an external agent, it is the length of the next prompt
+            minus the prefix shared with the previous turn.
         prompt_tokens: The length of the next turn's prompt.
         waited_s: The part of `latency_s` spent queued for a concurrency slot.
     """
@@ -296,16 +301,15 @@ class TrajectoryFinished:
         reward: The reward, or `nan` if the workload has none.
         error: Why the environment could not compute a reward. If set, the recovery policy drops the
             trajectory.
-        forked_tokens: Training tokens besides the final context, from earlier sequences that an agent
-            branched away from.
+        forked_tokens: Extra tokens to train on, from conversation branches that an agent abandoned.
         awaits_reward: Whether the group is scored as a whole, so that the reward arrives in
             `TrajectoryScored`.
-        ending: Why a real episode ended, such as `answer` or `context`, or empty if unknown.
+        ending: Why the episode ended, such as `answer` or `context` (the length limit), or empty if unknown.
         waited_s: The time spent queued for concurrency slots since the last turn.
         after_action_tokens: The output tokens generated after a turn's tool call or answer, which are not
             trained on.
-        is_placeholder: Whether the trajectory is masked and its grader failed, so that `reward` must not be
-            compared with the group's other rewards.
+        is_placeholder: Whether grading failed for a trajectory that is masked out of training. If so, do not
+            compare `reward` with the group's other rewards.
     """
 
     trajectory_id: TrajectoryId
@@ -322,13 +326,14 @@ class TrajectoryFinished:
 
 @value
 class TrajectoryScored:
-    """A finished trajectory has received its reward from group-level scoring.
+    """A finished trajectory has received its reward from scoring its prompt group as a whole.
 
     A group is complete only once none of its trajectories awaits a reward.
 
     Attributes:
-        error, is_placeholder: As in `TrajectoryFinished`.
+        error: Why no reward could be computed, or empty.
         waited_s: The time that the group's scoring was queued for a concurrency slot.
+        is_placeholder: Whether `reward` is only a placeholder, as in `TrajectoryFinished`.
     """
 
     trajectory_id: TrajectoryId
@@ -342,7 +347,7 @@ class TrajectoryScored:
 class TrajectoriesDropped:
     """A policy has just dropped, skipped or requeued these trajectories.
 
-    This may complete a batch or free capacity.
+    Other policies may need to react, since a drop can complete a batch or free capacity.
     """
 
     trajectory_ids: tuple[TrajectoryId, ...]
@@ -373,7 +378,8 @@ class GradientsAccumulated:
 class WeightsPublished:
     """The weights of `version` are available for rollout replicas to load.
 
-    `closes` is `NO_ACTION` if an external training loop published them.
+    Attributes:
+        closes: The id of the `PublishWeights`, or `NO_ACTION` if an external training loop published them.
     """
 
     closes: ActionId
@@ -387,7 +393,7 @@ class WeightsLoaded:
     """A replica has loaded the weights of `version` and now generates with them.
 
     Attributes:
-        closes: `NO_ACTION` if an external training loop loaded the weights.
+        closes: The id of the `LoadWeights`, or `NO_ACTION` if an external training loop loaded the weights.
         started_s: When the replica paused for the load.
     """
 
@@ -400,9 +406,11 @@ class WeightsLoaded:
 
 @value
 class ReplicaReady:
-    """A replica is ready to accept turns, usually after `StartReplica` or `WakeReplica`.
+    """A replica is ready to accept turns.
 
-    `closes` is `NO_ACTION` if the replica was up at the start of the run, or a shared GPU pool woke it.
+    Attributes:
+        closes: The id of the `StartReplica` or `WakeReplica`. It is `NO_ACTION` if the replica was up when
+            the run began, or a GPU pool shared with other jobs woke it.
     """
 
     closes: ActionId
@@ -425,10 +433,11 @@ class ReplicaDrained:
 
 @value
 class ReplicaStopped:
-    """A replica has been stopped or put to sleep, and has released its GPUs.
+    """A replica has been stopped or put to sleep, and has freed its GPU memory.
 
-    `closes` is `NO_ACTION` if a shared GPU pool put the replica to sleep. The pool then has the GPUs and may
-    wake the replica later, and a `TurnFailed` of kind `aborted` follows for each of its turns.
+    A GPU pool shared with other jobs may also put a replica to sleep to reclaim its GPUs, and wake it later.
+    In that case no action requested the event, so `closes` is `NO_ACTION`, and a `TurnFailed(aborted)`
+    follows for each turn in flight.
     """
 
     closes: ActionId
@@ -457,9 +466,9 @@ class MetricsSampled:
 
 @value
 class TurnPlaced:
-    """An external framework has routed a trajectory's next request to a replica itself.
+    """An external RL framework has chosen the replica for a trajectory's next request.
 
-    This occurs in jobs that Libra only records.
+    This occurs only if Libra records another framework's job instead of scheduling it.
     """
 
     trajectory_id: TrajectoryId
@@ -468,10 +477,13 @@ class TurnPlaced:
 
 @value
 class PeerLoadsSampled:
-    """The total load that other routers have placed on each shared replica, as last reported.
+    """A report of the total load that other executor processes have put on shared replicas.
 
-    The tuples are parallel to `replica_ids`, and unlisted replicas have no such load. The counts correspond
-    to `ReplicaView.num_resident` and `ReplicaView.num_turns`.
+    The tuples are parallel to `replica_ids`, and unlisted replicas have no such load.
+
+    Attributes:
+        peer_resident: The number of unfinished trajectories assigned to each replica.
+        peer_turns: The number of turns in flight on each replica.
     """
 
     replica_ids: tuple[ReplicaId, ...]
@@ -489,7 +501,7 @@ class TimerFired:
 
 @value
 class ActionFailed:
-    """An action has failed without taking any effect."""
+    """An action could not be carried out. It took no effect, unless the action documents otherwise."""
 
     closes: ActionId
     kind: FailureKind

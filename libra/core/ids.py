@@ -29,8 +29,8 @@ NO_REPLICA: Final = ReplicaId(-1)
 replica is no longer ready, or it has finished.
 """
 NO_ACTION: Final = ActionId(-1)
-"""The `closes` value of an event that no action caused, such as a replica that was up at the start or a
-change made by others that share its GPUs (`libra.core._bookkeeping.reduce`).
+"""The `closes` value of an event that no action caused. For example, a replica was up when the run began, or
+a shared GPU pool put it to sleep (`libra.core._bookkeeping.reduce`).
 """
 REQUEUE_ID_STEP: Final = 10**9
 """The offset that each `RequeueGroup` adds to the group's trajectory ids, in both simulated and real runs."""
@@ -69,7 +69,8 @@ LIVE_PLACES: Final = tuple(p for p in Place if p not in (Place.TRAINED, Place.DR
 class ReplicaStatus(Word):
     """The lifecycle state of a rollout replica, as the controller sees it.
 
-    Others may use an `ASLEEP` replica's GPUs, and may wake it (`libra.core._bookkeeping.reduce`).
+    A colocated trainer or a shared GPU pool may use an `ASLEEP` replica's GPUs. The pool may also wake the
+    replica (`libra.core._bookkeeping.reduce`).
     """
 
     STARTING = "starting"

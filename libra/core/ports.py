@@ -62,10 +62,11 @@ class PromptSource(Protocol):
 class EnvironmentPort(Protocol):
     """The backend interface that runs episodes: startup, tool calls and the final reward.
 
-    After each `TurnFinished`, the driver advances the environment without an action, which results in
-    `ToolReturned` or `TrajectoryFinished`. Each tool call has a timeout, reported as `ToolStatus.TIMEOUT`. If
-    groups are scored as a whole, `TrajectoryScored` follows for each remaining member once all have finished
-    or been dropped.
+    After each generated turn, the environment continues without being asked, and emits `ToolReturned` or
+    `TrajectoryFinished`. A tool call that times out returns `ToolStatus.TIMEOUT`.
+
+    If a prompt group is scored as a whole, scoring waits until all its trajectories have finished or been
+    dropped. Each finished trajectory then gets a `TrajectoryScored`.
     """
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
@@ -85,8 +86,8 @@ class EnvironmentPort(Protocol):
     def drop(self, action: DropTrajectory) -> None:
         """Tear down a trajectory's episode. No event follows, even from a running tool call.
 
-        Only a pending start still emits its success or failure, since startup cannot always be cancelled. Any
-        turn in flight has already been aborted, and its tokens are discarded when it ends.
+        The exception is an environment that is still starting: it reports success or failure, since startup
+        cannot always be cancelled. Any turn in flight has already been aborted, and its tokens are discarded.
         """
         ...
 
@@ -134,8 +135,8 @@ class RolloutEngines(Protocol):
     def stop(self, action_id: ActionId, action: StopReplica) -> None:
         """Stop a replica, then emit `ReplicaStopped` or `ActionFailed`.
 
-        Its turns first end as `TurnFailed(aborted)`. This fails with `REPLICA_LOST` if the replica is already
-        down, including after a rejected start.
+        Turns in flight first end as `TurnFailed(aborted)`. Stopping fails with `REPLICA_LOST` if the replica
+        is already down or never started.
         """
         ...
 
@@ -148,7 +149,10 @@ class RolloutEngines(Protocol):
         ...
 
     def wake(self, action_id: ActionId, action: WakeReplica) -> None:
-        """Wake a replica with the published weights, then emit `ReplicaReady`, or fail like `put_to_sleep`."""
+        """Wake a replica with the published weights, then emit `ReplicaReady`.
+
+        On failure, shut the replica down and emit `ReplicaLost` followed by `ActionFailed`.
+        """
         ...
 
 
@@ -162,7 +166,7 @@ class TrainerPort(Protocol):
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
         """Accumulate gradients for the next step, then emit `GradientsAccumulated` or `ActionFailed`.
 
-        If a resize loses the gradients, the step recomputes them.
+        If resizing the trainer discards the gradients, the step recomputes them.
         """
         ...
 

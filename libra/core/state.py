@@ -268,9 +268,9 @@ class ClusterState:
             self._turns[replica.tp].set(replica.replica_id, _total_turns(replica))
 
     def add_replica(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> Replica:
-        """Register a new replica as `STOPPED`, with any load that other routers have reported for it.
+        """Register a new replica as `STOPPED`, so that it owns no GPUs until its status changes.
 
-        The replica owns no GPUs until its status changes.
+        Any load that other executor processes have already reported for the replica is applied.
         """
         replica = self.replicas[replica_id] = Replica(replica_id, tp, node_id, ReplicaStatus.STOPPED)
         replica.peer_resident, replica.peer_turns = self.peer_loads.get(replica_id, (0, 0))
@@ -280,9 +280,9 @@ class ClusterState:
     def set_peer_loads(
         self, replica_ids: Sequence[ReplicaId], resident: Sequence[int], turns: Sequence[int]
     ) -> None:
-        """Replace the load that other routers have on each replica, using 0 for unlisted replicas.
+        """Record the trajectories and turns that other executor processes have on each shared replica.
 
-        This takes time linear in the number of replicas.
+        Unlisted replicas are reset to 0. This takes time linear in the number of replicas.
         """
         loads = list(zip(resident, turns, strict=True))
         reported = self.peer_loads = dict(zip(replica_ids, loads, strict=True))
@@ -330,9 +330,9 @@ class ClusterState:
         self.complete_groups.pop(group.group_id, None)
 
     def settle_group(self, group: Group) -> None:
-        """Add a group to `complete_groups` once it is complete, or remove it if no member finished.
+        """Check a prompt group for completion, after one of its trajectories finished or was dropped.
 
-        Call this after a member finishes or is dropped.
+        A complete group is added to `complete_groups`, or forgotten if all its trajectories were dropped.
         """
         if not group.is_complete:
             return
@@ -344,7 +344,7 @@ class ClusterState:
             self.complete_groups[group.group_id] = group
 
     def release_accumulated(self) -> None:
-        """Make the groups whose accumulated gradients were discarded available for training again."""
+        """Discard the record of accumulated gradients, making their groups available for training again."""
         for group_id in self.trainer.accumulated:
             for trajectory in self.groups[group_id].live.values():
                 self.move(trajectory, Place.FINISHED)
@@ -353,9 +353,10 @@ class ClusterState:
     # Consistency checks
 
     def recount(self) -> None:
-        """Verify every counter by recomputing it from scratch (invariants I1, I2, I5, I7, I11).
+        """Verify the incrementally updated trajectory, replica and GPU counts by recomputing them.
 
-        This takes linear time, and is meant for tests and `debug`.
+        This checks invariants I1, I2, I5, I7, I11 and I12 in linear time, and is meant for tests and `debug`
+        mode.
         """
         live = dict.fromkeys(Place, 0)
         resident: dict[ReplicaId, int] = {}
@@ -422,9 +423,9 @@ class ClusterState:
             )
 
     def _trainer_gpus(self) -> Sequence[int]:
-        """Return the trainer's GPU count on each node, covering both layouts during a resize.
+        """Return the trainer's GPU count on each node. During a resize, use the larger of old and new.
 
-        The result is empty for a colocated trainer, whose GPUs count as the replicas'.
+        The result is empty for a colocated trainer, whose GPUs are counted under the replicas.
         """
         if self.trainer.colocated:
             return ()
@@ -441,10 +442,8 @@ def _check_invariant(holds: bool, number: int, message: str) -> None:
 
 
 def _total_resident(replica: Replica) -> int:
-    """Return the number of trajectories assigned to the replica by all routers."""
     return replica.num_resident + replica.peer_resident
 
 
 def _total_turns(replica: Replica) -> int:
-    """Return the number of turns in flight on the replica from all routers."""
     return replica.num_turns + replica.peer_turns

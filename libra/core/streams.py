@@ -1,8 +1,8 @@
 """Independent, named random number streams derived from one seed per run.
 
 Each consumer has its own stream, named after its purpose. If draws must not depend on the order of events,
-the stream also has an index, such as a chunk or a trajectory. Adding a consumer changes no other stream, and
-two policies with the same seed see the same random inputs (common random numbers).
+the stream also has an index, such as a trajectory id. Adding a consumer changes no other stream, and two
+policies with the same seed see the same random inputs (common random numbers).
 """
 
 import hashlib

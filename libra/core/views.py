@@ -40,8 +40,8 @@ class SlotUsage:
     Attributes:
         limit: The maximum number of concurrent calls, or None if the job sets none.
         num_busy: The number of running calls.
-        num_waiting: The number of queued calls. Per-node slots count as one pool, so a call may be waiting
-            for its own node even if this is 0.
+        num_waiting: The number of calls beyond `limit`, which are queued. Per-node limits are summed, so a
+            call may be queued on a full node even if this is 0.
     """
 
     limit: int | None
@@ -65,7 +65,10 @@ class ReplicaView(Protocol):
     def status(self) -> ReplicaStatus: ...
     @property
     def wanted(self) -> bool:
-        """Whether the replica should be up, because no policy has drained or stopped it since it started."""
+        """Whether the replica is meant to be running. It is False after a policy drains or stops it.
+
+        Starting the replica again resets it to True.
+        """
         ...
 
     @property
@@ -98,7 +101,7 @@ class ReplicaView(Protocol):
 
     @property
     def peer_resident(self) -> int:
-        """The last reported number of trajectories that other routers have assigned to the replica.
+        """The number of trajectories that other executor processes last reported on this shared replica.
 
         `num_resident` does not include them.
         """
@@ -106,7 +109,7 @@ class ReplicaView(Protocol):
 
     @property
     def peer_turns(self) -> int:
-        """The last reported number of turns that other routers have in flight on the replica.
+        """The number of in-flight turns that other executor processes last reported on this shared replica.
 
         `num_turns` does not include them.
         """
@@ -211,7 +214,10 @@ class TrajectoryView(Protocol):
 
     @property
     def prompt_tokens(self) -> int:
-        """The prompt length of the turn in flight, or of the next turn."""
+        """The prompt length of the turn in flight, or of the next turn.
+
+        Once the trajectory has finished, it is the number of tokens to train on.
+        """
         ...
 
     @property
@@ -244,10 +250,10 @@ class TrajectoryView(Protocol):
 
     @property
     def version_min(self) -> WeightVersion:
-        """The oldest weight version among the trajectory's tokens, including a turn in flight, or -1.
+        """The oldest weight version that generated any of the trajectory's tokens, or -1 if there is none.
 
-        It decreases when a turn is sent to a replica with older weights, and rises again if that turn
-        generates no token with them.
+        A turn in flight provisionally counts with its replica's version at submission. The value can
+        therefore rise when the turn ends, if those weights generated no token.
         """
         ...
 
@@ -383,7 +389,7 @@ class ClusterView(Protocol):
 
     @property
     def reward_slots(self) -> SlotUsage:
-        """The concurrency limit for per-episode rewards, and how many are running and queued.
+        """The concurrency limit for scoring single episodes, and how many scorings are running and queued.
 
         It equals `tool_slots` if rewards and tool calls share one limit.
         """
@@ -420,7 +426,7 @@ class ClusterView(Protocol):
         ...
 
     def count(self, place: Place) -> int:
-        """Return the number of trajectories in the given lifecycle state."""
+        """Return the number of trajectories in a lifecycle state, over the whole run for terminal states."""
         ...
 
     def replicas_in(self, status: ReplicaStatus) -> Sequence[ReplicaView]:
@@ -437,8 +443,8 @@ class ClusterView(Protocol):
     def least_resident(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
         """Return the ready replica with the fewest assigned trajectories and that count, or None.
 
-        The count includes `ReplicaView.peer_resident`. The cost is independent of the number of replicas, and
-        without `tp` is linear in the number of TP sizes.
+        The count includes other executor processes' trajectories (`ReplicaView.peer_resident`). This takes
+        constant time per TP size, whatever the number of replicas.
 
         Args:
             tp: If given, consider only replicas of this TP size.
@@ -448,6 +454,7 @@ class ClusterView(Protocol):
     def least_turns(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
         """Return the ready replica with the fewest turns in flight and that count, or None.
 
-        The count includes `ReplicaView.peer_turns`.
+        The count includes other executor processes' turns (`ReplicaView.peer_turns`). `tp` filters by TP
+        size.
         """
         ...

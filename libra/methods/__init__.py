@@ -1,4 +1,4 @@
 """Scheduling methods, mostly from published papers, implemented on the public `libra.api` alone.
 
-Each module lists its differences from the paper.
+Each module that implements a published method lists its differences from the original.
 """

@@ -1,8 +1,9 @@
 """GRESO (arXiv 2506.02177), which skips prompts whose recent groups had all-equal rewards.
 
-This is an admission policy for `dynamic_sampling`. After z such groups in a row, a prompt is rolled out with
-probability p ** z. Easy and hard prompts each have their own p, which is adjusted after every step to move
-their fraction of the rollouts toward a target. The constants come from the authors' code.
+This is an admission policy for `dynamic_sampling`. A prompt whose last z groups all had equal rewards is
+rolled out with probability p ** z. Easy prompts (high rewards) and hard prompts (low rewards) each have their
+own p. After every step, p is adjusted to steer the fraction of equal-reward groups toward a target. The
+constants come from the authors' code.
 
 Differences from the paper: Libra replaces each dropped group immediately, so there are no sampling rounds
 whose size could adapt. The decision to skip a prompt is made when it is fetched, which may be a batch before
@@ -88,9 +89,10 @@ class Greso(api.Admission):
             self.outcomes[outcome] += 1
 
     def adjust(self) -> None:
-        """Adjust the rollout probabilities of easy and hard prompts after a train step.
+        """Tune how often prompts that tend to get all-equal rewards are rolled out, after a train step.
 
-        Each decreases if the step had too many such groups with all-equal rewards, and increases otherwise.
+        Easy and hard prompts are tuned separately. The probability falls if the step had too many
+        equal-reward groups of that kind, and rises otherwise.
         """
         if self.has_repeated and (total := self.outcomes.total()):
             for outcome, share in _TARGET_SHARES.items():

@@ -6,11 +6,11 @@ paper's Algorithm 1, implemented from two independent descriptions of it.
 
 Differences from the paper:
 
-- `max_head_offpolicyness` and `max_concurrent_rollouts` still apply, so prompts may be scarce. Idle replicas
-  then share them, and nothing is repacked while none are waiting.
+- `max_head_offpolicyness` and `max_concurrent_rollouts` still apply, so there may be too few prompts for full
+  batches. Idle replicas then split the available prompts. Repacking pauses while no prompt is waiting.
 - Repacking runs at each metrics poll, but not additionally after a step.
-- The weight sync modes `host` and `disk` replace the relay workers. With `direct`, a replica waits for the
-  train step.
+- The weight sync modes `host` and `disk` replace the paper's relay workers. In mode `direct`, a replica must
+  wait for the running train step before it loads weights.
 - Trajectories whose replica is lost or asleep join a new batch, which may use newer weights.
 """
 
@@ -118,10 +118,11 @@ class Laminar:
             yield api.SubmitTurn(key, t.turn, self.homes[key], t.prompt_tokens, 0, "its batch")
 
     def repack(self, kv_used: dict[api.ReplicaId, float], view: api.ClusterView) -> Iterator[api.Action]:
-        """Consolidate stragglers onto fewer replicas, among those whose KV cache usage is falling.
+        """Consolidate stragglers onto fewer replicas, to free the other replicas for waiting trajectories.
 
-        Starting with the emptiest, each replica's batch moves to the fullest replica that has the same weight
-        version and enough capacity.
+        Only replicas whose KV cache usage fell since the last poll take part. Starting with the emptiest,
+        each gives its trajectories to the fullest replica that has the same weight version and enough
+        capacity.
         """
         before, self.kv_used = self.kv_used, kv_used
         if view.num_active == len(self.homes):

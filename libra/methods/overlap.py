@@ -1,9 +1,9 @@
 """Overlap, which starts colocated training early so that rollout runs on fewer, fuller replicas.
 
 This is Libra's own method, for runs that allow stale samples. By default, a colocated trainer with
-`stream_training` reclaims its GPUs just in time, and until then all replicas decode tiny batches. Use
-`OverlapTraining` with `stream_training`, and `ReadyFirst` with `start_ahead`. Neither drops, skips or
-resamples anything.
+`stream_training` takes its GPUs back from rollout as late as possible, and until then all replicas decode
+tiny batches. Use the `OverlapTraining` policy with `stream_training`, and the `ReadyFirst` admission policy
+with sandbox prewarming (`start_ahead`). Neither drops, skips or resamples anything.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,9 +28,9 @@ class OverlapConfig(api.TrainLoopConfig):
 
 
 class OverlapTraining(api.TrainLoop):
-    """A training policy that reclaims shared GPUs early, assuming that each batch will complete soon.
+    """A training policy that takes colocated GPUs back from rollout early, to train on finished groups.
 
-    The estimate ignores the progress of stragglers.
+    It always assumes that the batch will be complete soon, whatever the stragglers' progress.
     """
 
     def __init__(self, config: OverlapConfig, rng: Any) -> None:
@@ -50,7 +50,7 @@ class OverlapTraining(api.TrainLoop):
 class ReadyFirst(PaceAdmission):
     """An admission policy that first starts the prompts whose environments are already prewarmed.
 
-    Unlike `PaceAdmission`, it does not order them by length.
+    Unlike its base class, it ignores the prompts' expected rollout lengths.
     """
 
     def choose(self, view: api.ClusterView, num_groups: int) -> Iterator[api.GroupView]:

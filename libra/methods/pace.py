@@ -3,11 +3,11 @@
 
 - `PaceRouter` moves turns until all replicas decode at the same speed, since any replica may have the longest
   trajectory.
-- `PaceTraining` estimates from the stragglers' progress when the batch will be complete, so that a colocated
-  trainer with `stream_training` reclaims its GPUs just in time.
+- `PaceTraining` predicts from the stragglers' progress when the batch will be complete. A colocated trainer
+  with `stream_training` then takes its GPUs back from rollout just in time.
 - `PaceAdmission` reorders the prompts of a few steps. It prefers prompts whose environments are prewarmed
-  (with `start_ahead`), and among them those that were longest in their previous epoch. This gathers the
-  stragglers of several steps into one.
+  (`start_ahead`), and among them those with the longest rollouts in the previous epoch. This gathers the
+  stragglers of several steps into one step.
 
 Each policy works without the others. None drops, skips or resamples anything.
 """
@@ -122,9 +122,10 @@ class PaceRouter:
 
 
 class PaceTraining(api.TrainLoop):
-    """A training policy that reclaims shared GPUs just in time, by predicting when stragglers end.
+    """A training policy that predicts when stragglers end, to take colocated GPUs back just in time.
 
-    It expects the next batch at the time by which all stragglers will have finished with 80 % probability.
+    The prediction is the time by which all of the batch's stragglers will have finished with 80 %
+    probability.
     """
 
     def __init__(self, config: api.TrainLoopConfig, rng: Any, costs: Mapping[int, Any]) -> None:
@@ -177,10 +178,10 @@ class PaceAdmissionConfig(api.AdmissionConfig):
 
 
 class PaceAdmission(api.Admission):
-    """An admission policy that starts prewarmed, long prompts first within blocks of a few batches.
+    """An admission policy that first starts prompts with prewarmed environments and long past rollouts.
 
-    All prompts of a block start before the next block. A block ends early at the end of an epoch or of the
-    run.
+    Prompts are reordered only within consecutive blocks of `window_steps` batches. A block ends early at the
+    end of an epoch or of the run.
     """
 
     def __init__(self, config: PaceAdmissionConfig, rng: Any) -> None:

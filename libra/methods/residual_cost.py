@@ -1,13 +1,13 @@
 """A router that sends each turn to the replica with the lowest expected time to finish.
 
 This is the router that C-MLFQ's authors call `cmlfq_cost` (NetX-lab/Libra, 2026). A trajectory starts on the
-smallest TP size. After each tool call, a prefix tree of tool results gives a histogram of the remaining
-lengths of earlier trajectories from that point. The next turn goes to the replica that minimizes the expected
-decoding time plus the time to prefill the context there. On a tie, the trajectory does not move.
+smallest TP size. After each tool call, its remaining length is predicted from earlier trajectories with the
+same sequence of tool results, which a prefix tree stores. The next turn goes to the replica that minimizes
+the expected decoding time plus the time to prefill the context there. On a tie, the trajectory does not move.
 
 Differences from the original: Times come from Libra's cost model, at the replica's current number of
-trajectories. A move always prefills again and never copies the KV cache. The trees of the least recent
-prompts are evicted.
+trajectories. A move always prefills again and never copies the KV cache. Each prompt has a tree, and the
+least recently updated trees are evicted.
 """
 
 from bisect import bisect_left
@@ -78,9 +78,13 @@ class ResidualCost:
         return self.placement.on_event(event, view)
 
     def learn(self, prompt_id: int, path: list[tuple[_State, int]], total_tokens: int) -> None:
-        """Add a finished trajectory's remaining lengths to its prompt's prefix tree and the global tree.
+        """Record how many tokens a finished trajectory generated after each tool result, for predictions.
 
-        Trajectories without tool calls are ignored.
+        The lengths are stored both for its prompt and for all prompts. Trajectories without tool calls are
+        ignored.
+
+        Args:
+            path: Each tool result, with the number of tokens generated before it.
         """
         if not path:
             return
@@ -96,9 +100,10 @@ class ResidualCost:
                     )
 
     def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
-        """Predict a trajectory's remaining length, as (bucket, probability, mean tokens) tuples.
+        """Predict a trajectory's remaining length, as (length bucket, probability, mean tokens) tuples.
 
-        The samples come from the deepest prefix tree node that matches its tool results so far.
+        The prediction uses the earlier trajectories whose sequence of tool results matches this one's the
+        longest.
         """
         tree = self.of_prompt.get(t.prompt_id, self.everybody)
         states = tuple(state for state, _ in self.paths.get(t.trajectory_id, ())[:_MAX_DEPTH])

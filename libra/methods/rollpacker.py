@@ -1,9 +1,11 @@
 """RollPacker's tail batching (arXiv 2509.21009), which defers slow prompts to separate steps.
 
-This is an admission policy for on-policy runs. A short round starts more prompts than a step needs and
-requeues the slowest. Once those fill a batch, a long round samples them from scratch and waits for all of
-them. With `keep`, a short round trains only on each prompt's first samples to finish. The paper uses
-`n_samples` 10 and `keep` 8. `batch_size` counts all `n_samples` of each prompt.
+This is an admission policy for on-policy runs. Each step's rollout is either a short or a long round. A short
+round starts more prompts than the step needs, and defers the slowest. Once the deferred prompts fill a batch,
+a long round samples them from scratch and waits for all of them.
+
+If `keep` is set, a short round trains only on each prompt's first `keep` samples to finish. The paper keeps 8
+of 10 (`n_samples`). `batch_size` still counts all `n_samples` of each prompt.
 
 Differences from the paper: There is no parallelism planner or reward scheduler, and stream training is
 Libra's `stream_training`. When the prompts run out, all remaining rounds are long.
@@ -69,9 +71,9 @@ class RollPacker:
             yield from self.start(len(started), view)
 
     def changes_nothing(self, event: api.TrajectoryFinished, view: api.ClusterView) -> bool:
-        """Return whether a finished trajectory needs no action, because its group still lacks samples.
+        """Return whether a finished trajectory needs no action, because its group needs more to finish.
 
-        This fast path avoids scanning all groups while a round is running.
+        This fast path avoids scanning all groups at every finish.
         """
         done = view.trajectories.get(event.trajectory_id)
         if done is None or self.dropped_before != view.count(api.Place.DROPPED):
@@ -80,7 +82,7 @@ class RollPacker:
         return group.num_finished < min(self.keep, group.size - group.num_dropped)
 
     def start(self, num_started: int, view: api.ClusterView) -> Iterator[api.Action]:
-        """Start a new round of rollouts, or replace the groups that other policies dropped from this one."""
+        """Start the next train step's rollouts, or replace groups that other policies dropped from them."""
         waiting = [group for group in view.groups.values() if not group.num_started]
         long = [group for group in waiting if group.group_id in self.long]
         fresh = [group for group in waiting if group.group_id not in self.long]

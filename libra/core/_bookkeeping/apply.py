@@ -102,9 +102,10 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
 
 
 def implied_by(state: ClusterState, action: act.Action) -> list[act.Action]:
-    """Return the turn aborts and trajectory drops that must precede a drop, skip or requeue action.
+    """Return the actions that must run before a drop, skip or requeue action.
 
-    They are recorded and dispatched like any other action.
+    These abort the affected turns in flight and, for a group, drop each trajectory. They are recorded and
+    dispatched like any other action.
     """
     if isinstance(action, act.DropTrajectory):
         if action.drop_reason in (DropReason.REQUEUED, DropReason.SKIPPED):
@@ -134,7 +135,6 @@ def _abort_if_generating(trajectory: Trajectory, reason: str) -> list[act.Action
 
 
 def _has_equal_length_columns(action: act.SolvePlan) -> bool:
-    """Return whether all of the action's `recent_*` tuples have the same length."""
     columns = (
         action.recent_prompt_tokens,
         action.recent_context_tokens,

@@ -76,12 +76,13 @@ class Trajectory:
         self.awaits_reward = False
 
     def settle_version(self, version: WeightVersion) -> None:
-        """Update the trajectory's oldest weight version after a turn ends, replacing the provisional value.
+        """Correct the trajectory's oldest weight version after a turn ends.
+
+        While in flight, the turn was assumed to use its replica's version at submission. The replica may have
+        loaded newer weights before the first token.
 
         Args:
-            version: The version of the turn's first token, which is its oldest (I4), or -1 if it has no
-                tokens. This is newer than the replica's version at submission if weights were loaded in
-                between.
+            version: The version of the turn's first token, which is its oldest (I4), or -1 without tokens.
         """
         settled = self.version_min_settled
         if version >= 0 and (version < settled or settled < 0):
@@ -218,6 +219,6 @@ class Trainer:
 
     @property
     def blocks_replicas(self) -> bool:
-        """Whether a colocated trainer has gradients or unpublished weights, so its replicas cannot start."""
+        """Whether a colocated trainer needs the shared GPUs, as it has gradients or unpublished weights."""
         has_gradients = self.stepping or self.accumulating or bool(self.accumulated)
         return self.colocated and (has_gradients or self.published_version < self.version)

@@ -1,7 +1,7 @@
 """The mapping of a colocated trainer's data-parallel (DP) ranks onto rollout replicas' GPUs.
 
-Trainer ranks are assigned to the replicas sorted by node and then id, in Megatron-Core's order: TP varies
-fastest, then CP, DP and PP.
+Replicas are sorted by node and then id, and their GPUs get consecutive trainer ranks. Ranks follow
+Megatron-Core's order: TP varies fastest, then CP, DP and PP.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,7 +13,10 @@ from libra.core.ids import NodeId, ReplicaId
 
 
 def dedicated_replicas(tp_list: Iterable[int], train_gpus: int) -> tuple[ReplicaId, ...]:
-    """Return the replicas that extend beyond the first `train_gpus` GPUs, which the trainer shares."""
+    """Return the ids of the replicas that do not share GPUs with a colocated trainer.
+
+    Replicas of the sizes in `tp_list` occupy GPUs in order, and the trainer uses the first `train_gpus`.
+    """
     return tuple(ReplicaId(i) for i, end in enumerate(accumulate(tp_list)) if end > train_gpus)
 
 
@@ -60,7 +63,11 @@ def _dp_ranks(
 
 
 def sleeping_together(dp_ranks: Mapping[ReplicaId, frozenset[int]]) -> list[list[ReplicaId]]:
-    """Partition replicas into the smallest sets that must sleep together, as they share trainer DP ranks."""
+    """Partition colocated replicas into the smallest sets that must sleep together for training.
+
+    Replicas are in the same set if they host a common data-parallel rank of the trainer, according to
+    `dp_ranks`.
+    """
     blocks: dict[int, tuple[frozenset[int], list[ReplicaId]]] = {}
     block_of: dict[int, int] = {}  # The block of each DP rank.
     for number, (replica_id, own) in enumerate(dp_ranks.items()):

@@ -4,11 +4,11 @@
 decisions. Its cases are ordered by frequency.
 
 In a fleet (several pipelines that share a GPU pool), the pool owns the GPUs and each pipeline runs its own
-training loop. These events may then arrive without an action:
+training loop. These events may then arrive although no action requested them:
 
-- `ReplicaStopped`: The replica is asleep. This precedes the failures of its turns, so that none is routed
-  back to it. Policies may not start or stop it (I6), its GPUs are not free, and the run does not count as
-  stalled.
+- `ReplicaStopped`: The pool has put the replica to sleep. The event arrives before the replica's turns fail,
+  so that none is routed back to it. Policies may not start or stop the replica (I6), its GPUs are not free,
+  and the run does not count as stalled.
 - `ReplicaReady`: The replica serves again, with an empty cache and the latest published weights (I4).
 - `WeightsPublished`, `WeightsLoaded`: These are allowed only if this controller has no trainer. Versions must
   increase, and only published ones may be loaded (I4).
@@ -85,8 +85,8 @@ def close(state: ClusterState, action_id: ActionId, by: type) -> Action:
 def leave_if_gone(state: ClusterState, trajectory: Trajectory) -> None:
     """Unassign a trajectory that is between turns from its replica, if the replica is not ready.
 
-    Otherwise the trajectory would count against the replica's capacity once it returns, and could wait for
-    capacity that it occupies itself.
+    Otherwise, when the replica comes back, the trajectory would still count against its capacity and could
+    block its own next turn.
     """
     home = state.replicas.get(trajectory.replica_id)
     if home is not None and home.status is not ReplicaStatus.READY:
@@ -120,9 +120,9 @@ def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMi
 
 
 def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
-    """Mark a replica as stopped or asleep.
+    """Mark a replica as stopped, or as asleep if `SleepReplica` or a shared GPU pool caused the event.
 
-    Actions pending on a replica that fell asleep, including a start, fail after this event.
+    Actions still pending on a sleeping replica, even a start, fail with later events.
     """
     if event.closes != NO_ACTION:
         asleep = isinstance(close(state, event.closes, ReplicaStopped), SleepReplica)

@@ -42,9 +42,9 @@ def start_replica(state: ClusterState, action: StartReplica) -> None:
 
 
 def start_failed(state: ClusterState, replica_id: ReplicaId) -> None:
-    """Mark a replica as stopped after a failed start or wake, unless it is no longer starting.
+    """Mark a replica as stopped after a failed start or wake, if its status is still `STARTING`.
 
-    For example, it stays asleep if others took its GPUs meanwhile.
+    A replica that a shared GPU pool put to sleep meanwhile stays asleep.
     """
     replica = state.replicas[replica_id]
     if replica.status is ReplicaStatus.STARTING:
@@ -74,7 +74,7 @@ def stop_replica(state: ClusterState, action: StopReplica) -> None:
 def sleep_replica(state: ClusterState, action: SleepReplica) -> None:
     """Mark a colocated replica as going to sleep, so that it receives no more turns.
 
-    It remains `wanted`, so it is restarted if it is lost meanwhile.
+    Unlike a stopped replica, it is restarted if it dies meanwhile.
     """
     replica = known_replica(state, action.replica_id, action)
     shared = state.trainer.colocated and action.replica_id not in state.trainer.dedicated_replicas
@@ -143,7 +143,7 @@ def replica_drained(state: ClusterState, replica_id: ReplicaId) -> None:
 def replica_gone(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
     """Mark a replica as stopped, asleep or lost, and clear its polled metrics.
 
-    Its prefix cache is lost. Each of its turns ends with a separate `TurnFailed`.
+    The replica's prefix cache is lost. Its turns in flight are left for their own `TurnFailed` events to end.
     """
     replica = state.replicas[replica_id]
     state.set_status(replica, status)
@@ -161,7 +161,11 @@ def replicas_sampled(state: ClusterState, event: MetricsSampled) -> None:
 
 
 def goes_on(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
-    """Return a replica to `READY` after a failed drain, stop or sleep, if it still has `status`."""
+    """Put a replica back into service after a failed drain, stop or sleep.
+
+    Args:
+        status: The status that the failed action had set. If it has changed since, nothing happens.
+    """
     replica = state.replicas[replica_id]
     if replica.status is status:
         state.set_status(replica, ReplicaStatus.READY)
@@ -198,10 +202,11 @@ def resize_failed(state: ClusterState, action: ResizeTrainer) -> None:
 
 
 def _adjust_trainer_gpus(state: ClusterState, action: ResizeTrainer, *, grows: int, shrinks: int) -> None:
-    """Reserve or release the per-node difference between the trainer's old and new GPU counts.
+    """Update the free GPU counts by the difference between the trainer's old and new GPUs on each node.
 
-    `grows` applies to nodes on which the trainer gains GPUs, and `shrinks` to nodes on which it loses some. 1
-    reserves the difference, -1 releases it, and 0 does nothing.
+    Args:
+        grows: On nodes where the trainer gains GPUs, whether to reserve (1), release (-1) or ignore (0) them.
+        shrinks: The same for nodes where it loses GPUs.
     """
     for node_id, (old, new) in enumerate(zip(state.trainer.node_gpus, action.node_gpus, strict=True)):
         count = grows * (new - old) if new > old else shrinks * (old - new)

@@ -34,7 +34,11 @@ class SlotCounts:
         )
 
     def of_rewards(self, num_in_tool: int) -> SlotUsage:
-        """Return the concurrency limit for reward computations, and how many are running and queued."""
+        """Return the concurrency limit for reward computations, and how many are running and queued.
+
+        Args:
+            num_in_tool: The number of trajectories in a tool call or a reward computation.
+        """
         return (
             self.of_tools(num_in_tool)
             if self.rewards_are_calls
