@@ -18,17 +18,17 @@ QUEUE_PARTS: Final = 8
 class ConcurrentLoad:
     """The work of other trajectories that competes with a trajectory while it generates.
 
-    All trajectories of a cycle are assumed to run concurrently. A cycle lasts from a weight sync until all
-    trajectories that it admitted have been trained on.
+    The model assumes that all trajectories of a cycle run concurrently. A cycle lasts from a weight sync
+    until the trajectories that it allowed to start have been trained on.
 
     Attributes:
         longest_tokens: The expected output of the longest trajectory.
-        overlap: For each trajectory, the fraction of a cycle's work that others do while it generates or
-            waits to start, bounded by the concurrency limit, [n].
-        queueing: The admission queue position of each equal part of a batch, from 0 (not queued) to 1 (last),
-            [parts, 1].
-        num_trajectories: The number of trajectories whose work a cycle contains.
-        num_draws: The effective number of independent trajectories in a batch.
+        overlap: For each trajectory, the fraction of a cycle's work that others do before it finishes, [n].
+            The concurrency limit bounds it.
+        queueing: How far back each equal slice of a batch is in the queue to start, from 0 (not queued) to 1
+            (last), [slices, 1].
+        num_trajectories: The number of trajectories in a cycle.
+        num_draws: A batch's effective sample size, given that lengths within a group are correlated.
         reloaded: The context tokens recomputed after weight loads, per started trajectory.
     """
 

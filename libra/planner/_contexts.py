@@ -26,8 +26,8 @@ class Tokens(NamedTuple):
     """Context tokens summed over all replicas.
 
     Attributes:
-        prompts: The tokens of first prompts, which a group's samples share.
-        own: All other tokens.
+        prompts: The tokens of initial prompts, which are identical for all samples of a group.
+        own: The outputs and tool results, which are unique to each trajectory.
     """
 
     prompts: float = 0.0
@@ -36,16 +36,17 @@ class Tokens(NamedTuple):
     def on_replica(self, share: Any, num_ranks: Any, group_size: int) -> Any:
         """Return the context tokens on a replica that serves the fraction `share` of all trajectories.
 
-        Each of its attention ranks stores a shared prompt once.
+        A group's prompt is stored at most once on each of the replica's `num_ranks` data-parallel attention
+        ranks.
         """
         return share * self.own + np.minimum(share, num_ranks / group_size) * self.prompts
 
 
 class Contexts(NamedTuple):
-    """Estimates of the context tokens that rollout recomputes and keeps in KV cache.
+    """Estimates of the context tokens that rollout keeps in KV cache, and recomputes after weight loads.
 
     Attributes:
-        reloaded: The tokens recomputed after weight loads, per started trajectory.
+        reloaded: The tokens recomputed because weight loads clear the cache, per started trajectory.
         peak: The most tokens in flight at once.
     """
 
@@ -65,7 +66,10 @@ def contexts_of(
     durations, num_batch = lives_in_steps / problem.sync_interval, num_started * problem.sync_interval
 
     def tokens_at(first_age: float, num: float) -> Tokens:
-        """Sum the in-flight contexts of batches of `num` trajectories, aged `first_age` + 0, 1, ... syncs."""
+        """Sum the in-flight context tokens if `num` trajectories start at every weight sync.
+
+        The newest of them are `first_age` sync intervals old.
+        """
         count = np.maximum(np.ceil(durations - first_age), 0.0)
         progress = (first_age + (count - 1) / 2) / durations
         own = count * progress * (sizes.context_tokens - sizes.prompt_tokens)
@@ -86,8 +90,8 @@ def recomputed_token_s(cost: ReplicaCost, problem: Problem, context_tokens: floa
 
 
 def evicted_share(held_per_capacity: Floats) -> Floats:
-    """Return the fraction of turns whose KV cache is evicted once, given the ratio of demand to capacity.
+    """Return the fraction of turns that lose their KV cache, given the ratio of context tokens to cache size.
 
-    An eviction happens during a tool call or by preemption.
+    A turn is assumed to lose it at most once, during a tool call or by preemption.
     """
     return np.clip((held_per_capacity - 1.0) / (_THRASHING - 1.0), 0.0, 1.0)

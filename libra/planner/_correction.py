@@ -1,4 +1,4 @@
-"""Applies the calibration of the analytic step time model to simulated step times too."""
+"""Corrects simulated step times with the scale factors that were fitted to a run's measured steps."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,10 +11,13 @@ from libra.planner.step_model import StepModel
 
 
 def with_correction(evaluation: Evaluation, before: Problem, after: Problem) -> Evaluation:
-    """Wrap a simulation-based plan evaluator so that it reflects the step time model's calibration.
+    """Wrap a simulation-based plan evaluator so that its step times are calibrated to the measured run.
 
-    Each simulated step time is scaled by the ratio of the plan's predictions under `after` and `before`. This
-    is valid because the simulator and the model use the same costs.
+    Each simulated time is multiplied by the ratio of the analytic model's calibrated and uncalibrated
+    predictions. This is valid because the simulator and the model use the same costs.
+
+    Args:
+        before, after: The planning problem without and with the calibration.
     """
 
     def evaluate(plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:

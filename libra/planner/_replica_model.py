@@ -1,7 +1,7 @@
 """A plan-independent model of what trajectories cost on a replica of one TP size.
 
 A decode step of b sequences takes `base + b * each` seconds, and gives each of them a token. A trajectory of
-n tokens therefore has two costs:
+n tokens, which also waits for its environment, therefore has two costs:
 
     work      = n * each + its prefills     the time that it adds to the replica, delaying all others on it
     duration  = n * (base + each) + waits   the time that it would take alone on the replica
@@ -45,8 +45,8 @@ class ReplicaModel:
         context_s: A decode step's time per context token.
         seq_s: A decode step's time per sequence, excluding its context.
         each_s: A decode step's time per mean sequence, including its context.
-        part: The replica's fraction of all trajectories.
-        at_once: Its decode batch size.
+        part: The fraction of all trajectories that one replica serves.
+        at_once: The replica's decode batch size.
     """
 
     def __init__(self, cost: ReplicaCost, problem: Problem, sizes: TrajectorySizes) -> None:
@@ -74,7 +74,7 @@ class ReplicaModel:
         self.recomputed_token_s = recomputed_token_s(cost, problem, self.context_tokens)
 
     def rates(self, company: ConcurrentLoad) -> tuple[float, ...]:
-        """Return this TP size's costs under the concurrent load, as the fields of `ReplicaRates` after `tp`."""
+        """Return this TP size's entry in each array of `ReplicaRates` but `tp`, under the load `company`."""
         problem, mean_tokens = self.problem, float(self.sizes.output_tokens.mean())
         steps_s = mean_tokens * self._base_s(self.at_once)
         has_loads = problem.sync.config.mode != "none"
@@ -106,11 +106,17 @@ class ReplicaModel:
         return Arrivals.of(durations_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
 
     def shared_life_s(self, company: ConcurrentLoad) -> Floats:
-        """Return each trajectory's duration under load: its time alone, plus the others' overlapping work."""
+        """Return each trajectory's duration when it competes with the concurrent trajectories, `company`.
+
+        This is its duration alone, plus the work that the others do meanwhile.
+        """
         return self._durations_s(company) + company.overlap * self._others_s(company)
 
     def queued_generation_s(self, company: ConcurrentLoad) -> Floats:
-        """Return each trajectory's generation time on a nearly idle replica, as when most others queue for tools."""
+        """Return each trajectory's generation time, excluding environment waits, on a nearly idle replica.
+
+        This applies if most trajectories are queued for tools.
+        """
         return self._durations_s(company) - self.sizes.waits_s
 
     def _batch_slots(self) -> float:
@@ -118,7 +124,7 @@ class ReplicaModel:
         return min(self.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens)
 
     def _others_s(self, company: ConcurrentLoad) -> float:
-        """Return one replica's share of the total work of the concurrent trajectories, in seconds."""
+        """Return the seconds of work that the concurrent trajectories, `company`, put on one replica."""
         return self._work_s() * company.num_trajectories * self.part
 
     def _work_s(self) -> float:
@@ -145,7 +151,7 @@ class ReplicaModel:
         return work_s
 
     def _reload_s(self, company: ConcurrentLoad) -> float:
-        """Return the time per trajectory spent recomputing contexts after weight loads."""
+        """Return the prefill time per trajectory to rebuild the KV caches that weight loads clear."""
         problem, share = self.problem, min(1.0, self.part)
         tokens = company.reloaded.on_replica(share, self.cost.attention_ranks, problem.group_size) / share
         # A weight load discards at most the whole KV cache, once per sync interval.
@@ -153,9 +159,9 @@ class ReplicaModel:
         return min(float(tokens), most_tokens) * self.recomputed_token_s
 
     def _mean_batch(self, company: ConcurrentLoad) -> float:
-        """Return the mean decode batch size on the replica that serves the longest trajectory.
+        """Return the mean decode batch size on a replica while it serves the longest trajectory.
 
-        Each other trajectory is present for the fraction (its tokens / the longest's tokens) of those steps.
+        A shorter trajectory counts by its length relative to the longest, since it leaves the batch earlier.
         """
         num, mean_tokens = company.num_trajectories * self.part, float(self.sizes.output_tokens.mean())
         if not self.problem.counts_all_work:
@@ -163,7 +169,10 @@ class ReplicaModel:
         return round(1 + max(0.0, num - 1) * mean_tokens / company.longest_tokens)
 
     def _marginal_s(self, company: ConcurrentLoad) -> float:
-        """Return the decode step time that one more sequence adds beyond `each_s`, from MoE reads or matmuls."""
+        """Return the extra time that one more sequence adds to a decode step, beyond the linear cost per sequence.
+
+        It comes from reading more MoE experts, or from larger matmuls.
+        """
         if not self.problem.counts_all_work or self.cost.draft_steps:
             return 0.0
         cost, batch = self.cost, round(self._mean_batch(company))
@@ -171,11 +180,13 @@ class ReplicaModel:
         return max(0.0, cost.decode_fixed_s(batch + 1) - cost.decode_fixed_s(batch) - padding_s)
 
     def _longest(self, company: ConcurrentLoad, steps_s: float) -> tuple[float, float]:
-        """Return the unloaded duration of a batch's longest trajectory, and the fraction of other work it overlaps.
+        """Estimate how long a batch's longest trajectory takes alone, and how much other work delays it.
 
-        Both are expectations, with the longest chosen under load. Alone on a fast replica, the longest would
-        be a trajectory that waits for tools, which others hardly delay. Under load it is one that generates
-        many tokens.
+        Which trajectory is longest is decided under load. On an idle replica it would be one that mostly
+        waits for tools, but under load it is one that generates many tokens.
+
+        Returns:
+            The expected duration alone, and the expected fraction of the others' work that overlaps with it.
         """
         sizes, cycle = self.sizes, self.problem.cycle
         durations_s, overlap = self._durations_s(company), company.overlap
@@ -188,7 +199,7 @@ class ReplicaModel:
         return float(chance @ durations_s), float(chance @ overlap)
 
     def _durations_s(self, company: ConcurrentLoad) -> Floats:
-        """Return each trajectory's duration when alone: its decode time at its own context length, plus waits."""
+        """Return each trajectory's duration when alone on the replica: decoding plus environment waits."""
         sizes, batch = self.sizes, self._mean_batch(company)
         # The time that other sequences add counts as their work, since their number depends on the plan.
         token_s = self._base_s(batch) - (batch - 1) * self._marginal_s(company) + self.seq_s
@@ -198,7 +209,7 @@ class ReplicaModel:
         return sizes.output_tokens * (token_s + context_s) + sizes.waits_s
 
     def _base_s(self, num_seqs: float) -> float:
-        """Return the fixed part of a decode step: its time for `num_seqs` sequences, minus `each_s` for each."""
+        """Return the fixed part of a decode step's time at batch size `num_seqs`, without the per-sequence costs."""
         cost, batch = self.cost, max(1, round(num_seqs))
         if cost.draft_steps:
             batch = min(batch, len(cost.draft_steps) - 1)

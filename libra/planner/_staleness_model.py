@@ -10,22 +10,22 @@ The docstrings and comments use these symbols:
 Durations are stored as fractions of the cycle, l = L / C. Each limit is solved for c = C / S, the longest
 cycle that it allows, in steps. Arrays over t have a row for each of `_TRAIN_SHARES`.
 
-The first limit is on the batches ahead. Each weight sync admits one more batch, and a step needs a batch of
-complete groups. It has one once at most A batches are unfinished. By then the started batches have the ages
-S - T, 2 S - T, 3 S - T, ..., so S is the least time with
+The first limit is on how far rollout runs ahead. Each weight sync lets one more batch start. A step needs a
+batch of complete groups, so it can begin once at most A batches are unfinished. By then the started batches
+have the ages S - T, 2 S - T, 3 S - T, ..., so S is the least time with
 
     sum over j = 1, 2, ... of P(a batch slot takes longer than j S - T to fill)  <=  A.            (1)
 
 A batch slot is one group's place in a batch. If its group is discarded, for equal rewards or for its age,
 another group starts, and their durations add up.
 
-The second limit is on age, for a trainer that waits for old groups. It waits as long as a batch's longest
-trajectory outlasts the K steps that may pass meanwhile:
+The second limit is on age, and applies if the trainer waits for old groups instead of dropping them. The wait
+is the time by which a batch's longest trajectory exceeds K steps:
 
     S = T + E[max(L - K S, 0)].                                                                    (2)
 
-This exceeds what the mean L would give, because an early batch does not make up for a late one. With a sync
-interval, both equations apply to a whole interval.
+This exceeds what the mean L would give, because an early batch does not make up for a late one. If I > 1,
+both equations apply to a whole sync interval.
 """
 
 from collections.abc import Callable
@@ -53,7 +53,8 @@ _MIN_CYCLE: Final = 1e-3
 def is_paced(problem: Problem) -> bool:
     """Return whether predicting the step time needs the detailed staleness model, `Pace`.
 
-    Otherwise the duration of a batch's longest trajectory is enough.
+    It is needed if, for example, newer groups can replace stragglers in a batch. Otherwise the duration of a
+    batch's longest trajectory is enough.
     """
     if problem.has_two_limits:
         return True
@@ -62,12 +63,13 @@ def is_paced(problem: Problem) -> bool:
 
 
 class _BatchSlots(NamedTuple):
-    """The time and tokens needed to fill each group's place (slot) in a batch, counting discarded groups.
+    """The time and tokens needed to get each usable group of a batch, including discarded attempts.
 
-    Each array has a row for each value in `_TRAIN_SHARES`.
+    Each array has one row per candidate fraction of a step spent on training (`_TRAIN_SHARES`).
 
     Attributes:
-        durations: The relative time l to fill each slot, [t, groups], with 0 for discarded groups.
+        durations: The time to get each group, relative to a batch's longest trajectory, [rows, groups]. A
+            discarded group has 0, and its time is added to its replacement's.
         num_kept: The number of groups that are not discarded.
         started: The tokens generated, relative to a mean batch.
         trained: The tokens trained on, relative to a mean batch.
@@ -82,8 +84,8 @@ class _BatchSlots(NamedTuple):
 class Pace:
     """Predicts the shortest step time that the staleness limits allow, from trajectory durations.
 
-    If old groups are dropped, the trained groups are shorter than average. A step then means the time to
-    train on a mean batch's number of tokens, so that no plan gains by dropping more.
+    Dropping stale groups removes the long ones, so batches have fewer tokens. So that no plan gains by
+    dropping more, the step time is normalized to the tokens of a mean batch.
 
     Args:
         life_s: Each trajectory's duration under load.
@@ -129,9 +131,9 @@ class Pace:
         return (cycle_s + train_s) / (cycles + share)
 
     def _within_work_ahead(self) -> Floats:
-        """Return how many steps a batch's longest trajectory may last under the limit on batches started ahead.
+        """Return how many steps a batch's longest trajectory may last, given how far rollout may run ahead.
 
-        This is the largest c for which enough groups complete in time, for each value in `_TRAIN_SHARES`.
+        Any longer, and too few groups would complete in time. There is one result per `_TRAIN_SHARES` value.
         """
         problem = self._problem
         if problem.waits_for_old and not problem.has_two_limits and problem.kept_share == 1:
@@ -145,10 +147,14 @@ class Pace:
         return np.minimum.reduce([self._in_time_for(number) for number in {1, problem.sync_interval}])
 
     def _in_time_for(self, number: int) -> Floats:
-        """Return how many steps the longest trajectory may last without delaying the `number`-th step after a sync.
+        """Return how many steps a batch's longest trajectory may last without delaying a given train step.
 
-        This solves the module's equation (1) for c, for each value in `_TRAIN_SHARES`.
+        There is one result per candidate fraction of a step spent on training.
+
+        Args:
+            number: That step's position after a weight sync, from 1.
         """
+        # Solve the module's equation (1) for c.
         problem, interval = self._problem, self._problem.sync_interval
         # The right side of (1), in intervals. With half a group more, it holds for the expected order statistic.
         spare = (problem.batches_ahead + 1 - number + problem.group_size / problem.batch_size / 2) / interval
@@ -167,13 +173,14 @@ class Pace:
         return _largest(is_in_time, most)
 
     def _within_age(self, durations: Floats, num_draws: float) -> Floats:
-        """Return how many steps a batch's longest trajectory may last if the trainer waits for old groups.
+        """Return how many steps a batch's longest trajectory may last if the trainer waits for stale groups.
 
-        This solves the module's equation (2) for c, for each value in `_TRAIN_SHARES`.
+        There is one result per candidate fraction of a step spent on training.
 
         Args:
             durations: Each trajectory's duration, relative to a batch's longest.
         """
+        # Solve the module's equation (2) for c.
         problem, interval = self._problem, self._problem.sync_interval
         if not problem.waits_for_old or problem.max_head_offpolicyness >= NO_AGE_LIMIT:
             return np.full(len(_TRAIN_SHARES), np.inf)
@@ -193,7 +200,8 @@ class Pace:
     def _max_group_steps(self) -> Floats:
         """Return how many steps a group may take before it is too stale, for each value in `_TRAIN_SHARES`.
 
-        With a sync after every step, this is K + 1 - t, for age limit K and training fraction t.
+        With a weight sync after every step, this is the staleness limit + 1 - the fraction of a step spent on
+        training.
         """
         in_time, interval = self._problem.max_head_offpolicyness + 1, self._problem.sync_interval
         # More steps end before the next sync. Each must start by then, so its training time counts too.
@@ -201,7 +209,7 @@ class Pace:
         return num_steps - (1 + num_steps - in_time) * _TRAIN_SHARES
 
     def _slots(self, cycles: Floats) -> _BatchSlots:
-        """Return the cost of filling a batch if its longest trajectory lasts `cycles` train steps."""
+        """Return the time and tokens needed to fill a batch if its longest trajectory lasts `cycles` train steps."""
         problem = self._problem
         if problem.waits_for_old or problem.batches_ahead == 0:
             return self._without_drops
@@ -211,7 +219,11 @@ class Pace:
         return self._slots_within(np.maximum(self._max_group_steps() / cycles, shortest))
 
     def _slots_within(self, longest: Floats) -> _BatchSlots:
-        """Return the cost of filling a batch if groups are dropped at the relative durations `longest`, [t]."""
+        """Return the time and tokens needed to fill a batch if groups that last beyond `longest` are dropped.
+
+        Args:
+            longest: The cutoffs, as fractions of the duration of a batch's longest trajectory.
+        """
         problem, limit = self._problem, longest[:, None]
         is_in_time = self._durations <= limit
         is_kept = self._has_advantage & is_in_time
@@ -229,10 +241,10 @@ class Pace:
 
 
 def independent_draws(problem: Problem, life_s: Floats, sizes: TrajectorySizes) -> float:
-    """Return a batch's effective number of independent trajectories, given that a group's are correlated.
+    """Return a batch's effective sample size, given that the durations within a group are correlated.
 
-    That many independent draws have the same expected longest duration as the batch. The result lies between
-    the number of groups, for identical samples, and the number of trajectories.
+    That many independent trajectories have the same expected longest duration as the batch. The result lies
+    between the number of groups, for identical samples, and the number of trajectories.
     """
     num, members = problem.cycle.num_beginning, _siblings(sizes, problem.group_size)
     if problem.group_size == 1 or len(members) < _MIN_GROUPS:
@@ -261,7 +273,7 @@ def _groups(durations: Floats, sizes: TrajectorySizes, group_size: int) -> tuple
 
 
 def _largest(holds: Callable[[Floats], Any], most: float) -> Floats:
-    """Bisect for the largest value up to `most` that satisfies `holds`, for each value in `_TRAIN_SHARES`."""
+    """Bisect elementwise for the largest values up to `most` for which the predicate `holds` is true."""
     low, high = np.full(len(_TRAIN_SHARES), _MIN_CYCLE), np.full(len(_TRAIN_SHARES), most)
     for _ in range(_BISECTIONS):
         middle = np.sqrt(low * high)

@@ -114,7 +114,7 @@ class StepTimes:
         return self._settled.step(sizes) if serves and len(self._settled) >= _MIN_TRIAL_STEPS else None
 
     def corrected(self, sizes: TrajectorySizes, kept_share: float = 1.0) -> Problem:
-        """Refit the time scale factors for these trajectory lengths, and return the updated problem.
+        """Refit the factors that scale predicted training and rollout times, and return the updated problem.
 
         Args:
             kept_share: The fraction of groups that dynamic sampling keeps.
@@ -141,15 +141,18 @@ class StepTimes:
         return problem
 
     def _has_enough_waits(self) -> bool:
-        """Return whether the trainer's wait has been measured on enough steps to fit the rollout factor.
+        """Return whether the trainer's wait for data was measured on enough steps to calibrate rollout time.
 
-        That takes the steps of one staleness cycle, or `_WAIT_STEPS // 2` if fewer.
+        Enough is about the allowed staleness plus one step, and at most `_WAIT_STEPS // 2`.
         """
         known = self._settled if self.problem.counts_all_work else self._waits_s
         return len(known) >= min(self.problem.cycle.num_steps, _WAIT_STEPS // 2)
 
     def _wait_s(self, model: StepModel, plan: Plan, sizes: TrajectorySizes) -> float:
-        """Return the trainer's mean wait, shrunk towards the prediction as far as noise could explain."""
+        """Return the trainer's mean wait for a batch, as measured.
+
+        A deviation from the predicted wait is discounted as far as noise could explain it.
+        """
         if not model.problem.counts_all_work:  # Old records used the raw mean.
             return fmean(self._waits_s)
         train_s, measured = model.train_s(plan.train), self._settled.wait(sizes)

@@ -25,7 +25,7 @@ class _Trial:
     Attributes:
         ratio: The measured step time divided by the predicted one.
         error: The relative standard error of `ratio`.
-        step_s: The prediction for the current workload, times `ratio`.
+        step_s: The plan's predicted step time for the current workload, multiplied by `ratio`.
     """
 
     plan: Plan
@@ -59,7 +59,10 @@ class Trials:
             trial.step_s = trial.ratio * model.predict(trial.plan).step_s
 
     def to_return_to(self, plan: Plan) -> Plan | None:
-        """Return the fastest earlier plan that clearly beat `plan`, and mark `plan` as slower, or return None."""
+        """Return the fastest earlier plan, or None if none was significantly faster than `plan`.
+
+        If there is such a plan, `plan` is marked for rollback (`has_lost`).
+        """
         current = self._trials.get(_split(plan))
         if current is None:
             return None

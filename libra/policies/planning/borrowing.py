@@ -1,13 +1,13 @@
 """Decides how many rollout replicas the trainer borrows, and which are lent first.
 
 For each candidate number, `libra.planner.step_model` predicts the step time from recently finished
-trajectories and the replicas that would still serve. The published rule compares training time with rollout
-time. The authors' code measures both. This module predicts them, because rollout's own duration cannot be
+trajectories and the replicas that would still serve. The Libra paper's rule compares training time with
+rollout time, and its code measures both. This module predicts them, because rollout's own duration cannot be
 measured while it waits for the trainer.
 
-The first and last steps of a run are not a steady state. At first only short trajectories have finished and
-rollout looks too fast, so Libra's own rule lends only for a large gain. Once no more trajectories will start,
-it minimizes the time to the end of the run instead (`libra.planner.last_steps`).
+The default rule, `paying`, treats a run's first and last steps specially. At first only short trajectories
+have finished and rollout looks too fast, so it lends only for a large gain. Once no more trajectories will
+start, it minimizes the time to the end of the run (`libra.planner.last_steps`).
 """
 
 from dataclasses import replace
@@ -61,13 +61,14 @@ class Borrower:
         *,
         settled: bool = True,
     ) -> tuple[BorrowSignal, list[ReplicaId]]:
-        """Return how many trainer replicas to borrow after this step, and the lendable rollout replicas.
-
-        Both results are arguments for `HybridPool.follow`.
+        """Decide how many data-parallel replicas the trainer should add on GPUs borrowed from rollout.
 
         Args:
             pressure: The utilization of rollout's queue or concurrency limit, whichever is higher.
             settled: Whether the run's first groups have all finished (`LengthHistory.is_settled`).
+
+        Returns:
+            The decision and the lendable rollout replicas, for `HybridPool.follow`.
 
         Raises:
             UserError: If the step time cannot be predicted.
@@ -130,7 +131,10 @@ class Borrower:
     def _final_steps_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float
     ) -> BorrowSignal:
-        """Choose how many replicas to borrow now to end the run soonest, given that more loans can follow."""
+        """Choose how much the trainer borrows from rollout now so that the run ends soonest.
+
+        The choice assumes that the trainer can borrow more in later steps.
+        """
         numbers: dict[Plan, int] = {}
         for num in np.linspace(pool.num_lent, pool.capacity(live), _MAX_CHOICES).round().astype(int).tolist():
             numbers.setdefault(pool.outlook(num, live), num)
@@ -145,17 +149,20 @@ class Borrower:
         return BorrowSignal(step, num, reason)
 
     def counts_down(self, view: ClusterView) -> bool:
-        """Return whether the run is in its last steps, in which loans minimize the total remaining time."""
+        """Return whether lending to the trainer should minimize the run's remaining time, not the step time.
+
+        This holds under the `paying` rule, once no more trajectories will start.
+        """
         return self._config.elastic_hybrid_rule == "paying" and bool(self.last_batches(view))
 
     def last_batches(self, view: ClusterView) -> list[list[int]]:
-        """Return the tokens generated so far by the unfinished trajectories of each remaining train step.
+        """Return, for each remaining train step, the tokens that its unfinished trajectories have generated.
 
-        Call this after a train step, for `LastSteps`. The list is empty while more trajectories may start.
-        None will start if exactly those that the remaining steps need have started, although admission would
-        allow more.
+        The list is empty until the run has started all the trajectories that it needs and will start no more.
+        Call this after a train step, to build `LastSteps`.
         """
         problem, steps_left = self.problem, self._total_steps - view.trainer.version
+        # No more will start if admission allows more, but only those that the remaining steps need have started.
         batches_allowed = view.serving_version + 1 + problem.batches_ahead
         if batches_allowed <= self._total_steps or view.num_active >= problem.max_concurrent_rollouts:
             return []
@@ -183,10 +190,11 @@ class Borrower:
         return [each.replica_id for each in ready if stays.get(each.tp) != each.replica_id]
 
     def _change_cost_s(self, num: int, pool: HybridPool, train_s: float) -> float:
-        """Return the cost of lending and returning `num` trainer replicas, in GPU-seconds per cluster GPU.
+        """Return the time lost by adding `num` trainer replicas on rollout's GPUs and later returning them.
 
-        The moving GPUs idle for a train step, until the trainer can add them, and again while their engines
-        restart. The trainer's other GPUs stall while replicas join and leave.
+        The result is idle GPU-seconds divided by the cluster's GPUs. The borrowed GPUs idle for a train step,
+        until the trainer can add them, and again while their engines restart. The trainer's other GPUs stall
+        while replicas join and leave.
         """
         placement, costs = pool.placement, self.transitions
         largest = max(replica.tp for replica in placement.replicas)

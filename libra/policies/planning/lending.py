@@ -50,7 +50,7 @@ class Waits(NamedTuple):
     """The estimated cost of draining one rollout replica.
 
     Attributes:
-        until_s: The longest time to wait for its in-flight turns.
+        until_s: How long to wait for its in-flight turns before aborting them.
         turns_s: The expected wait for each of those turns.
         prefill_gpu_s: The GPU time to recompute their contexts elsewhere, for this turn or the next.
     """
@@ -79,6 +79,7 @@ def drains(
     found: dict[ReplicaId, Waits] = {}
     for replica_id, replica in view.replicas.items():
         cost = costs[min(costs, key=lambda tp, own=replica.tp: (abs(log(tp / own)), tp))]
+        # Assume that batching doubles the time of a decode step that only reads the weights.
         remaining_s = _remaining_s(replica.num_turns, 2.0 * turn_tokens * cost.decode_base_s)
         prefill_s = cost.prefill_per_token_s * contexts[replica_id] / max(1, replica.num_turns)
         until_s = min(most_s, worthwhile_drain_s(remaining_s, cost.prefill_base_s + prefill_s))
@@ -90,8 +91,7 @@ def drains(
 def _remaining_s(num_turns: int, mean_s: float) -> list[float]:
     """Estimate the remaining time of each in-flight turn, as quantiles of an exponential distribution.
 
-    The distribution is memoryless, so a turn's age does not matter. The caller's `mean_s` assumes that
-    batching doubles a decode step's weight-reading time.
+    The distribution is memoryless, so a turn's age does not matter.
     """
     return [-mean_s * log(1 - (i + 0.5) / num_turns) for i in range(num_turns)]
 
@@ -140,11 +140,11 @@ class Lending:
     def follow(
         self, now: float, signal: BorrowSignal, live: Sequence[ReplicaId], leaving: Drains, view: ClusterView
     ) -> Iterator[Action]:
-        """Yield the actions that lend or recall rollout replicas to match the signal's target.
+        """Yield the actions that lend rollout replicas to the trainer, or recall them, as `signal` requests.
 
         Args:
             live: The serving replicas, in order of preference for lending.
-            leaving: The drain estimate for each replica.
+            leaving: The estimated cost of draining each replica.
         """
         if self._refused:
             return
@@ -158,16 +158,17 @@ class Lending:
         yield from self._advance(now, view)
 
     def make_way(self, now: float, transition: Transition, view: ClusterView) -> Iterable[Action]:
-        """Recall the lent replicas that a plan transition affects, and return the resulting actions.
+        """Recall from the trainer the lent replicas that block a change of GPU plan, and return the actions.
 
         Raises:
-            UserError: If `HybridPool.make_way` rejects the transition.
+            UserError: If another change is in progress, or the new trainer layout does not match
+                `elastic_hybrid_replica_size_gpus`.
         """
         self._record_reasons(self.pool.make_way(now, self._token, transition))
         return self._advance(now, view)
 
     def settle(self, placement: Placement) -> None:
-        """Record the GPU placement that results from a completed or aborted plan transition."""
+        """End a change of GPU plan, whether applied or aborted, by recording who owns each GPU afterwards."""
         self.pool.settle(self._token, placement)
 
     def missing(self, view: ClusterView) -> list[PlacedReplica]:
@@ -177,10 +178,9 @@ class Lending:
         return [each for each in there if view.replicas[each.replica_id].status in GONE]
 
     def let_go(self, view: ClusterView) -> bool:
-        """Remove permanently failed replicas from the placement, and return whether any were removed.
+        """Free the GPUs of permanently failed replicas for later plans, and return whether any were freed.
 
-        Later plans may then use their GPUs. Nothing is removed if no replica would remain, since a plan needs
-        one.
+        Nothing is freed if all replicas have failed, since a plan needs at least one.
         """
         placement = self.pool.placement
         gone = [each for each in self.missing(view) if not view.replicas[each.replica_id].wanted]
@@ -205,7 +205,7 @@ class Lending:
         return ()
 
     def _on_resized(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Advance the loans after a trainer resize has succeeded or failed."""
+        """Continue lending or recalling replicas after a trainer resize. A failure recalls the joining ones."""
         before, after = self._training, self._next
         assert after is not None
         self._next = None
@@ -224,7 +224,7 @@ class Lending:
         yield from self._advance(now, view)
 
     def _advance(self, now: float, view: ClusterView, *, resize: bool = True) -> Iterator[Action]:
-        """Yield the next actions for each loan: stop or restart replicas, resize the trainer, set a timer."""
+        """Yield the next actions for all replicas that are moving between rollout and the trainer."""
         pool = self.pool
         if self._next is None:
             self._record_reasons(pool.on_time(now + _TIMER_TOLERANCE_S))
@@ -249,7 +249,7 @@ class Lending:
     # Engines
 
     def _vacate_replicas(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
-        """Stop a new loan's replicas as they drain, or cancel the loan if one is lost or fails to stop."""
+        """Stop the replicas being lent to the trainer as they drain, or cancel if one dies or fails to stop."""
         replicas = _members(loan, view)
         for replica in replicas:
             if replica.status is ReplicaStatus.LOST or replica.wanted:
@@ -265,7 +265,10 @@ class Lending:
         )
 
     def _return_to_rollout(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
-        """Restart a recalled loan's replicas once their GPUs are free, skipping those that already serve."""
+        """Restart the rollout replicas recalled from the trainer, once their GPUs are free.
+
+        Replicas that are already serving are skipped.
+        """
         if loan.generation in self._training | (self._next or _NO_LOANS):
             return
         replicas = _members(loan, view)
@@ -280,7 +283,7 @@ class Lending:
             yield StartReplica(replica.replica_id, replica.tp, replica.node_id, reason)
 
     def _stop(self, replicas: Iterable[ReplicaView], loan: Loan, *, late: bool) -> Iterator[Action]:
-        """Stop the drained replicas and, if `late`, also those that are still draining."""
+        """Stop the drained replicas. With `late`, draining has run out of time, so stop the draining ones too."""
         for replica in replicas:
             drained = replica.status is ReplicaStatus.DRAINED
             if drained or (late and replica.status is ReplicaStatus.DRAINING):
@@ -289,13 +292,13 @@ class Lending:
     # The trainer
 
     def _check_ranks(self, now: float, loan: Loan, view: ClusterView) -> None:
-        """Recall the loan if a trainer rank on its GPUs has died, which shows as a lost replica."""
+        """Recall lent replicas if a trainer rank on their GPUs has died, which is reported as a lost replica."""
         lost = [each for each in loan.replicas if view.replicas[each.replica_id].status is ReplicaStatus.LOST]
         if lost:
             self._record_reasons(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
 
     def _resize(self, view: ClusterView) -> Iterator[Action]:
-        """Shrink the trainer by the GPUs of recalled loans, or else grow it by those of drained loans."""
+        """Yield one trainer resize, which releases recalled GPUs or, if there are none, adds newly lent ones."""
         loans = self.pool.loans
         wanted = frozenset(
             number for number, loan in loans.items() if loan.state in (*_JOINING, LoanState.ACTIVE)
@@ -319,20 +322,23 @@ class Lending:
     # Deadlines and reasons
 
     def _drain_s(self, order: Order, leaving: Drains) -> float:
-        """Return a loan's drain timeout, which is its slowest replica's, since all join the trainer together."""
+        """Return how long the replicas in a lending order may drain.
+
+        They join the trainer together, so all get the slowest one's time, up to half of the join timeout.
+        """
         if not self._config.runtime_drain_before_reconfigure:
             return 0.0
         worthwhile_s = max(leaving[replica.replica_id].until_s for replica in order.replicas)
         return min(worthwhile_s, self._config.elastic_hybrid_join_timeout_s / 2)
 
     def _next_deadline_s(self, now: float, loan: Loan) -> float:
-        """Return the loan's next deadline: the end of its drain, or else its timeout."""
+        """Return when a loan of replicas to the trainer next needs a check: at its drain deadline or timeout."""
         drains_until_s = self._drains_until_s[loan.generation]
         drains = loan.state is LoanState.REQUESTED and now + _TIMER_TOLERANCE_S < drains_until_s
         return drains_until_s if drains else loan.deadline_s
 
     def _record_reasons(self, orders: Sequence[Order]) -> Sequence[Order]:
-        """Record why each loan was started or recalled, and return the orders unchanged."""
+        """Record each order's reason for lending or recalling replicas, and return the orders unchanged."""
         for order in orders:
             if order.state in (LoanState.REQUESTED, LoanState.RETURNING):
                 self._why[order.generation] = order.reason

@@ -1,12 +1,12 @@
 """The planner's workload forecast: recently finished trajectories, extrapolated by their trend.
 
 Short trajectories finish first, so the latest results are a biased sample. Groups are therefore counted in
-start order, up to the first one still in flight. A group's *position* is the number of batches started before
-it.
+start order, up to the first one still in flight. Trends are fitted against a group's *position*, the number
+of batches started before it.
 
-Each length is extrapolated to the period of the next plan. A long history is therefore harmless if lengths
-drift, and otherwise keeps a few hard prompts from looking like drift. A trend that noise could explain is
-discounted or ignored. Tool output sizes and latencies have their own trends, measured per call, so that
+Each length is extrapolated to the steps that the next plan will cover, so old data does no harm if lengths
+drift. A long history also keeps a few hard prompts from looking like drift. A trend that noise could explain
+is discounted or ignored. Tool output sizes and latencies have their own trends, measured per call, so that
 trajectories truncated by the context limit do not look like drift.
 
 Memory use is the last `_LOOK_BACK` x `most` trajectories, plus sums for each group in flight.
@@ -102,8 +102,8 @@ class Trend:
     def change(self, steps: float) -> float:
         """Return the predicted change in log length over `steps` train steps.
 
-        An uncertain slope is shrunk towards zero, with `_USUAL_SLOPE` as the prior's scale. An insignificant
-        slope counts as zero.
+        A statistically insignificant slope counts as zero. Any other is shrunk towards zero, the more so the
+        larger its error is compared with a typical slope (`_USUAL_SLOPE`).
         """
         if self._num < 3.0 or self._step_squares <= 0.0:
             return 0.0
@@ -118,8 +118,8 @@ class Trend:
     def _level(self, step: float) -> float:
         """Return the length at `step`, relative to the length at the mean step of the fit.
 
-        Growth is linear, as in published runs, since an exponential would overshoot. Decline stays
-        exponential, since a length cannot reach zero.
+        Growth is extrapolated linearly, because lengths in published RL runs grow about linearly. Decline is
+        extrapolated exponentially, since a length cannot reach zero.
         """
         change = self.change(step - self._step)
         return 1.0 + change if change > 0.0 else exp(change)
@@ -134,7 +134,7 @@ class LengthHistory:
 
     Args:
         most: The target number of trajectories to pass to the planner.
-        ahead_steps: The forecast horizon, in batches beyond the newest one.
+        ahead_steps: How many train steps ahead to forecast, counted from the newest started batch.
         batch_size: The trajectories per train step.
         is_linear: Whether to extrapolate growth linearly rather than exponentially.
         keeps_groups: Whether to sample whole groups, including those that dynamic sampling drops.
@@ -183,12 +183,18 @@ class LengthHistory:
 
     @property
     def wait_shares(self) -> tuple[float, float]:
-        """The fractions of all non-generation time spent on environment startup and on rewards."""
+        """The fractions of trajectories' waiting time spent on (environment startup, reward computation).
+
+        The remainder is spent on tool calls.
+        """
         total_s = self._start_s + self._calls_s + self._reward_s
         return (self._start_s / total_s, self._reward_s / total_s) if total_s else (0.0, 0.0)
 
     def steps_to_change_by(self, factor: float) -> float:
-        """Return the train steps until the steepest significant workload trend changes by `factor`, or inf."""
+        """Return the train steps until output length, tool output size or tool latency drifts by `factor`.
+
+        The result is infinite if none of them has a significant trend.
+        """
         trends = (self._trend, self._payload_trend, self._latency_trend)
         slope = max(abs(trend.change(1.0)) for trend in trends)
         return log(factor) / slope if slope else inf
@@ -286,10 +292,10 @@ class LengthHistory:
         return means
 
     def _unbiased_sample(self) -> list[tuple[float, _Finished]]:
-        """Sample about `most` trajectories from groups that started before the oldest unfinished group.
+        """Sample about `most` recent trajectories, avoiding a bias towards short ones, which finish first.
 
-        This avoids a bias towards short trajectories. If those groups are under half of the history, sample
-        all of it, since a small sample is worse than a biased one.
+        Only groups that started before the oldest unfinished group are used. If they make up under half of
+        the history, all groups are used, since a small sample is worse than a biased one.
         """
         until = next((group.position for group in self._groups.values()), self._position)
         counted = [each for each in self._recent if each[0] < until]
@@ -343,7 +349,7 @@ def _without_queueing_s(latency_s: float, waited_s: float) -> float:
 def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> list[tuple[float, _Finished]]:
     """Sample a fraction of the groups, keeping each group's trajectories adjacent.
 
-    Incomplete groups come last, so that the others stay aligned.
+    Incomplete groups come last, so that the list can be cut into groups at multiples of the group size.
     """
     groups: dict[float, list[tuple[float, _Finished]]] = {}
     for each in known:
@@ -353,7 +359,7 @@ def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> lis
 
 
 def _is_open(group_id: GroupId, view: ClusterView) -> bool:
-    """Return whether a group still has unfinished trajectories, rather than just awaiting training."""
+    """Return whether a group is still being generated or scored, rather than ready to train on or removed."""
     return group_id in view.groups and group_id not in view.complete_groups
 
 

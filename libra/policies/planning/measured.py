@@ -45,7 +45,10 @@ class MeasuredCost(TransitionCost):
         return self.starts_s[nearest] * (estimate_s / nearest_s if nearest_s else 1.0)
 
     def sleep_s(self, tp: int, level: Literal[1, 2]) -> float:
-        """Return an engine's time to sleep, using the measured stop time for level 2, which models a stop."""
+        """Return the time to put an engine to sleep at vLLM's sleep level 1 or 2.
+
+        The planner models stopping an engine as level 2, so that level uses the measured stop time if known.
+        """
         if level == 1 or not self.stops_s:
             return TransitionCost.sleep_s(self, tp, level)
         return self.stops_s[_nearest(self.stops_s, tp)]

@@ -1,9 +1,11 @@
 """Applies a new GPU plan by issuing the steps of a `TransitionRun` as controller actions.
 
-Loans that block the transition are recalled first. The steps start once those have returned and all replicas
-serve. If a replica dies before then, the plan is dropped. If a step fails, all completed steps are rolled
-back to the old plan. Replicas that die during the transition are not left to `give_up_or_restart`: they are
-kept down, and restarted afterwards.
+Rollout replicas that are lent to the trainer and block the change are recalled first. The steps start once
+all replicas serve. If a replica dies before then, the new plan is dropped. If a step fails, the completed
+steps are rolled back.
+
+An affected replica that dies during the change stays down, and is restarted afterwards. The usual recovery,
+`give_up_or_restart`, does not handle it.
 """
 
 from collections import Counter
@@ -71,7 +73,9 @@ class PlanChange:
         return self._waiting is not None or self._run is not None
 
     def begin(self, now: float, change: Transition, leaving: Drains, view: ClusterView) -> Iterator[Action]:
-        """Start a plan transition by recalling lent replicas, unless its layout is incompatible with lending.
+        """Begin a change of GPU plan, first recalling the replicas lent to the trainer that block it.
+
+        Nothing happens if the new trainer layout conflicts with `elastic_hybrid_replica_size_gpus`.
 
         Args:
             leaving: How long each replica may drain its in-flight turns.

@@ -1,4 +1,8 @@
-"""The `replan` policy, which re-divides the GPUs between training and rollout during a run."""
+"""The `replan` policy, which re-divides the GPUs between training and rollout during a run.
+
+`plan_change` applies plans, and `_trials` finds changes to undo. `measured` and `_corrections` calibrate the
+predicted times. `borrowing` and `lending` lend rollout replicas to the trainer.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -51,7 +55,6 @@ class _Mean:
         self.num, self.mean, self.squares = 0, 0.0, 0.0
 
     def add(self, value: float) -> None:
-        """Add an observation."""
         self.num += 1
         distance = value - self.mean
         self.mean += distance / self.num
@@ -161,9 +164,9 @@ class Triggers:
         return abs(since.mean - before.mean) > self._config.runtime_drift_threshold * error
 
     def take_history(self, step: int, view: ClusterView) -> History:
-        """Return the trajectory sizes for a new plan search, and reset the triggers.
+        """Return the trajectory sizes for a new plan search, and reset the conditions that trigger searches.
 
-        The groups that finished since the previous search become the baseline for drift.
+        From now on, length drift is measured against the groups that finished since the previous search.
         """
         self._looked_at = step
         self._has_free_gpus = False
@@ -183,7 +186,7 @@ class Triggers:
 
 @dataclass(frozen=True, slots=True)
 class ReplanConfig:
-    """The `replan` policy takes its settings from `global_resource_planner`."""
+    """Settings of the `replan` policy, which come from the `global_resource_planner` section."""
 
     kind: Literal["replan"] = "replan"
     global_resource_planner: PlannerConfig = field(default_factory=PlannerConfig)
@@ -215,9 +218,9 @@ def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
 
 
 def _crowded(view: ClusterView) -> list[ReplicaId]:
-    """Return the replicas that hold far more trajectories per GPU than average after a plan transition.
+    """Return the replicas that have far more trajectories per GPU than average after a change of GPU plan.
 
-    These stayed up or started first, and so took the others' work.
+    A replica gets crowded if it serves while the others are restarting.
     """
     ready = view.replicas_in(ReplicaStatus.READY)
     per_gpu = sum(each.num_resident for each in ready) / max(1, sum(each.tp for each in ready))
@@ -234,30 +237,32 @@ class Replan:
     After a train step, the first matching trigger starts a search, which runs while routing continues:
 
     - interval: `plan_interval` steps have passed since the last search.
-    - `given up`: a replica was retired and its GPUs are idle.
+    - `given up`: a replica failed permanently and its GPUs are idle.
     - drift: the groups' mean log length moved by more than `runtime_drift_threshold` standard errors.
     - imbalance: rollout or training takes `runtime_rollout_train_imbalance_threshold` times as long as the
       other.
-    - rejected, queue, active: too many groups were dropped, turns are queued in engines, or rollouts are in
-      flight.
+    - rejected: too many groups were dropped.
+    - queue: too many turns are queued in engines.
+    - active: too many rollouts are in flight.
 
     All but the first two wait for `runtime_replan_cooldown_steps`, and fire at most once until the next
-    interval or plan change. A plan is applied (`plan_change`) if it gains at least `min_gain_ratio` and
+    interval or plan change. No search starts during a plan change, a replica restart, or another search whose
+    plan may be applied.
+
+    A plan is applied if it saves at least `min_gain_ratio` of the step time and
 
         (current step time - new step time) * steps until the next change  >  cost of the change
 
-    A split that has lasted n steps is expected to last n more, at least `plan_interval` and at most to the
-    end of the run. A gain of `plain_gain_ratio` is too large to be noise, so it counts until the length trend
-    could undo it.
+    If the current split has lasted n steps, the new one is assumed to last n too, but at least
+    `plan_interval` and at most to the end of the run. A gain of `plain_gain_ratio` or more cannot be noise,
+    so it is assumed to last until drifting lengths could undo it.
 
-    The cost covers the transition and the recomputed contexts. A training job uses its measured transition
-    times (`measured`), and predicted step times are likewise calibrated against measured ones
-    (`_corrections`). A change that makes steps clearly slower is undone (`_trials`). No search starts during
-    a transition, a replica restart, or another search whose plan may be applied. A trainer layout that failed
-    to start twice is not tried again.
+    The cost covers the reconfiguration and the recomputed contexts. A training job uses its measured
+    reconfiguration times, and every run calibrates predicted step times against measured ones. A change that
+    makes steps clearly slower is undone. A trainer layout that failed to start twice is not tried again.
 
-    Between changes, replicas may be lent to the trainer (`borrowing`, `lending`). A new plan is compared with
-    the current split including loans, but its transition starts from the split without them.
+    Between changes, rollout replicas may be lent to the trainer. A new plan must beat the step time with
+    those replicas lent, but the change is planned as if they were back in rollout.
     """
 
     ignores: frozenset[type] = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
@@ -333,9 +338,9 @@ class Replan:
     def _handle_outside_transition(
         self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
-        """Start a search, adjust loans or evaluate a new plan, while no plan transition is in progress.
+        """Handle an event while no plan change is running: search for a plan, apply one or lend replicas.
 
-        A replica that is down must first restart, or be retired and removed from the plan.
+        None of these happens while a replica is down, until it has restarted or been retired.
         """
         if isinstance(event, ev.TrainStepFinished | ev.PlanReady) and changes.lending.let_go(view):
             self._triggers.gpus_came_free()
@@ -386,7 +391,7 @@ class Replan:
         return replace(asked, **scales, kept_share=corrections.kept_share)
 
     def _plan_request(self, step: int, view: ClusterView) -> tuple[Action, ...]:
-        """Return a `SolvePlan` action if a trigger fires, except in the last steps, which are not a steady state."""
+        """Return a plan search request if one is due, but never in the run's last steps, which are atypical."""
         reason = self._triggers.asks(step, view) if self._planner.enabled else ""
         if not reason or self._borrower.last_batches(view):
             return ()
@@ -420,7 +425,10 @@ class Replan:
     def _on_plan(
         self, now: float, event: ev.PlanReady, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
-        """Apply a new plan if it is allowed and worth its cost, or else decline it with a reason."""
+        """Apply a newly found GPU plan if its gain outweighs the cost of switching, or decline it with a reason.
+
+        A plan is also declined if the settings forbid it or it has failed before.
+        """
         planner, before = self._planner, changes.lending.pool.placement
         plan = Plan(self._layout.with_numbers(event.train_layout), event.rollout_tp)
         self._borrower.planned_train_gpus = plan.train_gpus
@@ -482,9 +490,9 @@ class Replan:
         return int(min(lasts, self._config.total_steps - view.trainer.version))
 
     def _knows_most_lengths(self, view: ClusterView) -> bool:
-        """Return whether most of the run's first batches have finished, so that long trajectories are known.
+        """Return whether most of the run's first batches have finished, so that long trajectories have been seen.
 
-        The trainer then waits for the stragglers, so this is also when a restart costs least.
+        At that point the trainer is waiting for stragglers, so restarting it for a new plan costs least.
         """
         num_trained = view.trainer.version - view.first_version
         is_settled = self._triggers.history.is_settled

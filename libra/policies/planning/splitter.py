@@ -1,8 +1,8 @@
-"""Applies the GPU splits that a user's planning policy chooses.
+"""Applies the splits of GPUs between training and rollout that a user's planning policy chooses.
 
-The chosen split is passed to the solver as a constraint. The solver finds a trainer layout for it, predicts
-its step time, and rejects splits that the cluster or trainer cannot run. The transition drains and rolls back
-as in `replan`, but skips the cost-benefit test.
+The planner's solver finds a trainer layout for the chosen split and predicts its step time. It rejects splits
+that the cluster or trainer cannot run. As in the `replan` policy, replicas are drained and a failed change is
+rolled back, but there is no cost-benefit test.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -8,9 +8,9 @@ from libra.policies.routing.buckets import Bucket
 def derived_sizes(buckets: Sequence[Bucket], tp_degrees: Collection[int]) -> list[tuple[int, ...]]:
     """Return the TP sizes that serve each length bucket, given the sizes of the available replicas.
 
-    The configured sizes are kept if every bucket has a replica. Otherwise each bucket after the first gets
-    one of the largest sizes, and the first gets the rest. With fewer sizes than buckets, the first buckets
-    share the smallest.
+    The configured sizes are kept if every bucket has a replica. Otherwise the last bucket gets the largest
+    size, the one before it the next largest, and so on. The first bucket gets all remaining sizes. With fewer
+    sizes than buckets, the first buckets share the smallest.
     """
     sizes = sorted(set(tp_degrees))
     if not sizes or all(set(bucket.tp) & set(sizes) for bucket in buckets):

@@ -43,7 +43,11 @@ DEFAULT_BUCKETS = (Bucket("short", (1, 2), 5_000), Bucket("long", (4, 8), 50_000
 
 
 def check_buckets(buckets: Sequence[Bucket], key: str) -> None:
-    """Raise a ValueError that cites config `key` unless buckets exist, with unique names and rising limits."""
+    """Raise ValueError unless the length buckets are non-empty, uniquely named and in increasing order.
+
+    Args:
+        key: The config key to cite in the message.
+    """
     if not buckets:
         raise ValueError(f"{key} must name at least one bucket")
     names = [bucket.name for bucket in buckets]
@@ -79,7 +83,10 @@ def least_resident_of(view: ClusterView, degrees: Iterable[int], cap: int) -> Re
 
 
 def first_with_room(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
-    """Return the ready replica with the fewest in-flight turns, from the first TP size with one below `cap`."""
+    """Return a ready replica with fewer than `cap` in-flight turns, or None.
+
+    The TP sizes in `degrees` are tried in order, and within a size the replica with the fewest turns wins.
+    """
     least = filter(None, map(view.least_turns, degrees))
     return next((replica_id for replica_id, turns in least if turns < cap), None)
 
@@ -109,9 +116,12 @@ def choose_by_bucket(
 ) -> tuple[ReplicaId, str] | None:
     """Choose a replica in the wanted length bucket and return it with a reason, or None if all are full.
 
-    A trajectory stays on its current ready replica, which caches its prefix, if that serves the bucket or the
-    bucket is full. Without such a replica, it falls back to the larger buckets, then the smaller ones, then
-    any replica.
+    The order of preference is:
+
+    1. The trajectory's current replica, which caches its prefix, if it serves the bucket.
+    2. The bucket's least loaded replica.
+    3. The current replica, whatever its bucket.
+    4. Longer buckets, then shorter ones, then any replica.
 
     Args:
         wanted: The bucket's index. With None, the trajectory stays, or goes to the lowest load per GPU.

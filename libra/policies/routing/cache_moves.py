@@ -1,9 +1,10 @@
 """Decides when to copy a trajectory's KV cache to another replica, and learns what copies cost.
 
-When a tool call starts, the cache is copied if another replica's advantage exceeds the copy time that
-outlasts the call, plus any remaining prefill. When the next turn is ready, the choice is made again, with the
-cheaper of a copy and a prefill. A ready trajectory is copied at most once between turns. After a failed copy
-it is placed without one.
+When a tool call starts, the cache is copied if the time saved on another replica exceeds the cost of moving.
+That cost is the part of the copy that outlasts the tool call, plus the prefill of tokens that do not arrive.
+
+When the next turn is ready, the replica is chosen again, and a move uses the cheaper of a copy and a prefill.
+At most one copy starts at that point, and none after a failed copy.
 
 The predictions are calibrated by observed copy times and, for each pair of TP sizes, by the fraction of the
 context that did not arrive. Pairs for which almost nothing arrives are no longer tried. Caches are never
@@ -112,7 +113,7 @@ class CopyCosts:
         self._per_token_s: dict[tuple[int, NodeId], Floats] = {}
 
     def __len__(self) -> int:
-        """Return the number of tracked copies: those in flight, and those whose next turn has not finished."""
+        """Return the number of KV copies being tracked. Each is tracked until the turn after it ends."""
         return len(self._copies)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> None:
@@ -149,7 +150,8 @@ class CopyCosts:
         """Predict the cost of copying `context_tokens` of KV cache from the replica `home` to each replica.
 
         Args:
-            beyond: Maps copy times to the part that delays the next turn.
+            beyond: Maps each copy's duration to the next turn's wait, which is less if a tool call overlaps
+                it.
         """
         self._sync_replicas(view)
         source = view.replicas[home]
@@ -206,7 +208,7 @@ class CopyCosts:
     def _purge(
         self, event: ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled, view: ClusterView
     ) -> None:
-        """Stop tracking the copies of dropped trajectories, and a copy whose next turn has failed."""
+        """Stop tracking the KV copies of dropped trajectories, and of a trajectory whose turn has just failed."""
         if isinstance(event, ev.TurnFailed):
             self._copies.pop(event.trajectory_id, None)
         for gone in [known for known in self._copies if known not in view.trajectories]:
@@ -274,7 +276,7 @@ class CacheMoves:
         self._ready: TrajectoryId | None = None
 
     def __len__(self) -> int:
-        """Return the number of tracked copies: those in flight, and those whose next turn has not finished."""
+        """Return the number of KV copies being tracked. Each is tracked until the turn after it ends."""
         return len(self._costs)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> None:
@@ -288,7 +290,7 @@ class CacheMoves:
     def as_tool_begins(self, event: ev.TurnFinished, view: ClusterView) -> tuple[MigrateTrajectory, ...]:
         """Return a KV cache migration to overlap with the tool call that just started, if one pays off.
 
-        The trajectory's load is assigned to the replica on which it will continue.
+        If so, the router's load estimate counts the trajectory on the target replica from now on.
         """
         trajectory = view.trajectories.get(event.trajectory_id)
         if event.next_step is NextStep.END or trajectory is None or trajectory.place is not Place.IN_TOOL:
@@ -316,9 +318,13 @@ class CacheMoves:
     def choose(
         self, trajectory: TrajectoryView, rest_tokens: float, why: str, view: ClusterView
     ) -> Chosen | MigrateTrajectory | None:
-        """Return the best replica for a ready trajectory, or a KV cache migration to run first.
+        """Return the best replica for a trajectory's next turn, or a KV cache migration to run first.
 
-        Returns None if no replica is ready, as `FinishTimes.choose` does.
+        The result is None if no replica is ready.
+
+        Args:
+            rest_tokens: The predicted remaining output tokens.
+            why: The reason to record in a migration.
         """
         home = self._holder(trajectory, view)
         prices: CopyPrices | None = None
@@ -342,19 +348,22 @@ class CacheMoves:
 
     @staticmethod
     def _holder(trajectory: TrajectoryView, view: ClusterView) -> ReplicaId | None:
-        """Return the replica that holds the trajectory's KV cache, or None if it cannot be copied from there."""
+        """Return the replica with the trajectory's KV cache, or None unless it is serving, draining or drained."""
         home = view.replicas.get(trajectory.replica_id)
         return home.replica_id if home is not None and home.status in _COPYABLE_STATUSES else None
 
     @staticmethod
     def _can_copy(home: ReplicaId, target: ReplicaId, view: ClusterView) -> bool:
-        """Return whether neither replica is loading weights, which would get the KV copy rejected at its end."""
+        """Return whether neither replica is loading weights.
+
+        A KV copy is rejected if the two weight versions differ, which a load could cause.
+        """
         return not (view.replicas[home].loading or view.replicas[target].loading)
 
     def _restore_load(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
-        """Move a trajectory's load back to its current replica after a KV copy failed during its tool call.
+        """Count a trajectory on its original replica again, after a KV copy failed during its tool call.
 
-        A trajectory that is already ready is skipped, since the router places it again.
+        Nothing changes if the tool has already returned, since the router then chooses a replica anew.
         """
         loads = self._finish.loads
         trajectory, booked = view.trajectories.get(trajectory_id), loads.by_trajectory.get(trajectory_id)

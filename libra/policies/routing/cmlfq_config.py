@@ -1,4 +1,4 @@
-"""Settings of the `cmlfq` router, named as in the cluster manual, and their validation."""
+"""Settings of the `cmlfq` router and their validation. The keys match docs/reference/cluster_manual.md."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -72,8 +72,8 @@ class CmlfqConfig:
     enable_fallback: bool = True
     """Let trajectories spill to other buckets when their own is full or crowded."""
     cmlfq_spill_ratio: float | None = None
-    """The load ratio, such as 1.25, at which trajectories spill to another bucket, comparing trajectories per
-    GPU. Null is the paper's rule, which spills only from a full bucket.
+    """How crowded a bucket must be before trajectories spill to another, as the ratio of the two buckets'
+    trajectories per GPU, such as 1.25. Null is the paper's rule, which spills only from a full bucket.
     """
     cmlfq_count_tool_tokens: bool = True
     """Count tool output tokens in the remaining length, in addition to generated tokens."""

@@ -88,16 +88,15 @@ class CmlfqCostConfig:
 class CmlfqCost:
     """Predicts remaining lengths from tool results, and routes to minimize the total finish time.
 
-    It learns from the same history as `cmlfq` (arXiv 2606.03077), the tool results for each prompt, with
-    three differences:
+    Like `cmlfq` (arXiv 2606.03077), it learns from each prompt's past tool results. It differs in three ways:
 
-    - The remaining length is estimated from the whole history, with small samples shrunk towards larger ones
-      (`libra.policies.causal.predictor`), and from the progress of the trajectory and its group. `cmlfq`
-      reads one tree node, whose mean and P90 must agree.
-    - The replica is chosen by modelling queueing, decoding under its load and migration cost
+    - `cmlfq` predicts only if the mean and P90 of matching past trajectories fall in the same length bucket.
+      This router uses the whole history, shrinking small samples towards larger ones
+      (`libra.policies.causal.predictor`), and the progress of the trajectory and its group.
+    - It chooses the replica by modelling queueing, decoding under load and migration cost
       (`libra.policies.routing.soonest_finish`), not from a table of lengths and TP sizes.
-    - A trajectory never migrates for a gain below that cost. If engines can copy KV caches, a migration can
-      overlap a tool call (`libra.policies.routing.cache_moves`).
+    - A trajectory never migrates for a gain below the migration cost. If engines can copy KV caches, a
+      migration can overlap a tool call (`libra.policies.routing.cache_moves`).
 
     It needs no tuning per cluster: speeds come from the experiment's cost model, calibrated by measured
     turns.
@@ -164,10 +163,11 @@ class CmlfqCost:
         return self._remaining_beyond(trajectory, before, float(trajectory.output_tokens - before))
 
     def _remaining_beyond(self, trajectory: TrajectoryView, output_tokens: int, done_tokens: float) -> float:
-        """Predict the output tokens that remain after `output_tokens` plus `done_tokens`.
+        """Predict how many more output tokens a trajectory will generate.
 
         Args:
-            output_tokens: The output so far, at least up to the last tool result.
+            output_tokens: Its output up to some point at or after its last tool result.
+            done_tokens: Its output since that point.
         """
         if self._config.cmlfq_cost_constant_tokens is not None:
             return self._config.cmlfq_cost_constant_tokens

@@ -1,33 +1,33 @@
 """Chooses the replica for a trajectory that minimizes the total finish time of all trajectories.
 
-Replica r takes s(r) seconds per decode step (`libra.policies.routing.replica_loads`). A trajectory with R
-tokens left needs R s(r) there, and all those on r together need s(r) * sum R. The chosen replica least
-increases
+The chosen replica least increases
 
     F = sum over all trajectories of (expected time to finish) ** power
 
-For power 1, let s' be the step time with the new trajectory, P(r) its prefill time, and n the trajectories on
-r:
+A trajectory with R tokens left needs R s seconds on a replica whose decode step takes s seconds
+(`libra.policies.routing.replica_loads`). Suppose that it joins n others, raises s to s', and needs a prefill
+of P seconds. For power 1, F then grows by
 
-    growth at r  =  R s'(r)                  its own decoding
-                  + (s'(r) - s(r)) * sum R   the delay to the others, times `care`
-                  + P(r) * (1 + n)           all wait for its prefill
+    decoding  =  R s'
+    slowdown  =  (s' - s) * the sum of the others' R, weighted by `care`
+    prefill   =  P * (1 + n), since all wait for it
 
-P is the migration cost. It covers the whole prompt, and is zero on the current replica, which caches the
-prefix (the prompt's new part is equally long everywhere). A trajectory leaves a ready replica only for a gain
-above `min_gain` of the cost of staying, so that noisy estimates do not cause oscillation. If engines can copy
-KV caches (`libra.policies.routing.cache_moves`), the cheaper method counts. Let V(r) be the turn's wait for
-the copy, and m the fraction of the context that must still be recomputed:
+The prefill term is the migration cost. P covers the whole prompt, and is zero on the current replica, which
+caches the prefix. (The prompt's new part is equally long everywhere.) So that noisy estimates do not cause
+oscillation, a trajectory leaves a ready replica only to save more than `min_gain` of the cost of staying.
 
-    growth at r  =  ... + min(P(r) * (1 + n),  m P(r) * (1 + n) + V(r))
+Engines may be able to copy KV caches (`libra.policies.routing.cache_moves`). If the turn waits V seconds for
+the copy, and the fraction m of the context must still be recomputed, the prefill term becomes
 
-For a trajectory that already has a replica, the second term is capped at R tokens per other trajectory, since
-it delays them only while it runs. A new trajectory has no cap, as if a successor then took its place. Without
-the cap, half of all cached prefixes were abandoned.
+    min(P * (1 + n),  m P * (1 + n) + V)
 
-The second term keeps short trajectories off replicas with long ones, which then decode faster, and sends long
-ones where they slow few others. A larger power favours the longest trajectories. That helps with exact
-lengths but hurts with estimated ones, since power 1 needs only their mean (docs/reference/routers.md).
+The slowdown term keeps short trajectories off replicas with long ones, and sends long ones where they slow
+few others. For a trajectory that already has a replica, it counts at most R tokens per other trajectory,
+since the slowdown ends when the trajectory does. Without this cap, half of all cached prefixes were
+abandoned. A new trajectory has no cap, as if a successor then took its place.
+
+A larger power favours the longest trajectories. That helps with exact lengths but hurts with estimated ones,
+since power 1 needs only their mean (docs/reference/routers.md).
 
 `moves` finds running turns for which another replica has become better, because lengths were mispredicted or
 replicas have emptied. Such a turn is aborted, keeps its tokens and is placed again.
@@ -163,11 +163,15 @@ class FinishTimes:
         home: int | None,
         copies: CopyPrices | None,
     ) -> tuple[Floats, Bools | None]:
-        """Return how much placing a trajectory on each replica would increase the finish time objective.
+        """Return how much a trajectory would add to the sum of all finish times ** power, on each replica.
+
+        Args:
+            rest: Its predicted remaining tokens.
+            home: The index of its current replica.
 
         Returns:
-            The increase in (token seconds) ** power, infinite for unavailable replicas, and a mask of the
-                replicas for which a KV copy is cheaper than a prefill.
+            The increases, infinite for unavailable replicas, and a mask of the replicas for which a KV copy
+                is cheaper than a prefill.
         """
         loads = self._loads
         num, now_s = loads.num, loads.now_s()
@@ -190,11 +194,12 @@ class FinishTimes:
         return growth, by_copy
 
     def _decode_cost(self, then_s: Floats, without_s: Floats, own: Floats | float, others: Floats) -> Floats:
-        """Return the finish time cost of a trajectory's own decoding, plus the slowdown of the others.
+        """Return what a trajectory adds to the total finish time by decoding and by slowing down the others.
 
         Args:
             then_s, without_s: The decode step time with and without the trajectory.
-            own, others: The remaining tokens, raised to the objective's power.
+            own: Its remaining tokens ** power.
+            others: The same, summed over the replica's other trajectories.
         """
         power, care = self._loads.power, self._care
         if care != 1.0:
@@ -207,14 +212,14 @@ class FinishTimes:
         return then_s**power * (own + others) - without_s**power * others
 
     def _prefill_cost(self, then_s: Floats, prefill_s: Floats, rest: Floats | float) -> Floats:
-        """Return the finish time cost of a prefill, which delays every trajectory on the replica."""
+        """Return what a prefill adds to the total finish time, by delaying every trajectory on the replica."""
         loads, power = self._loads, self._loads.power
         if power == 1.0:
             return prefill_s * (loads.num + 1.0)
         return power * then_s ** (power - 1.0) * prefill_s * (rest ** (power - 1.0) + loads.weight_less)
 
     def _own_wait(self, then_s: Floats, wait_s: Floats, rest: float) -> Floats:
-        """Return the finish time cost of a wait that delays only this trajectory."""
+        """Return what a wait that delays only one trajectory adds to the total finish time."""
         power = self._loads.power
         return wait_s if power == 1.0 else power * then_s ** (power - 1.0) * rest ** (power - 1.0) * wait_s
 
@@ -296,7 +301,7 @@ class FinishTimes:
     def _stay_and_move_costs(
         self, at: Ints, rest: Floats, context: Floats, prompt_tokens: Floats
     ) -> tuple[Floats, Floats]:
-        """Return each trajectory's finish time cost on its current replica, and on every other replica.
+        """Return what each trajectory adds to the total finish time if it stays, and if it moves to each replica.
 
         The shapes are [trajectories] and [trajectories, replicas].
         """

@@ -49,7 +49,7 @@ class IdTurnConfig:
 
 
 class TurnVotes:
-    """Counts which length bucket finished trajectories' remaining tokens fell in, by prompt and turn."""
+    """A histogram of finished trajectories' remaining lengths, over length buckets, for each prompt and turn."""
 
     def __init__(self, buckets: Sequence[Bucket], max_prompts: int = MAX_PROMPTS) -> None:
         self._buckets = buckets
@@ -103,17 +103,17 @@ class TurnVotes:
 class IdTurn:
     """Routes to length buckets, predicting the remaining length from prompt id and turn number alone.
 
-    Each finished trajectory of the prompt votes for the bucket of its remaining length at this turn. All
-    prompts together add one more vote, and the bucket with most votes wins. A running trajectory changes
-    buckets only for an absolute majority, because moving loses its prefix cache. Until some trajectory has
-    finished, the lowest load per GPU decides.
+    Each finished trajectory of the prompt votes for the bucket of the length that it had left at this
+    turn. The distribution over all prompts counts as one more vote, and the bucket with most votes wins. A
+    running trajectory changes buckets only for an absolute majority, because moving loses its prefix cache.
+    Until some trajectory has finished, the replica with the lowest load per GPU is chosen.
 
-    A vote always decides. Requiring the mean and P90 to agree instead abstains in a quarter of the cases,
-    when a long tail separates them, and leaves the trajectory where it is. That rule is right in 77 % x 73 %
-    of all cases, and the vote in 68 % (data card D7).
+    On mini-swe runs, voting picks the right bucket in 68 % of cases (data card D7). The alternative, requiring
+    the mean and P90 to fall in one bucket, abstains if a long tail separates them. It decides in 77 % of
+    cases, and is right in 73 % of those.
 
-    Memory is at most `MAX_PROMPTS` x `_MAX_TURNS` x `_RECENT` small numbers. Later turns count as the last
-    one.
+    At most `MAX_PROMPTS` x `_MAX_TURNS` x `_RECENT` votes are stored. Turns beyond `_MAX_TURNS` count as the
+    last.
     """
 
     def __init__(

@@ -74,7 +74,7 @@ class Scouts:
         return self._held.pop(group_id, [])
 
     def of_dead(self, view: ClusterView) -> list[GroupId]:
-        """Return the groups whose leading sample (scout) no longer exists, in time linear in the scouts."""
+        """Return the groups still waiting for a first sample (scout) that was dropped, in O(scouts) time."""
         return [group_id for group_id, scout in self._scout.items() if scout not in view.trajectories]
 
 
@@ -237,11 +237,12 @@ class LaMlfqConfig:
 class _Level:
     """A trajectory's state in the multi-level feedback queue.
 
+    A running turn is aborted for demotion when its estimated length outgrows its bucket.
+
     Attributes:
         bucket: The index of its length bucket.
-        waits_for: The tokens that its aborted turn must have generated to justify the abort, or 0 without
-            one.
-        spent: Whether a turn was already aborted in this bucket on a wrong estimate.
+        waits_for: The token count that an aborted turn was estimated to have reached, or 0 without an abort.
+        spent: Whether such an estimate proved too high in this bucket, which prevents further aborts.
     """
 
     __slots__ = ("bucket", "spent", "waits_for")
@@ -255,23 +256,24 @@ class _Level:
 class LaMlfq:
     """Routes trajectories to length buckets, and demotes those that outgrow their bucket.
 
-    A trajectory starts in the bucket of its prompt's mean length, which is remembered for
-    `la_mlfq_history_ttl` train steps. Without history, a group's first sample runs ahead in the shortest
-    bucket as a scout. The others wait until it ends, outgrows the bucket, is dropped or times out. Without a
-    scout's result, the predicted length decides (`libra.policies.causal.length`).
+    A trajectory starts in the bucket of its prompt's mean output length, which is remembered for
+    `la_mlfq_history_ttl` train steps. For an unknown prompt, the group's first sample, the scout, runs alone
+    in the shortest bucket to reveal the length. The other samples wait until it ends, outgrows the bucket, is
+    dropped or times out. Without a scout's result, the predicted length decides
+    (`libra.policies.causal.length`).
 
-    Trajectories are never promoted. No event reports the progress of a running turn, so it is estimated from
-    recent turns on the same TP size:
+    Demotion moves a trajectory to the next longer bucket, and it never moves back. No event reports a running
+    turn's progress, so that is estimated from recent turns on the same TP size:
 
         generated(t) = (t - submission - mean TTFT) * mean tokens per second
 
-    A turn estimated to be past both the bucket's limit and `la_mlfq_migration_threshold` is aborted, and
-    continues with its tokens in the next bucket, if that has capacity. After a wrong estimate it returns, and
-    is not interrupted there again. One timer serves all watched turns, and none is set without them, so a
-    stalled run is still detected.
+    A turn is aborted once the estimate passes both the bucket's limit and `la_mlfq_migration_threshold`, if
+    the next bucket has capacity. It continues there with its tokens. If the estimate was too high, it resumes
+    in its old bucket, and is not interrupted there again. The timer for these checks runs only while turns
+    are watched, so it cannot hide a stalled run.
 
-    The authors' public code has these rules too, but its engine never starts a scout or requests a demotion.
-    Its actual behaviour is `la_mlfq_rule: first_prompt`: a trajectory keeps the bucket of its first prompt's
+    The Libra paper's public code has these rules too, but never starts a scout or requests a demotion.
+    `la_mlfq_rule: first_prompt` reproduces what it does: a trajectory keeps the bucket of its first prompt's
     length, and each turn goes to the replica with the fewest turns in flight.
     """
 
@@ -314,15 +316,13 @@ class LaMlfq:
                     yield from self._after_timer(now, view.closed.key, view)
             case _:
                 pass
+        # These events are periodic, or accompany a drop.
         if isinstance(event, ev.TurnFailed | ev.TrainStepFinished | ev.MetricsSampled):
             yield from self._purge_dropped(now, event, view)
         yield from self._watch_turns(now, self._placement.on_event(event, view), view)
 
     def _purge_dropped(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
-        """Forget trajectories that other policies dropped, and release the groups that were waiting for them.
-
-        This runs on events that are periodic or accompany a drop.
-        """
+        """Forget the trajectories that other policies dropped, and release any samples that waited for them."""
         if not isinstance(event, ev.MetricsSampled):
             for gone in [known for known in self._levels if known not in view.trajectories]:
                 del self._levels[gone]
@@ -332,7 +332,10 @@ class LaMlfq:
     # Bucket assignment
 
     def _is_held_back(self, event: ev.TrajectoryStarted, view: ClusterView) -> bool:
-        """Return True if a new trajectory must wait for its group's first sample, or else assign it a bucket."""
+        """Return whether a new trajectory must wait until its group's first sample has revealed its length.
+
+        A trajectory that need not wait is assigned a length bucket.
+        """
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is None or not wants_replica(trajectory):
             return False
@@ -341,6 +344,7 @@ class LaMlfq:
             scout = self._scouts.of(trajectory.group_id)
             if scout is not None and scout in view.trajectories:
                 return True
+            # If a sibling has a bucket, the scout has already reported or timed out.
             ahead = self._highest_sibling_bucket(trajectory.group_id, view)
             if ahead is None:
                 self._scouts.send(trajectory)
@@ -353,10 +357,7 @@ class LaMlfq:
         return False
 
     def _highest_sibling_bucket(self, group_id: GroupId, view: ClusterView) -> int | None:
-        """Return the highest length bucket assigned to any sample of the group, or None if none has one.
-
-        A bucket means that the group's first sample has already reported or timed out.
-        """
+        """Return the longest length bucket assigned to any sample of the group, or None if none has one."""
         members = (member.trajectory_id for member in view.groups[group_id].members())
         return max(
             (self._levels[member].bucket for member in members if member in self._levels), default=None
@@ -396,9 +397,10 @@ class LaMlfq:
     # Scouts and demotion
 
     def _release_group(self, now: float, group_id: GroupId, view: ClusterView) -> Iterator[Action]:
-        """Release and place the samples that waited for their group's first sample, the scout.
+        """Route the samples that were held back until their group's first sample revealed its length.
 
-        Each gets the bucket of the prompt's past or predicted length, but no shorter bucket than the scout's.
+        Each goes to the length bucket of the prompt's past or predicted length, or to the first sample's
+        bucket if that is longer.
         """
         scout = self._scouts.of(group_id)
         ahead = self._levels[scout].bucket if scout is not None and scout in self._levels else 0

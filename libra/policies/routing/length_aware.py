@@ -87,18 +87,17 @@ class LengthAware:
 
     Three thresholds divide lengths into categories. `rule` selects the length:
 
-    - `predicted_length` is the total output, from an online predictor (`libra.policies.causal.length`). The
-      total rises as a trajectory outlasts its siblings. Unlike the remaining length, it does not fall towards
-      the end, so no trajectory pays a prefill for its last few tokens. Until some trajectory has finished,
-      the lowest load per GPU decides.
+    - `predicted_length` is the predicted total output (`libra.policies.causal.length`), which rises as a
+      trajectory outlasts the rest of its group. The remaining length would fall towards the end, and cause a
+      migration for the last few tokens. Until some trajectory has finished, the lowest load per GPU decides.
     - `input_tokens` is the next prompt's length, as in the Libra paper's public code.
 
-    Each category tries its preferred TP sizes, then its fallback sizes, then any replica, and takes the least
-    loaded replica in a set. The thresholds and sets come from that code's `length_aware` scheduler.
+    Each category tries its preferred TP sizes, then its fallback sizes, then all replicas, and takes the
+    least loaded replica. The thresholds and sizes come from the public code's `length_aware` scheduler.
 
-    `reroute` sets when a running trajectory may move: `on_category_change` (losing its prefix cache once per
-    change), `never`, or `every_turn`. The last is the public code's rule: each turn goes to the replica with
-    the fewest turns in flight, of the first TP size with capacity.
+    `reroute` sets when a running trajectory may move and lose its prefix cache: `on_category_change`, `never`
+    or `every_turn`. The last is the public code's rule. It takes the first TP size with capacity, and that
+    size's replica with the fewest turns in flight.
     """
 
     def __init__(

@@ -54,11 +54,12 @@ class Oracle:
     """Routes like `cmlfq_cost`, but with true trajectory lengths, which only the simulator knows.
 
     It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it.
-    While trajectories wait to start, the goal is to free slots early. After that, the longest trajectories
-    determine the end time, and exact lengths allow an exponent that favours them.
+    It does not foresee arrivals, tool calls or new replicas, so it is not a bound. For bounds, see
+    docs/how-to/comparing.md.
 
-    It does not foresee arrivals, tool calls or new replicas, so it is a strong policy but not a bound. For
-    bounds, see docs/how-to/comparing.md.
+    It minimizes the sum of finish times, each raised to an exponent. While trajectories wait to start,
+    `backlog_power` applies, to free capacity early. Afterwards the longest trajectories determine the end
+    time, so `power` applies, which favours them.
     """
 
     def __init__(

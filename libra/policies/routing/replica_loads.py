@@ -2,18 +2,20 @@
 
 A replica with n trajectories and C tokens of context takes, per decode step,
 
-    s = (a0 + a1 n + c C) * f * max(1, C / capacity, n / max_num_seqs)        seconds
+    s = (a0 + a1 n + c C) * f * max(1, C / KV capacity, n / max_num_seqs)        seconds
 
-The decode coefficients a0, a1 and c come from `libra.cost.serving.step_time.ReplicaCost`, and f is a slowdown
-learned from the replica's turns. The last factor models time-sharing under overload. Trajectories in a tool
-call count in full, since they return. Counting them half or not at all made runs longer
-(docs/reference/routers.md).
+The decode coefficients a0, a1 and c come from `libra.cost.serving.step_time.ReplicaCost`. The slowdown f is
+learned from the replica's turns, and is bounded by `_MAX_FACTOR` in case the clock jumps. The last factor
+models time-sharing under overload.
 
-Other routers' trajectories (`ReplicaView.peer_resident`) count in n, and in C with the mean context of this
-router's. Their remaining lengths are unknown, so delays to them are ignored.
+Trajectories in a tool call count in full, since they return. Counting them half or not at all made runs
+longer (docs/reference/routers.md).
 
-Arrays have one entry for each replica ever seen, in order of appearance. The sums always match the tracked
-trajectories, and a clock jump cannot move `f` by more than a factor of `_MAX_FACTOR`.
+If other routers share the replicas, their trajectories (`ReplicaView.peer_resident`) count too, each with
+this router's mean context length. Their remaining lengths are unknown, so delays to them are ignored.
+
+Arrays have one entry for each replica ever seen, in order of appearance. Their sums always match the tracked
+trajectories.
 """
 
 from collections.abc import Mapping
@@ -40,7 +42,12 @@ _MAX_FACTOR: Final = 50.0
 
 
 class Load:
-    """One trajectory's predicted remaining tokens and context on the replica at `index`, since `since_s`."""
+    """The load that one trajectory puts on a replica: its predicted remaining tokens and context length.
+
+    Attributes:
+        index: The replica's index in the load arrays.
+        since_s: When the trajectory was placed there.
+    """
 
     __slots__ = ("context_tokens", "index", "rest_tokens", "since_s", "weight")
 
@@ -55,10 +62,13 @@ class Load:
 class ReplicaLoads:
     """Tracks the trajectories assigned to each replica, and predicts each replica's decode step time.
 
+    Args:
+        power: The exponent on each finish time in the sum that routing minimizes.
+
     Attributes:
         num, context_tokens: Each replica's number of trajectories, and their total context.
-        weight: The sum of rest_tokens ** power, which scales the cost of a slower step.
-        weight_less: The sum of rest_tokens ** (power - 1), which scales the cost of a pause.
+        weight: The sum of their remaining tokens ** power, which scales the cost of a slower step.
+        weight_less: The same with power - 1, which scales the cost of a pause.
         closed: 0 for a replica that accepts turns, and infinity otherwise.
         all_open: Whether every replica accepts turns.
     """
@@ -87,7 +97,10 @@ class ReplicaLoads:
             self._add(load, -1.0)
 
     def weigh_by(self, power: float) -> None:
-        """Set the exponent on remaining tokens and, if it changed, reweight all trajectories in linear time."""
+        """Set the exponent on finish times in the routing objective. Higher values favour long trajectories.
+
+        A change takes time linear in the number of trajectories.
+        """
         if power == self.power:
             return
         self.power = power
@@ -119,7 +132,10 @@ class ReplicaLoads:
         return self._now_s
 
     def _refresh(self) -> None:
-        """Recompute the cached step times of replicas whose load changed, at most two per routing decision."""
+        """Recompute the cached decode step times of only those replicas whose load has changed.
+
+        A routing decision changes at most two replicas.
+        """
         for index in self._stale:
             cost, num = self._coefficients[index], self.num.item(index) + self._peers.item(index)
             self._held_tokens[index] = held = self.context_tokens.item(index) + self._peer_tokens.item(index)
@@ -206,7 +222,10 @@ class ReplicaLoads:
         self._stale = set(range(len(self.ids)))
 
     def _update_peer_loads(self, view: ClusterView) -> None:
-        """Update other routers' load, assuming that their trajectories have this router's mean context length."""
+        """Update the load from other routers that share these replicas.
+
+        Their trajectories are assumed to have the same mean context length as this router's.
+        """
         num = float(self.num.sum())
         mean_tokens = float(self.context_tokens.sum()) / num if num else 0.0
         for index, replica_id in enumerate(self.ids):
@@ -247,5 +266,5 @@ class ReplicaLoads:
         self._stale = set(range(len(ids)))
 
     def _cost_of(self, tp: int) -> ReplicaCost:
-        """Return the cost model of the nearest configured TP size. The learned speed corrects any mismatch."""
+        """Return the cost model of the nearest configured TP size. Measured turn speeds later correct any error."""
         return self._costs[min(self._costs, key=lambda known: (abs(log(known / tp)), known))]

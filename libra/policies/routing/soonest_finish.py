@@ -1,7 +1,7 @@
 """The routing core that `cmlfq_cost` and `oracle` share, which minimizes the total finish time.
 
-One uses estimated lengths and the other true ones, so the gap between them measures only the value of
-foresight.
+`cmlfq_cost` supplies estimated lengths and `oracle` true ones, so comparing them isolates the value of
+knowing the lengths.
 """
 
 from collections.abc import Iterable, Iterator
@@ -32,13 +32,13 @@ class TurnMoves:
 class SoonestFinish:
     """Routes each turn to the replica that minimizes the total predicted finish time of all trajectories.
 
-    Each metrics poll may also migrate a few running turns. A replica that has just started may take its whole
-    share at once, because the others queued up all turns while it was down.
+    Each metrics poll may also migrate a few running turns. A newly started replica may take over more, in
+    proportion to its GPUs, because turns piled up on the others while it was down.
 
     Args:
         rest_of: Predicts a trajectory's remaining output tokens.
         moves: Starts KV cache migrations as tool calls begin, or None if engines cannot copy caches.
-        about: A prefix for the token count in each action's reason.
+        about: Text before the token count in logged reasons, as in "about 500 tokens left".
     """
 
     def __init__(
