@@ -1,7 +1,7 @@
 """The ledger of a shared GPU pool, which tracks each GPU's current and next owner.
 
-A rank is a rollout replica, and a gang is an all-or-nothing request for specific GPUs. `recount` verifies
-invariants 1 to 3 in tests and debug runs:
+A rank is a rollout replica, which is *draining* while it goes to sleep. A gang is an all-or-nothing request
+for specific GPUs, such as a trainer's. `recount` verifies invariants 1 to 3 in tests and debug runs:
 
 1. Every GPU is free or has one owner: a loading, serving or draining rank, a gang, or a stopping pipeline.
    The GPU is unhealthy if that pipeline has failed.
@@ -10,9 +10,9 @@ invariants 1 to 3 in tests and debug runs:
    become free only when their memory is confirmed released.
 4. A rejected plan or request changes nothing.
 
-A plan is rejected unless it meets these rules:
+An allocator's plan is rejected unless it meets these rules:
 
-F1  A rank or cluster occurs at most once.
+F1  A rank or gang occurs at most once.
 F2  All specified pipelines, ranks and waiting gangs exist. Only engines that are built may wake.
 F3  Only active or promised ranks go to sleep, and only sleeping ranks wake.
 F4  Assigned GPUs are free, draining or freed by the same plan, and not already promised.
@@ -109,7 +109,7 @@ def check_request(ledger: FleetView, event: GpusRequested, *, released: Role | N
 
 
 def check_release(ledger: FleetView, event: GpusReleased) -> None:
-    """Raise `UserError` if a GPU release, or the request chained to it, is invalid."""
+    """Raise `UserError` if a GPU release, or its optional follow-up GPU request, is invalid."""
     what = f"release of {event.pipeline_id}_{event.role}"
     gang = ledger.gangs.get(cluster_id(event.pipeline_id, event.role))
     if gang is None:
@@ -154,7 +154,7 @@ class Ledger:
 
     @property
     def owed_gpu_s(self) -> Mapping[str, float]:
-        """Each pipeline's fair-share deficit, in GPU-seconds."""
+        """The GPU-seconds by which each pipeline is behind its fair share, as of the last periodic snapshot."""
         return self.arrears.owed_gpu_s(self.now_s)
 
     # Plans
@@ -186,7 +186,7 @@ class Ledger:
         return commands + self.keep_promises()
 
     def keep_promises(self) -> Commands:
-        """Hand promised GPUs that have become free to their recipients, and return the commands to send."""
+        """Hand over GPUs that an earlier plan assigned and that are now free. Return the commands to send."""
         commands: Commands = []
         for key, taker in list(self._promises.items()) if self.promised & self.free else ():
             if taker.gpus & self.free != taker.gpus:
@@ -263,7 +263,11 @@ class Ledger:
     # Gangs
 
     def request(self, event: GpusRequested) -> Commands:
-        """Queue a GPU request, or repeat the grant if already held. Raise `UserError` if it is invalid."""
+        """Queue a GPU request, or resend the grant if the requester already holds the GPUs.
+
+        Raises:
+            UserError: If the request is invalid.
+        """
         check_request(self, event)
         cluster = cluster_id(event.pipeline_id, event.role)
         known = self.gangs.get(cluster)
@@ -302,8 +306,8 @@ class Ledger:
     def leave(self, pipeline_id: str) -> None:
         """Start removing a pipeline that was ordered to stop.
 
-        It keeps its GPUs until `left` is called. Promises to it, and promises of its GPUs to others, are
-        revoked.
+        It keeps its GPUs until `left` confirms its exit. Pending handovers of GPUs to or from it are
+        cancelled.
         """
         pipeline = self.pipelines[pipeline_id]
         for key, taker in list(self._promises.items()):
@@ -327,7 +331,7 @@ class Ledger:
                 self._revoke_promise(key, taker)
 
     def quarantine(self, pipeline_id: str) -> None:
-        """Mark the GPUs of a failed, stopping pipeline as unhealthy until `left` is called."""
+        """Mark a failed pipeline's GPUs as unhealthy until it has finished stopping."""
         self.unhealthy |= self.leaving.get(pipeline_id, NO_GPUS)
 
     def left(self, pipeline_id: str) -> None:

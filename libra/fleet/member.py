@@ -1,14 +1,15 @@
 """The rollout and training loops of one pipeline in a shared GPU pool, and a callback-based runner.
 
-The loops are generators that yield operations: `Get`, `Tell`, `Do` and `Until`. A runner performs each
-operation or throws its error into the generator, so ordering and cleanup are plain Python and testable
-without a backend. `max_lag + 1` instances of `rollouts` run concurrently, at most `max_lag` steps ahead of
-`training`, whose steps are:
+The loops are generators that yield operations: request GPUs (`Get`), send an event (`Tell`), run work (`Do`)
+or wait (`Until`). A runner performs each operation or throws its error into the generator. Ordering and
+cleanup are thus plain Python, testable without a backend.
+
+`max_lag + 1` rollout loops run concurrently, at most `max_lag` steps ahead of training. A train step is:
 
     get GPUs -> train -> (save) -> publish weights and offload trainer -> sync awake engines -> release
 
-Demand is reported before a rollout is dispatched. The trainer's GPUs are released exactly once, even after a
-failure or cancellation. Engines serve only published versions.
+The pool is notified before a rollout is dispatched. The trainer's GPUs are released exactly once, even after
+a failure or cancellation. Engines serve only published weights.
 """
 
 from collections.abc import Callable, Generator
@@ -57,8 +58,8 @@ class Do:
 class Get:
     """An operation that requests GPUs from the pool and waits for the grant.
 
-    If the generator is cancelled meanwhile, its runner must cancel the request and return any grant in
-    flight.
+    If the yielding generator is cancelled meanwhile, its runner must cancel the request and give back any
+    GPUs just granted.
     """
 
     request: ev.GpusRequested
@@ -109,7 +110,7 @@ class LoopConfig:
 class Member:
     """The rollout and training loops of one pipeline in a shared GPU pool, written as generators.
 
-    Method names match the external control plane whose drivers are meant to run on this pool.
+    Method names match an external scheduler's API, so that training scripts written for it can use this pool.
     """
 
     def __init__(self, pipeline_id: str, config: LoopConfig) -> None:
@@ -175,7 +176,7 @@ class Member:
         yield Tell(ev.GpusReleased(self.pipeline_id, role))
 
     def signal_rollout_demand(self, rollout_id: int, target: int) -> Steps:
-        """Notify the pool of a rollout before dispatching it, since all engines may be asleep.
+        """Notify the pool that a rollout is about to start, so that it wakes engines to serve it.
 
         Args:
             target: The trajectories needed, including those of other unfinished rollouts.
@@ -206,7 +207,7 @@ class Member:
             yield Tell(ev.GpusReleased(self.pipeline_id, Role.ACTOR_TRAIN))
 
     def shutdown_hard(self, reason: str = "shut down") -> Steps:
-        """Close the pipeline, even if a loop is stuck, so the pool drops its requests, demand and replicas."""
+        """Ask the pool to close the pipeline and reclaim all its GPUs, even if one of its loops is stuck."""
         yield Tell(ev.PipelineClosed(self.pipeline_id, reason))
 
 
@@ -243,7 +244,10 @@ class Running:
             self._resume(Cancelled())
 
     def _resume(self, error: BaseException | None) -> None:
-        """Resume the generator until an operation blocks, looping to avoid recursion on immediate completions."""
+        """Run the generator until it finishes or must wait, first throwing any `error` into it.
+
+        Looping avoids deep recursion when many operations complete immediately.
+        """
         self._is_stepping = True
         while True:
             self._turn += 1

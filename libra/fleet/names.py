@@ -1,4 +1,7 @@
-"""Roles, priorities and naming conventions of the fleet control plane, shared with external drivers."""
+"""Roles, GPU request priorities and actor names for pipelines that share a GPU pool.
+
+External training scripts rely on the same names.
+"""
 
 from enum import IntEnum
 from typing import Final
@@ -65,9 +68,9 @@ def pipeline_namespace(pipeline_id: str) -> str:
 
 
 def coordinator_name(pipeline_id: str) -> str:
-    """Return the name of the actor that resizes a pipeline's rollout.
+    """Return the name of the Ray actor that adds and removes a pipeline's rollout replicas.
 
-    This name and the namespace suffice to find the actor.
+    This name and the pipeline's namespace suffice to find the actor.
     """
     return f"rlix:coordinator:{pipeline_id}"
 

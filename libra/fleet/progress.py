@@ -1,13 +1,13 @@
-"""Conversion of a pipeline's rollout hooks into progress events for the shared GPU pool.
+"""Conversion of a pipeline's rollout progress into events for the shared GPU pool.
 
     progress = Progress("search", n_samples=8)
     send(progress.begin(TRAIN, rollout_id=3, target_groups=32))   # before dispatching a batch
     send(progress.bump(TRAIN))                                    # one more group has finished
     send(progress.end(TRAIN))                                     # no more groups are needed
 
-Events may arrive late, twice or out of order. So within a rollout, `completed` and `target` never decrease,
-and their difference is the remaining need. A batch of any size produces at most 50 reports, plus one per
-`begin` or `end`.
+Events may reach the pool late, twice or out of order, so they carry totals that never decrease within a
+rollout. `target - completed` trajectories are still needed. A batch of any size produces at most 50 reports,
+plus one per `begin` or `end`.
 
 Rollout code counts groups (one prompt's samples), while the pool counts trajectories. Only this module
 converts between them.
@@ -44,7 +44,7 @@ TRAIN: Final = StreamKey()
 
 @dataclass(slots=True)
 class _Stream:
-    """One stream's progress, in trajectories. `collected` may exceed `target`."""
+    """The needed and collected trajectories of one batch. `collected` may exceed `target`."""
 
     target: int
     collected: int
@@ -55,10 +55,12 @@ class _Stream:
 
 
 class Progress:
-    """A tracker that sums a pipeline's rollout progress across streams into events for the GPU pool.
+    """A tracker that turns a pipeline's rollout progress into events for the shared GPU pool.
+
+    Batches that run concurrently, such as one per LoRA adapter, are summed.
 
     Args:
-        n_samples: The number of trajectories per group.
+        n_samples: The number of trajectories per prompt group.
     """
 
     def __init__(self, pipeline_id: str, n_samples: int) -> None:
@@ -72,21 +74,21 @@ class Progress:
 
     @property
     def collected(self) -> int:
-        """The number of trajectories collected by open streams, including any beyond their targets."""
+        """The number of trajectories collected for the open batches, including any beyond their targets."""
         return sum(stream.collected for stream in self._streams.values())
 
     def begin(
         self, key: StreamKey, rollout_id: int, target_groups: int, collected_groups: int = 0
     ) -> Reports:
-        """Start tracking a batch on a stream, and always return a progress event.
+        """Start tracking a rollout batch under `key`, and return a progress event for the GPU pool.
 
         Args:
             rollout_id: A number that increases with each rollout, as in `DemandOpened`.
-            collected_groups: The groups that are already finished.
+            collected_groups: The prompt groups that are already finished.
 
         Raises:
-            UserError: If a count is invalid, the pool would ignore `rollout_id` as stale, or streams with and
-                without an adapter, which are not comparable, would be open together.
+            UserError: If a count is invalid or `rollout_id` is stale. Also if batches with and without a LoRA
+                adapter would be open together, since their progress is not comparable.
         """
         what = f"progress of {self._pipeline_id}"
         if target_groups < 1 or collected_groups < 0:
@@ -107,7 +109,7 @@ class Progress:
         return self._report(always=True)
 
     def bump(self, key: StreamKey, groups: int = 1) -> Reports:
-        """Count newly finished groups and return any progress event. Ignore streams that have ended."""
+        """Add finished prompt groups to the open batch `key`, if any, and return the events to send."""
         stream = self._streams.get(key)
         if stream is None:
             return ()
@@ -115,9 +117,9 @@ class Progress:
         return self._report(always=False)
 
     def end(self, key: StreamKey) -> Reports:
-        """Close a stream, if open, and return the events to send.
+        """Stop tracking the batch `key`, if it is open, and return the events to send.
 
-        Closing the last stream ends the pipeline's demand for rollout GPUs.
+        Ending the last open batch ends the pipeline's demand for rollout GPUs.
         """
         stream = self._streams.pop(key, None)
         if stream is None:
@@ -140,11 +142,11 @@ class Progress:
 def read_report(
     pipeline_id: str, rollout_id: int, report: Mapping[str, Any], trajectories_each: int = 1
 ) -> ProgressReported:
-    """Convert an external control plane's progress report into a `ProgressReported` event.
+    """Convert a progress report in an external scheduler's format into a `ProgressReported` event.
 
     Args:
         report: A mapping with `step_target_trajectories`, and with `completed` under `metrics`.
-        trajectories_each: The group size (`n_samples`), if those keys actually count groups.
+        trajectories_each: The trajectories per counted unit. Pass the group size if the report counts groups.
 
     Raises:
         UserError: If the report is malformed.

@@ -1,8 +1,8 @@
-"""Validation of a pipeline's GPU layout into a `PipelineSpec`, before anything starts.
+"""Validation of a pipeline's GPU layout before anything starts, so that only runnable ones join the pool.
 
-Every pipeline announced to the pool (`PipelineRegistered`) can therefore run. GPU ids are sorted once, here,
-so the pool, driver and engines agree on each rank's GPUs even if the ids have gaps. All of them must read
-`ClusterSpec.ranks` rather than compute the mapping.
+The result is a `PipelineSpec`. GPU ids are sorted once, here, so the pool, driver and engines agree on each
+replica's GPUs even if the ids have gaps. All of them must read that mapping from `ClusterSpec.ranks` rather
+than compute it.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -118,7 +118,10 @@ class Pipeline:
         self.note_service(now_s)
 
     def note_service(self, now_s: float) -> None:
-        """Update `unserved_since_s`, `demand.served` and `revision` after replicas or demand have changed."""
+        """Record whether the pipeline is waiting for a serving replica, and since when.
+
+        Call this after any change to its replicas or its need for GPUs. It also increments `revision`.
+        """
         self.revision += 1
         if self.active:
             self.demand.served = True

@@ -1,8 +1,8 @@
 """Assignment of a pool's GPUs to each pipeline's training and rollout, and validation of the layout.
 
-An unworkable layout is rejected before anything is registered or started. Two pipelines get their GPUs from
-four environment variables (`VARIABLES`), or half the pool each if none is set. Any number of pipelines can
-use `disjoint_split` or explicit lists. `libra.config` reads the environment and passes the values in.
+An unworkable layout is rejected before anything starts. Any number of pipelines can split the pool evenly
+(`disjoint_split`) or list their GPUs explicitly. Two pipelines can also get their lists from the
+`MILES_DUAL_*` environment variables, which `libra.config` reads. If none is set, each gets half the pool.
 """
 
 import re
@@ -65,9 +65,9 @@ def read_gpu_ids(text: str, field: str, pool: Pool) -> tuple[int, ...]:
 def disjoint_split(
     pool: Pool, rollout_gpus: int, train_gpus: int, num_pipelines: int = 2
 ) -> tuple[GpuShare, ...]:
-    """Split the pool into equal consecutive blocks, with each pipeline training on its block's first GPUs.
+    """Give each pipeline its own block of `rollout_gpus` consecutive GPUs for rollout.
 
-    `rollout_gpus` and `train_gpus` are per pipeline.
+    A pipeline also trains on the first `train_gpus` GPUs of its block.
 
     Raises:
         RegistrationRefused: If the blocks do not cover the pool exactly, or `train_gpus` exceeds a block.
@@ -95,7 +95,9 @@ def disjoint_split(
 
 
 def shares_of_variables(values: Mapping[str, str], pool: Pool) -> tuple[GpuShare, ...] | None:
-    """Parse two pipelines' GPUs from the `MILES_DUAL_*` variables, or return None if all are unset or blank.
+    """Parse two pipelines' training and rollout GPU ids from the `MILES_DUAL_*` environment variables.
+
+    Return None if all four variables are missing or blank in `values`.
 
     Raises:
         RegistrationRefused: If only some are set, or a value is invalid.
@@ -118,10 +120,11 @@ def shares_of_variables(values: Mapping[str, str], pool: Pool) -> tuple[GpuShare
 
 
 def check_topology(specs: Iterable[PipelineSpec], pool: Pool, spare_rank: SpareRank = "own") -> None:
-    """Check that each rollout replica fits in a node, and that training leaves each pipeline a replica.
+    """Check that each rollout replica fits in a node, and that rollout can continue during training.
 
     Args:
-        spare_rank: Which trainers to consider: the pipeline's `own`, the whole `pool`'s, or `none`.
+        spare_rank: Each pipeline needs one replica outside the GPUs of its `own` trainer, or of all trainers
+            in the `pool`. `none` skips this check.
 
     Raises:
         RegistrationRefused: If either check fails.

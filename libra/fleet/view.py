@@ -227,12 +227,12 @@ class FleetView(Protocol):
             itself.
         pipelines: The pipelines, in registration order.
         gangs: The all-or-nothing GPU requests by cluster id, in request order.
-        owed_gpu_s: Each pipeline's fair-share deficit (`libra.fleet.dues.Arrears`). Every change creates a
-            new mapping.
-        news: The number of events since the last plan, excluding responses to it.
-        revision: A counter that increases with anything that may change a decision. It ignores time, a
-            replica falling asleep on GPUs already promised, and progress that leaves a pipeline more
-            trajectories than awake replicas.
+        owed_gpu_s: The GPU-seconds by which each pipeline is behind its fair share
+            (`libra.fleet.dues.Arrears`). Every change creates a new mapping.
+        news: The number of events since the last plan, excluding acknowledgements, timers and routine reports.
+        revision: A counter of changes that may affect an allocator's decision. Passing time does not count,
+            nor does a replica vacating promised GPUs. Progress does not count while a pipeline has more
+            trajectories left than awake replicas.
     """
 
     @property

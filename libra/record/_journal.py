@@ -28,7 +28,9 @@ from libra.record.versions import VERSION_KEY, stored_version
 from libra.record.writer import RunWriter
 
 _CHUNK_STEPS: Final = 10_000
-"""The number of events per Parquet row group. Writing one blocks the driver, which retains the memory used."""
+"""The number of events per Parquet row group. The driver blocks while it writes a row group, and retains the
+memory that this took.
+"""
 JOURNAL_VERSION: Final = 2
 
 _FIELDS: Final = EVENT_FIELDS | ACTION_FIELDS
@@ -161,7 +163,10 @@ _PICKLED_INFO_FIELDS: Final = (
 
 
 class _Pickled(dict[str, Any]):
-    """A placeholder for a Libra class in a version 1 journal, which unpickles into its version 2 form."""
+    """A dict that replaces a Libra object when a legacy (version 1) journal is unpickled.
+
+    It collects the class name and fields, as the current JSON format stores them.
+    """
 
     def __new__(cls, *enum_value: str) -> Any:
         if enum_value:
@@ -209,9 +214,9 @@ _STEP_ENDS: Final = (b'"type":"TrainStepFinished"', b'"type":"WeightsPublished",
 
 
 def last_train_step(path: Path) -> tuple[int, bytes]:
-    """Return the `seq` and raw line of a journal's last train step, or (-1, b"") if there is none.
+    """Return the sequence number and raw line of a journal's last finished train step.
 
-    Only that line is parsed.
+    Return (-1, b"") if there is none. Only that line is parsed.
     """
     last = b""
     with path.open("rb") as file:
@@ -233,11 +238,14 @@ def rebuild(
     ended: EndReason | None = None,
     running_until: int | None = None,
 ) -> None:
-    """Rebuild a run record in `attempt` from the journal at `path`, unless its header is incomplete.
+    """Rebuild a run record in the directory `attempt` from the write-ahead journal at `path`.
+
+    Do nothing if the journal's header is incomplete.
 
     Args:
+        sign_of_life: A heartbeat callback, called periodically.
         ended: How the run ended, or None if it was killed.
-        running_until: For a run still in progress, the last `seq` to include.
+        running_until: For a run still in progress, the sequence number of the last step to include.
 
     Raises:
         UserError: If this version cannot read the journal.

@@ -61,7 +61,7 @@ class _PooledTrainer(SimTrainer):
     """A simulated trainer that computes only after `acquire` has obtained its GPUs from the pool.
 
     Args:
-        park_s: The time to vacate the GPUs, added to every step.
+        park_s: The time to offload the trainer to host memory, added to every step.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class _PooledTrainer(SimTrainer):
 class PooledPipeline:
     """A pipeline on a shared GPU pool, simulated turn by turn under its own scheduling policies.
 
-    It implements `PipelineRun`, and takes the same commands from `FleetDriver` as `Seat`.
+    `FleetDriver` sends it the pool's commands. It implements `PipelineRun`.
 
     Args:
         tell: Sends an event to the pool.

@@ -1,4 +1,7 @@
-"""Checks of pipeline settings for rate-based (fluid) and turn-level simulation, and turn-level cluster setup."""
+"""Checks and warnings for pipeline settings that a simulated GPU pool cannot honour.
+
+The module also builds a pipeline's simulated cluster.
+"""
 
 from collections.abc import Iterator
 from dataclasses import fields, replace
@@ -79,7 +82,7 @@ def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
 
 
 def other_model_warnings(fleet: ResolvedFleet) -> list[str]:
-    """Return a warning for each pipeline whose costs are modelled on a different LLM than it would train."""
+    """Return a warning for each pipeline whose simulated LLM may differ from the one it would really train."""
     return [
         f"pipeline {name}: {line.removeprefix('warning: ')}"
         for name, pipeline in fleet.pipelines.items()
@@ -137,7 +140,10 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
 
 
 def _overridden_fields(section: str, config: Any, document: Document) -> Iterator[str]:
-    """Yield `section.field=value` for each policy-specific field that the user changed from its default."""
+    """Yield `section.field=value` for each field of a policy's config that the user changed from its default.
+
+    Settings that several policies share are skipped.
+    """
     default = type(config)()
     for each in fields(config):
         given = getattr(config, each.name)

@@ -42,7 +42,9 @@ class FleetSimConfig:
     window_s: float = 3600.0
     """The length of the time windows over which fairness is reported."""
     rollouts: Literal["fluid", "turns"] = "fluid"
-    """Model a rollout as a rate (`fluid`), or simulate every turn under the pipeline's own policies (slower)."""
+    """How rollouts are simulated. `fluid` models progress as a rate. `turns` simulates every turn under the
+    pipeline's own policies, which is slower.
+    """
     signals_demand: bool = True
     """Whether pipelines announce their need for GPUs before a rollout starts. Otherwise, a pool whose engines
     are all asleep never wakes one.

@@ -44,8 +44,9 @@ class Guest:
 
     Attributes:
         make_tenant: Creates its simulated backend on the shared clock.
-        holds_s: How long each role is expected to hold its GPUs, by priority.
-        ordinary: If set, the pipeline runs under its own training policy instead of `loop` and `make_tenant`.
+        holds_s: The expected duration of its GPU requests, by role and priority.
+        ordinary: The inputs for a turn-level simulation under its own training policy. If set, `loop` and
+            `make_tenant` are unused.
     """
 
     spec: PipelineSpec
@@ -152,7 +153,10 @@ class FleetDriver:
         self._set_tick()
 
     def _announces_demand(self, event: ev.FleetEvent) -> bool:
-        """Return whether an event announces a rollout, other than the first, before any trajectory finishes."""
+        """Return whether an event gives the pool advance notice of a rollout, before any trajectory finishes.
+
+        Opening a pipeline's first rollout does not count.
+        """
         if isinstance(event, ev.DemandOpened):
             return event.rollout_id > min(self.seats[event.pipeline_id].steps, default=0)
         return isinstance(event, ev.ProgressReported) and not event.completed
@@ -204,7 +208,7 @@ class FleetDriver:
     # Timers
 
     def _set_tick(self) -> None:
-        """Ensure that a `Tick` is scheduled for the time that the controller last requested."""
+        """Schedule a timer event for the time at which the controller last asked to be called again."""
         if self._look_again_s >= self._tick_s or self._end_reason is not None:
             return
         at_t = to_ticks(self._look_again_s)

@@ -1,13 +1,14 @@
 """The fluid model of a pipeline, in which rollout advances at a rate instead of turn by turn.
 
-*Depth* is the time that trajectories would have run on dedicated replicas. With r replicas, advancing it by e
-takes, in seconds:
+Each trajectory has a duration (its time on a dedicated replica) and work (the replica time that it uses up).
+With r replicas of `slots` sequences each, advancing all unfinished trajectories by e seconds of duration
+takes:
 
-    e * max(1, unfinished / (slots * r))  +  (work of the unfinished per second of depth) * e / r
+    e * max(1, unfinished / (slots * r))  +  (their work per second of duration) * e / r
 
-The total equals the planner's cycle time, `longest duration + all work / r`, but the curve also shows that
-replicas hardly matter in the tail. A *position* is the fractional number of finished trajectories.
-Overlapping rollouts are merged into a new curve.
+In total this matches the planner's estimate, `longest duration + all work / r`, but it also shows that extra
+replicas hardly help in the tail. A *position* is the fractional number of finished trajectories. Overlapping
+rollouts are merged into one progress curve.
 
 When a replica sleeps, its trajectories keep their tokens and recompute their context elsewhere. All replicas
 pay that cost before the rollout advances (`_Rollouts.owed_s`).
@@ -34,11 +35,11 @@ from sim.model.world._step_time import whole_step_s
 
 
 class RolloutCurve:
-    """A model of rollout progress, in finished trajectories, over time for any number of replicas.
+    """A model of how many trajectories have finished over time, for any number of replicas.
 
     Args:
         life_s: Each trajectory's remaining duration on a dedicated replica, [n].
-        pace: Each trajectory's work per second of that duration, [n].
+        pace: The replica-seconds of work that each trajectory needs per second of that duration, [n].
         rollouts: Each trajectory's rollout id, [n].
         slots: The number of concurrent sequences per replica.
     """
@@ -57,7 +58,10 @@ class RolloutCurve:
 
     @classmethod
     def of(cls, loads: TrajectoryLoads, rollout: int, count: int) -> "RolloutCurve":
-        """Build the curve for batch number `rollout` of `count` trajectories, cycling through `loads`."""
+        """Build the progress curve of batch number `rollout`, with `count` trajectories per batch.
+
+        Batches take consecutive trajectories from `loads`, wrapping around at the end.
+        """
         which = np.arange(rollout * count, (rollout + 1) * count) % len(loads.life_s)
         life_s = loads.life_s[which]
         return cls(life_s, loads.work_s[which] / life_s, np.full(count, rollout), loads.slots)
@@ -76,7 +80,10 @@ class RolloutCurve:
         )
 
     def end_of(self, rollout: int) -> int:
-        """Return the count of finished trajectories at which `rollout` is done, or 0 if it has none left."""
+        """Return how many trajectories, over all rollouts, have finished when `rollout` completes.
+
+        Return 0 if this curve has none of its trajectories.
+        """
         which = np.flatnonzero(self._rollouts == rollout)
         return int(which[-1]) + 1 if len(which) else 0
 
@@ -89,7 +96,7 @@ class RolloutCurve:
         return self._finish_times(ranks)[-1 if end is None else end] - self._time_at(position, ranks)
 
     def advance(self, position: float, seconds: float, ranks: int) -> float:
-        """Return the fractional number of finished trajectories `seconds` after `position`."""
+        """Return the fractional count of finished trajectories after `seconds` more, starting at `position`."""
         until = self._finish_times(ranks)
         at_s = self._time_at(position, ranks) + seconds
         ended = bisect_right(until, at_s) - 1
@@ -144,7 +151,10 @@ class FluidCosts:
 
     @property
     def holds_s(self) -> dict[tuple[Role, Priority], float]:
-        """How long each role is expected to hold its GPUs, by priority. Training uses the first step's time."""
+        """The expected duration of each of the pipeline's GPU requests, by role and priority.
+
+        The first train step's duration is used for all steps.
+        """
         return {
             (Role.ACTOR_TRAIN, Priority.INITIALIZATION): self.build_trainer_s + self.publish_s,
             (Role.ACTOR_INFER, Priority.INITIALIZATION): self.build_engines_s,
@@ -156,9 +166,9 @@ class _Rollouts:
     """The combined progress of a pipeline's running rollouts, on one `RolloutCurve`.
 
     Attributes:
-        owed_s: The overhead, in replica-seconds, to work off before they advance.
+        owed_s: The replica-seconds of context recomputation and weight sync to spend before progress resumes.
         since_s: The time of the last update.
-        ends: The curve position at which each rollout finishes, by id.
+        ends: The total count of finished trajectories at which each rollout completes, by id.
         ended: Each rollout's completion callback.
     """
 
@@ -189,7 +199,7 @@ class _Rollouts:
             self.position = self.curve.advance(self.position, left_s, ranks)
 
     def next_end(self, ranks: int) -> tuple[float, int]:
-        """Return the seconds until the next rollout finishes if nothing changes, and that rollout's id."""
+        """Return the seconds until the next rollout finishes on `ranks` replicas, and that rollout's id."""
         if not self.ends or self.curve is None:
             return NEVER, -1
         rollout = min(self.ends, key=self.ends.__getitem__)
@@ -320,7 +330,9 @@ class FluidTenant:
 
 
 def fluid_costs(resolved: Resolved, spec: PipelineSpec) -> FluidCosts:
-    """Compute the durations for the rate-based simulation of a pipeline with one train step per rollout.
+    """Compute the durations needed to simulate a pipeline's rollouts as a rate rather than turn by turn.
+
+    The pipeline is assumed to run one train step per rollout.
 
     Raises:
         UserError: If the experiment is invalid.

@@ -69,7 +69,7 @@ class Seat:
 
     @property
     def is_live(self) -> bool:
-        """Whether the pipeline has not been ordered to stop."""
+        """Whether the pipeline has been neither stopped nor abandoned."""
         return not self._is_stopped
 
     @property

@@ -49,8 +49,9 @@ def simulate_fleet(
     Args:
         record: Called with every controller step.
         on_progress: Called periodically with the simulated time.
-        warn: Called for each setting that the fluid model ignores, and each pipeline that is modelled as a
-            different LLM, runs out of prompts, or is outside the sizes its costs were fitted on.
+        warn: Called with each caveat about the result. Caveats cover ignored settings and evaluations, a
+            simulated LLM that may differ from the trained one, exhausted prompts, and sizes outside the cost
+            model's calibration.
 
     Raises:
         UserError: If the config is invalid. This is raised before the simulation starts.
@@ -95,7 +96,7 @@ def simulate_fleet(
 def _size_warnings(fleet: ResolvedFleet, run: FleetRun) -> Iterator[str]:
     """Yield warnings for pipelines that run outside the sizes on which their cost model was fitted.
 
-    Fluid rollouts have no turns to observe, so they are judged as if the pipeline had its GPUs to itself.
+    If turns are not simulated, sizes cannot be observed, and are estimated as if the pipeline ran alone.
     """
     for name, seat in run.seats.items():
         resolved, lines = fleet.pipelines[name].resolved, list[str]()
@@ -115,7 +116,8 @@ def make_guests(fleet: ResolvedFleet, tell: Tell = lambda event: None) -> list[G
     """Build the simulation inputs of each pipeline in the fleet, including injected faults.
 
     Args:
-        tell: Receives the events with which a `TurnTenant` pauses its demand for GPUs.
+        tell: Receives the events with which a `TurnTenant` backend offers its GPUs to others during tool
+            waits.
 
     Raises:
         UserError: If the config cannot be simulated.
@@ -179,7 +181,10 @@ def _pipeline_inputs(
 def _turn_level_plan(
     fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
 ) -> PipelinePlan | None:
-    """Validate a pipeline and return its turn-level simulation inputs, or None for rate-based rollouts."""
+    """Validate a pipeline and return the inputs to simulate it turn by turn.
+
+    Return None if the config models rollouts as a rate (`sim.rollouts: fluid`).
+    """
     if pipeline.resolved.private["sim"].group_reward_s:
         at = pipeline.resolved.document.origin(("sim", "group_reward_s"))
         raise UserError(f"{at}: sim.group_reward_s: a simulated fleet does not model it; set it to 0")

@@ -69,7 +69,7 @@ class WorkTimes:
 
 
 def work_times(experiment: ExperimentConfig, tp: int) -> WorkTimes:
-    """Compute the durations of non-rollout work for a pipeline with a trainer and engines of TP size `tp`.
+    """Compute the durations of a pipeline's non-rollout work. `tp` is its rollout engines' TP size.
 
     Raises:
         UserError: If the experiment is invalid.

@@ -1,16 +1,18 @@
 """Turn-level rollout simulation under the fixed training loop of `libra.fleet.member`.
 
-This serves programs that drive a `Tenant` directly. `sim.rollouts: turns` uses `sim.fleet._pipeline` instead,
-which also follows the training policy.
+This is for programs that drive a simulated backend (`Tenant`) directly. The setting `sim.rollouts: turns`
+uses `sim.fleet._pipeline` instead, which also follows the pipeline's training policy.
 
-    pool -> wake, sleep -> engines -> unsolicited events -> the pipeline's controller
-    pipeline's loop -> dispatch -> arrivals -> controller -> turns on awake replicas -> ... -> rollout ends
+The loop dispatches trajectories, and the pipeline's controller routes their turns to awake replicas. The pool
+wakes replicas and puts them to sleep, which the controller only learns from engine events. The controller is
+that of a standalone run without a trainer (see `libra.core._bookkeeping.reduce`), and its steps can be
+replayed.
 
-The controller is that of a standalone run without a trainer (see `libra.core._bookkeeping.reduce`), and its
-steps can be replayed. A rollout ends when every trajectory has finished or been dropped. A replica that goes
-to sleep aborts its turns, which keep their tokens. A replica wakes with the latest weights, even if they were
-published meanwhile. Every operation completes exactly once. A pipeline without replicas schedules nothing, so
-starvation shows up as a stall.
+- A rollout ends when every trajectory has finished or been dropped.
+- A replica that goes to sleep aborts its turns, which keep their tokens.
+- A replica wakes with the latest weights, even if they were published while it was waking.
+- Every operation completes exactly once.
+- A pipeline without replicas schedules nothing, so starvation shows up as a stall.
 """
 
 from collections.abc import Callable, Iterable
@@ -68,9 +70,9 @@ class TurnPipeline:
     """The inputs for simulating one pipeline's rollouts turn by turn.
 
     Attributes:
-        rollout: The experiment from which its policies are built and replayed. It has no trainer, because the
-            policies do not decide when to train.
-        world: That experiment's simulated cluster, in which replica i is rank i.
+        rollout: The pipeline's config without its trainer, used to build and replay the scheduling policies.
+            A fixed loop, not a policy, decides when to train.
+        world: The simulated cluster, whose replicas are numbered as in the GPU pool.
         times: The durations of non-rollout work.
     """
 
@@ -124,11 +126,11 @@ class RolloutSource:
         self._coming: list[Opened] = []  # A stack: the next trajectory is last.
 
     def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
-        """Reject the fetch, because the pipeline's loop, not the controller, decides when a rollout starts."""
+        """Reject the controller's request for prompts, because the pipeline's own loop starts rollouts."""
         self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "rollouts are dispatched by the pipeline"))
 
     def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
-        """Reject the requeue, because a rollout contains only the prompts that the pipeline dispatched."""
+        """Reject the controller's request to rerun a prompt group, because the pipeline's loop picks the prompts."""
         self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "rollouts are dispatched by the pipeline"))
 
     def take(self, count: int) -> list[Opened]:
@@ -163,7 +165,10 @@ class RolloutSource:
 
 
 def after(clock: Clock, seconds: float, ended: Ended, first: Callable[[], None] = lambda: None) -> None:
-    """Schedule `first` and then `ended(None)` after `seconds`, never before the current events are handled."""
+    """Call `first` and then `ended(None)` after `seconds` of simulated time.
+
+    Even with no delay, events that are already being handled finish first.
+    """
 
     def over() -> None:
         first()
@@ -181,10 +186,10 @@ class _Sync:
 
 
 class TurnRanks:
-    """A simulator of sleep, wake and weight sync for a pipeline's rollout replicas. Rank i is replica i.
+    """A simulator of sleep, wake and weight sync for a pipeline's rollout replicas (ranks).
 
     Args:
-        load_s: The time to load weights, which is the last part of `costs.wake_s`.
+        load_s: The time to load weights. It is included in the wake time `costs.wake_s`, and comes last.
     """
 
     def __init__(self, clock: Clock, costs: MoveCosts, load_s: float, emit: Emit) -> None:
@@ -268,7 +273,10 @@ class TurnRanks:
         return loaded
 
     def _remove_from_sync(self, rank: int) -> None:
-        """Stop waiting for a replica in the weight sync, because it has loaded or will load on waking."""
+        """Stop the current weight sync from waiting for a replica that has finished loading or gone to sleep.
+
+        A sleeping replica loads the weights when it wakes.
+        """
         sync = self._sync
         if sync is not None and rank in sync.ranks:
             sync.ranks.remove(rank)
@@ -284,8 +292,9 @@ class TurnRanks:
     ) -> tuple[int, ...]:
         """Return, for each replica, the KV cache tokens that would be lost if it slept now.
 
-        This is the larger of the tokens held by running turns and those cached for unfinished trajectories'
-        next turns. A shared prompt counts once per trajectory, since each may move to a different replica.
+        Two counts are compared, and the larger is returned: tokens held by running turns, and tokens cached
+        for unfinished trajectories. The second counts a shared prompt once per trajectory, since each may
+        move to a different replica.
         """
         replicas = self.engines.replicas
         cached = dict.fromkeys(replicas, 0)
@@ -382,9 +391,11 @@ class TurnTenant:
         self._tool_waits: ToolWaits | None = None
 
     def yield_in_tools(self, after_s: float, pause: Callable[[bool], None]) -> None:
-        """Pause the pipeline's demand for GPUs whenever all trajectories have waited `after_s` for tools.
+        """Let other pipelines use the rollout GPUs whenever all trajectories have waited `after_s` for tools.
 
-        `pause` is called after the pipeline's current events have been handled.
+        Args:
+            pause: Called with True to offer the GPUs, and False to need them again. The call is deferred
+                until the pipeline's current events have been handled.
         """
 
         def later(seconds: float, then: Callable[[], None]) -> None:
@@ -454,7 +465,7 @@ class TurnTenant:
         self._end_rollout(step)
 
     def _end_rollout(self, step: int) -> None:
-        """Complete a rollout if it has no trajectories left and a callback is waiting."""
+        """Schedule a rollout's completion callback, once it is set and all trajectories have ended."""
         rollout = self._rollouts[step]
         if not rollout.num_left and rollout.ended is not None:
             self._rolled_out[step] = self._rollouts.pop(step)

@@ -1,4 +1,4 @@
-"""Analysis of overlapping GPU lists, to place rollout replicas where they are least often preempted."""
+"""Analysis of which GPUs pipelines compete for, to place rollout replicas where preemption is rarest."""
 
 from libra.fleet.allocators.draft import pick
 from libra.fleet.gpus import NO_GPUS, GpuSet
@@ -6,7 +6,7 @@ from libra.fleet.view import FleetView, PipelineView
 
 
 class Claims:
-    """A summary of which GPUs several pipelines list, and which they train on, for placing replicas."""
+    """A summary of which GPUs several pipelines may use, and which they train on, for placing replicas."""
 
     def __init__(self, view: FleetView) -> None:
         named, self._contested = NO_GPUS, NO_GPUS
@@ -20,18 +20,21 @@ class Claims:
         self._trained_by_several = trained_by_several
 
     def alone(self, pipeline: PipelineView) -> GpuSet:
-        """Return the pipeline's rollout GPUs that no other pipeline lists."""
+        """Return the pipeline's rollout GPUs that no other pipeline may use."""
         return pipeline.gpus & ~self._contested
 
     def disturbed(self, pipeline: PipelineView) -> GpuSet:
-        """Return the pipeline's rollout GPUs that other pipelines' non-rollout roles can preempt."""
+        """Return the pipeline's rollout GPUs that other pipelines use for non-rollout work, such as training."""
         others = self._trained_by_several | (self._trained & ~pipeline.gang_gpus)
         return pipeline.gpus & others
 
     def pick(self, pipeline: PipelineView, room: GpuSet, among: int | None = None) -> int | None:
-        """Choose a replica that fits on the GPUs in `room`, as `draft.pick` does, but avoiding contention.
+        """Return the index of a replica whose GPUs are all in `room`, or None.
 
-        Prefer GPUs that no other pipeline lists, then GPUs on which no other trains.
+        Prefer GPUs that no other pipeline may use, then GPUs on which no other pipeline trains.
+
+        Args:
+            among: A bit mask of candidates. The default is the sleeping replicas.
         """
         for within in (self.alone(pipeline), ~self.disturbed(pipeline), -1):
             rank = pick(pipeline, room & within, among)

@@ -21,11 +21,11 @@ def deal(
 ) -> dict[str, GpuSet]:
     """Distribute the GPUs in `room` one replica at a time, and return each pipeline's GPUs.
 
-    The pipeline with the lowest score picks next. Ties go to the first listed.
+    The pipeline with the smallest total so far picks next, using `choose`. Ties go to the first listed.
 
     Args:
-        steps: Each pipeline's score increase per replica.
-        begun: Each pipeline's initial score.
+        steps: How much each replica adds to a pipeline's total.
+        begun: Each pipeline's initial total.
     """
     assigned = dict.fromkeys(pipelines, NO_GPUS)
     queue = [(begun[name] if begun else 0.0, order, name) for order, name in enumerate(pipelines)]

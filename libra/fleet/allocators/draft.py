@@ -1,7 +1,7 @@
 """The builder with which every GPU allocator assembles its plan, and helpers for finding replicas.
 
-`Draft.room` and the replicas' states keep a plan from promising a GPU twice, or waking a replica that it puts
-to sleep.
+The builder tracks the available GPUs, so that a plan never assigns a GPU twice. Only replicas that were
+asleep beforehand are picked for waking.
 """
 
 from bisect import bisect_left
@@ -56,7 +56,7 @@ class Draft:
     """A builder for a GPU allocation plan that tracks which GPUs remain available.
 
     Attributes:
-        room: The unpromised GPUs that are free, draining or freed by this draft.
+        room: The unassigned GPUs that are free, or will be once their replicas have gone to sleep.
     """
 
     def __init__(self, view: FleetView) -> None:
@@ -70,7 +70,7 @@ class Draft:
         self._grant: list[Grant] = []
 
     def sleep(self, pipeline_id: str, rank: int, reason: str) -> None:
-        """Plan to put an active or promised replica to sleep, making its GPUs available."""
+        """Plan to put a serving or about-to-wake replica to sleep, making its GPUs available."""
         self._sleep.append(Move(pipeline_id, rank, reason))
         self.slept[pipeline_id] |= 1 << rank
         gpus = self.view.pipelines[pipeline_id].ranks[rank].gpus
@@ -88,7 +88,10 @@ class Draft:
         self.room &= ~gang.gpus
 
     def in_the_way(self, gpus: GpuSet) -> list[tuple[str, int]]:
-        """Return (pipeline id, rank) of each active or promised replica on `gpus`, in registration order."""
+        """Return the replicas on `gpus` that can still be put to sleep, as (pipeline id, rank) pairs.
+
+        Pipelines are listed in registration order.
+        """
         found: list[tuple[str, int]] = []
         gpus &= ~self._revoked
         for name, pipeline in self.view.pipelines.items() if gpus else ():

@@ -20,8 +20,8 @@ class FairShareConfig:
     time to sleep and wake.
     """
     priority_level_s: float = 30.0
-    """The waiting time that one priority level is worth when ordering non-rollout GPU requests. Keep it below
-    a typical train step.
+    """The head start, in seconds of waiting, that a non-rollout GPU request gets for each level of higher
+    priority. Keep it below a typical train step.
     """
 
     def __post_init__(self) -> None:
@@ -36,21 +36,21 @@ class FairShareConfig:
 class FairShare:
     """An allocator that shares rollout GPUs by pipeline weight, moving replicas only if that pays off.
 
-    1. All-or-nothing requests, such as a trainer's, go first (see `gangs`). Each either preempts replicas and
-       is granted in one plan, or gets a reservation and preempts nothing.
-    2. A pipeline that needs rollout GPUs wants all its replicas, but at most one per remaining trajectory.
-       Unwanted GPUs stay where they are.
-    3. The next replica goes to the pipeline with the fewest GPUs per weight, or on a tie to the one longest
-       without any. It takes free GPUs, else those of unneeded replicas, else those of a pipeline that has
-       more.
-    4. A donor gives immediately if it does not end up below the recipient. Otherwise the leftover replica
-       rotates, in time slices that equalize the average shares. With more pipelines than replicas, all
-       replicas rotate, so none starves.
-    5. A replica moves only if the recipient finishes sooner and, if taken from another pipeline, it will
-       serve for longer than the move takes. A pipeline's first replica is exempt. A woken replica stays for
-       at least `min_hold_s`.
-    6. Placement prefers GPUs that no other pipeline lists, then those where no other trains, then those that
-       lose the fewest in-flight tokens.
+    1. All-or-nothing requests, such as a trainer's, go first (see `gangs`). A request that can start preempts
+       the replicas on its GPUs. A blocked request gets a reservation and preempts nothing.
+    2. A pipeline that is rolling out wants all its replicas, but at most one per remaining trajectory. GPUs
+       that no pipeline wants stay where they are.
+    3. The next replica goes to the pipeline with the fewest GPUs per weight. Ties go to the pipeline that has
+       been without GPUs longest. It takes free GPUs first, then those of unneeded replicas, then those of a
+       better-served pipeline.
+    4. The better-served pipeline yields immediately, unless that would leave it worse off than the recipient.
+       In that case the two take turns with the GPUs, so that their average shares are equal. With more
+       pipelines than replicas, all replicas rotate, so no pipeline starves.
+    5. A pipeline gets a second or later replica only if its rollout then finishes sooner. A replica taken
+       from another pipeline must also be useful for longer than the move takes. A woken replica stays for at
+       least `min_hold_s`.
+    6. Placement prefers GPUs that no other pipeline may use, then GPUs on which no other pipeline trains,
+       then GPUs with the fewest in-flight tokens.
 
     Remaining work does not raise a share, so larger batches earn no extra GPUs.
     """

@@ -1,10 +1,11 @@
 """Scheduling of gangs (all-or-nothing requests for specific GPUs), with reservations and backfilling.
 
-1. Earlier requests go first. A priority level is worth a fixed waiting time, so no gang starves.
+1. Earlier requests go first. Higher priority gives only a fixed head start, so no gang starves.
 2. If a gang's GPUs are free or used for rollout, one plan puts the replicas there to sleep and grants it.
-3. A gang blocked by other gangs preempts nothing and gets a reservation. A later gang may use reserved GPUs
-   only if it should finish before the first can start, or if its pipeline has held GPUs that the first needs
-   since before the first's request. That pipeline might otherwise never finish.
+3. A gang blocked by other gangs preempts nothing and reserves its GPUs.
+4. A later gang may use reserved GPUs if it should finish before the blocked gang can start.
+5. To avoid deadlock, a later gang may also go first if the blocked gang has been waiting from the start for
+   GPUs that the later gang's pipeline holds.
 """
 
 from collections.abc import Iterable
@@ -38,7 +39,7 @@ def serve_gangs(draft: Draft, level_s: float = 0.0) -> list[Reservation]:
     """Grant the waiting all-or-nothing GPU requests that can start, and return reservations for the rest.
 
     Args:
-        level_s: The waiting time that one priority level is worth. 0 keeps strict request order.
+        level_s: The head start in the queue per level of higher priority. 0 keeps strict request order.
     """
     waiting = [gang for gang in draft.view.gangs.values() if gang.state is _WAITING]
     waiting.sort(key=lambda gang: gang.requested_s + gang.priority * level_s)
@@ -46,9 +47,9 @@ def serve_gangs(draft: Draft, level_s: float = 0.0) -> list[Reservation]:
 
 
 def barred(view: FleetView, reservations: Iterable[Reservation], within_s: float = 0.0) -> Held:
-    """Return the GPUs whose reservations start within `within_s`, and when to check again.
+    """Return the GPUs on which no rollout replica should wake, and when to check again.
 
-    No rollout replica should wake on those GPUs.
+    These GPUs are reserved for waiting requests that are expected to start within `within_s`.
     """
     gpus, look_again_s = NO_GPUS, inf
     for one in reservations:
@@ -111,9 +112,9 @@ class _Gangs:
         return not all(end_s <= one.start_s < inf or self._may_overtake(gang, one.gang) for one in ahead)
 
     def _may_overtake(self, gang: GangView, first: GangView) -> bool:
-        """Return whether `gang` must be allowed to overtake `first` to avoid a deadlock.
+        """Return whether the GPU request `gang` may overtake the earlier request `first` to avoid a deadlock.
 
-        That is so if its pipeline has held GPUs that `first` needs since before `first` was requested.
+        It may if `first` needs GPUs that `gang`'s pipeline has held since before `first` was made.
         """
         return any(
             other.state is GangState.HELD and other.since_s <= first.requested_s and other.gpus & first.gpus

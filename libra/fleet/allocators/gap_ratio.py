@@ -1,4 +1,7 @@
-"""A baseline GPU allocator that reproduces the rule of the external schedulers Libra is compared with."""
+"""A baseline GPU allocator that divides rollout GPUs by remaining work.
+
+It reproduces the rule of external schedulers such as RLix, for comparison with Libra.
+"""
 
 from dataclasses import dataclass
 from math import floor
@@ -10,7 +13,10 @@ from libra.fleet.view import NO_CHANGE, FleetPlan, FleetView, GangState, Pipelin
 
 @dataclass(frozen=True, slots=True)
 class GapRatioConfig:
-    """Options of the allocator that divides rollout GPUs by remaining work, with the published rule's defaults."""
+    """Options of the allocator that divides rollout GPUs by remaining work.
+
+    The defaults match the published algorithm (RLix's) that it reproduces.
+    """
 
     min_gap: float = 0.0
     """A pipeline gains or loses GPUs only if its fractions of the work and of the GPUs differ by more than this."""
@@ -28,22 +34,22 @@ class GapRatioConfig:
 class GapRatio:
     """A baseline allocator that divides rollout GPUs in proportion to each pipeline's remaining work.
 
-    1. Nothing is planned while any replica is waking or draining. Events in that time are considered
+    1. Nothing is planned while any replica is waking or going to sleep. Events in that time are considered
        afterwards.
-    2. Gangs (all-or-nothing requests) go by priority, then request order. Replicas on their GPUs sleep even
-       if the gang cannot be granted.
-    3. A pipeline's share is proportional to its remaining trajectories times its TP size. Its target is
-       counted again until its rollout is first served. Its goal is that share of all idle or serving GPUs,
-       rounded to whole replicas, and at least one.
-    4. The pipeline furthest below its share gets the next replica, from idle GPUs or a pipeline above its
+    2. Gangs (all-or-nothing GPU requests) go by priority, then request order. Replicas on their GPUs sleep
+       even if the gang cannot be granted.
+    3. A pipeline's work is its remaining trajectories times its TP size. Until its rollout gets a first
+       replica, the whole batch is counted a second time.
+    4. All idle or serving GPUs are shared in proportion to work, in whole replicas and at least one each.
+    5. The pipeline furthest below its share gets the next replica, from idle GPUs or a pipeline above its
        share, until nothing moves.
 
     Known flaws are kept for comparison:
 
     - Replicas repeatedly sleep and wake under a blocked gang.
     - Large gangs starve behind small ones.
-    - A pipeline that has opened demand but reported no progress donates nothing.
-    - The extra count in rule 3 is later withdrawn.
+    - A pipeline that has started a rollout but reported no progress gives up no GPUs.
+    - GPUs gained by the double count in rule 3 are later taken back.
     - Shares include GPUs that a pipeline cannot use.
     - With more pipelines than replicas, the last by name get nothing.
     """
@@ -89,7 +95,10 @@ def _awaits_first_replica(pipeline: PipelineView) -> bool:
 
 
 def _is_competing(pipeline: PipelineView) -> bool:
-    """Return whether a pipeline competes for rollout GPUs: it awaits a first replica or has reported progress."""
+    """Return whether a pipeline is included when rollout GPUs are divided.
+
+    Its running rollout must be waiting for a first replica or have reported progress.
+    """
     return (
         pipeline.is_built
         and pipeline.demand.is_open
@@ -129,7 +138,7 @@ class _Share:
 
     @property
     def budget(self) -> int:
-        """The number of replicas that the pipeline may donate."""
+        """The number of replicas that the pipeline has beyond its share, and so may give up."""
         tp = self.pipeline.tp
         return max(0, self.have // tp - max(1, self.goal // tp))
 
@@ -168,9 +177,10 @@ class _Generation:
                 return
 
     def _give_one(self, taker: _Share) -> bool:
-        """Try to wake one replica for `taker`, and return whether that succeeded.
+        """Try to wake one more replica for the pipeline `taker`, and return whether that succeeded.
 
-        Prefer idle GPUs, then donors with the most work left, then the lowest replica index.
+        Prefer idle GPUs. Otherwise preempt pipelines above their share, first those with the largest fraction
+        of work left. Ties go to the lowest replica index.
         """
         donors = [one for one in self._shares if one.gap < -self._min_gap and one.budget]
         donors.sort(key=lambda one: one.gap)
@@ -195,7 +205,10 @@ class _Generation:
 
 
 def _find_donors(donors: list[_Share], missing: GpuSet) -> list[tuple[_Share, int]]:
-    """Return donor replicas that free all `missing` GPUs, most over-served donor first, or [] if impossible."""
+    """Choose replicas of the `donors` pipelines to put to sleep so that all `missing` GPUs become free.
+
+    Donors are tried in the given order. Return [] if they cannot spare enough.
+    """
     given: list[tuple[_Share, int]] = []
     for donor in donors:
         budget = donor.budget

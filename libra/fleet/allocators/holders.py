@@ -1,7 +1,7 @@
 """The fair-share allocator's cache of each pipeline's replicas and of when others may take them.
 
-Only pipelines affected by an event are read again. A pipeline that got no replica is reconsidered only when a
-cause of its `Refusal` changes. The cache never affects the result: a new `Holders` gives the same plan.
+Only pipelines affected by an event are refreshed. Failures to get a replica are cached too, and retried only
+when one of their causes changes. The cache only saves time: a fresh one gives the same plan.
 """
 
 from collections.abc import Mapping
@@ -37,19 +37,19 @@ class Holder:
     Attributes:
         order: Its registration index.
         have, wants: Its current and desired replica counts.
-        level: Its GPUs per weight, which the allocator equalizes.
+        level: Its GPUs divided by its weight, which the allocator equalizes.
         level_up, level_down: Its level with one replica more or fewer.
-        place: Its queue key: lowest level, then longest without a replica, then longest unchanged. The last
-            item is its name.
+        place: Its sort key in the queue for replicas: lowest level first, then longest without a replica,
+            then longest unchanged. The key ends with its name.
         gpus: The GPUs that its rollout can use.
         serving: The GPUs of its serving replicas that may be taken.
         spare: The GPUs of replicas that it does not need.
         waits_since_s: Since when it has had no replica.
         changed_s: When it last gained or lost a replica.
-        turn_s: How long a replica serves at least before it rotates.
+        turn_s: The time slice when it takes turns on GPUs with another pipeline.
         left_gpu_s: Its remaining work.
-        owed: The extra replicas that would repay its fair-share deficit in one time slice.
-        revision: The pipeline's revision when last read.
+        owed: The extra replicas that it would need for one time slice to catch up with its fair share.
+        revision: The pipeline's change counter at the last refresh.
     """
 
     def __init__(self, order: int, pipeline: PipelineView, turn_s: float) -> None:
@@ -92,14 +92,17 @@ class Holder:
 
     @property
     def as_giver(self) -> tuple[float, ...]:
-        """The mutable state that determines when this pipeline can donate replicas (`ripe` and `terms`)."""
+        """A snapshot of the state that decides when others may take this pipeline's replicas.
+
+        It covers all changing inputs of `ripe` and `terms`.
+        """
         return self._num_moves, self.have, self.owed, self.serving, self.changed_s
 
     def level_with(self, more: int) -> float:
-        """Return the pipeline's deficit-adjusted GPUs per weight if it had `more` additional replicas.
+        """Return the pipeline's GPUs divided by its weight, if it had `more` additional replicas.
 
-        Regardless of the deficit, no replicas count as zero and any count as at least one, so another
-        pipeline's deficit never causes starvation.
+        Replicas owed to it for past shortfalls are subtracted first. A pipeline with replicas still counts at
+        least one, so pipelines with none always come first and never starve.
         """
         ranks = self.have + more
         counted = 0 if ranks <= 0 else ranks - self.owed if ranks > self.owed else 1
@@ -121,7 +124,7 @@ class Holder:
         self._update_levels(DRAFTED)
 
     def ripe(self, now_s: float, hold_s: float) -> tuple[GpuSet, float]:
-        """Return the GPUs of replicas that have served for at least `hold_s`, and when the next qualifies."""
+        """Return the GPUs of replicas that have served for `hold_s`, and when another replica will have."""
         gpus, next_s = self._ripe.get(hold_s, (NO_GPUS, now_s))
         if next_s <= now_s:
             gpus, next_s = NO_GPUS, inf
@@ -135,16 +138,19 @@ class Holder:
         return gpus & self.serving, next_s
 
     def terms(self, taker: "Holder", min_hold_s: float, ranks: int = 1) -> tuple[float, float]:
-        """Return when `taker` may preempt `ranks` of this pipeline's replicas, and their minimum serving time.
+        """Compute when the pipeline `taker` may gain one replica by preempting `ranks` of this pipeline's.
 
-        The taker gains one replica. It may do so immediately if the giver's level (GPUs per weight) stays at
-        least as high as its own. Otherwise the two alternate so that their average levels are equal. If the
-        giver has the replica for a fraction x of the time:
+        Preemption is immediate if this pipeline (the giver) keeps at least as many GPUs per weight as the
+        taker. Otherwise the two take turns, so that their average GPUs per weight are equal. If the giver has
+        the replica for a fraction x of the time:
 
             x * giver + (1 - x) * giver_without = x * taker + (1 - x) * taker_with
 
-        A time slice starts at either pipeline's latest change. If the taker has no replica, only its own
-        changes count, so that others cannot prolong its wait.
+        A turn starts when either pipeline last gained or lost a replica. If the taker has none, the giver's
+        changes are ignored, so that they cannot prolong its wait.
+
+        Returns:
+            The earliest time of preemption, and how long the preempted replicas must have served.
         """
         taker_with = taker.level_up
         giver_without = self.level_down if ranks == 1 else self.level_with(-ranks)
@@ -155,11 +161,15 @@ class Holder:
         return since_s + (turns if turns > 1.0 else 1.0) * self.turn_s, self.turn_s
 
     def patience_s(self, *, taken: bool) -> float:
-        """Return the longest delay at which one more replica still pays off, or infinity for the first.
+        """Return the longest startup delay at which one more replica is still worthwhile.
 
-        With h GPUs and R GPU-seconds left, the rollout ends sooner if R / h > delay. A replica `taken` from a
-        pipeline that needs it must also serve for longer than the delay: (R - h * delay) / (h + tp) > delay.
-        R is `TAIL` times the remaining work, to estimate how long GPUs are needed.
+        Any delay is acceptable for a first replica. Otherwise, let h be the pipeline's GPUs and R its
+        remaining GPU-seconds, multiplied by `TAIL` to allow for long-tail trajectories. The rollout ends
+        sooner if R / h > delay.
+
+        Args:
+            taken: Whether the GPUs come from a pipeline that needs them. The replica must then also serve for
+                longer than the delay: (R - h * delay) / (h + tp) > delay.
         """
         gpus = self.have * self.pipeline.tp
         return TAIL * self.left_gpu_s / (2 * gpus + self.pipeline.tp if taken else gpus) if gpus else inf
@@ -168,7 +178,7 @@ class Holder:
 def _idle_gpus(pipeline: PipelineView, serving: int, most: int) -> GpuSet:
     """Return the GPUs of up to `most` serving replicas that have no tokens in flight.
 
-    If no replica has any, assume that tokens were not counted and return no GPUs.
+    If all replicas appear idle, assume that tokens are not being counted, and return no GPUs.
     """
     idle = [rank for rank in gpu_ids(serving) if not pipeline.ranks[rank].inflight_tokens]
     is_counted = len(idle) < serving.bit_count()
@@ -193,13 +203,13 @@ class Holders:
     """The fair-share allocator's cache of per-pipeline state, valid while the set of pipelines is unchanged.
 
     Args:
-        turn_s: The rotation time slice from `FairShareConfig`.
+        turn_s: The time slice of pipelines that take turns on GPUs.
 
     Attributes:
         wanting: The pipelines that need replicas.
-        spare: The GPUs of unneeded replicas, as last read.
-        refusals: The cached failures to get a replica that are still valid.
-        withdrawn: The invalidated failures. The caller clears this list.
+        spare: The GPUs of unneeded replicas, at the last refresh.
+        refusals: Each pipeline's last failure to get a replica, kept while a retry would fail too.
+        withdrawn: Failures removed from `refusals` because a retry may succeed. The caller clears this list.
     """
 
     def __init__(self, view: FleetView, turn_s: float) -> None:
@@ -232,7 +242,10 @@ class Holders:
         return found
 
     def read(self, draft: Draft) -> None:
-        """Update the cache with changes since the last decision, including replicas that `draft` puts to sleep."""
+        """Refresh the cached state of pipelines that changed since the last allocation decision.
+
+        Replicas that `draft` puts to sleep count as asleep.
+        """
         owed_gpu_s, slept, now_s = draft.view.owed_gpu_s, draft.slept, draft.view.now_s
         changed = self._all
         if owed_gpu_s is self._owed_gpu_s:
@@ -262,14 +275,17 @@ class Holders:
             self._invalidate_on_gpus(spare ^ one.spare)
 
     def _accepts_any_move_cost(self, one: Holder) -> bool:
-        """Return whether a pipeline wants another replica at any move cost, making its progress irrelevant."""
+        """Return whether a pipeline wants another replica and would benefit even from the slowest handover.
+
+        While that holds, its rollout progress cannot affect the allocation.
+        """
         return one.have < one.wants and one.patience_s(taken=True) >= self._ample_s
 
     def has_changed(self, holder: Holder, serving: GpuSet, level: float) -> None:
-        """Invalidate the cached allocation failures that a change to `holder` may affect.
+        """Let pipelines that failed to get a replica retry, if a change to the pipeline `holder` affects them.
 
         Args:
-            serving: Its serving GPUs before and after the change, combined.
+            serving: The GPUs on which `holder` served before or after the change.
             level: The higher of its GPUs per weight before and after.
         """
         self._invalidate(holder)
@@ -278,7 +294,10 @@ class Holders:
                 self._invalidate(one)
 
     def set_sources(self, room: GpuSet, spare: GpuSet, barred: GpuSet) -> None:
-        """Record the free, spare and off-limits GPUs, and invalidate the cached failures that they affect."""
+        """Record which GPUs are free (`room`), used by unneeded replicas (`spare`) or reserved (`barred`).
+
+        Pipelines that failed to get a replica may retry if any of their GPUs changed category.
+        """
         old_room, old_spare, old_barred = self._sources
         self._sources = room, spare, barred
         changed = (room ^ old_room) | (spare ^ old_spare) | (barred ^ old_barred)

@@ -1,4 +1,4 @@
-"""The rollout step of the `fair_share` allocator, which picks each replica's recipient, donor and GPUs."""
+"""The step of the `fair_share` allocator that moves rollout GPUs between pipelines, replica by replica."""
 
 from heapq import heapify, heappop, heappush
 from math import inf
@@ -14,14 +14,14 @@ Victims: TypeAlias = list[tuple[str, int]]
 
 
 class Rollout:
-    """One fair-share pass that distributes rollout replicas among pipelines.
+    """One pass of the fair-share allocator that distributes rollout replicas among pipelines.
 
     Args:
         barred: The GPUs on which no replica may wake.
-        min_hold_s: The minimum time that a replica serves before it may be taken.
+        min_hold_s: The minimum time that a replica serves before it may be preempted.
 
     Attributes:
-        look_again_s: The next time at which a pipeline may get a replica that it cannot have now.
+        look_again_s: When to rerun the allocator, because a move that is not allowed yet may be by then.
     """
 
     def __init__(self, draft: Draft, holders: Holders, barred: GpuSet, min_hold_s: float) -> None:
@@ -46,7 +46,10 @@ class Rollout:
             self._offers.clear()
 
     def _round(self) -> bool:
-        """Try each pipeline that wants more replicas and has no cached failure. Return whether any got one."""
+        """Offer replicas to the pipelines that want more, and return whether any got one.
+
+        Pipelines whose last failed attempt would fail again are skipped.
+        """
         has_moved, wanting, refusals = False, self._holders.wanting, self._holders.refusals
         self._holders.withdrawn.clear()
         self._queue = [one.place for one in wanting.values() if one not in refusals and one.have < one.wants]
@@ -65,9 +68,11 @@ class Rollout:
         return has_moved
 
     def _requeue_invalidated(self, furthest: Place) -> None:
-        """Requeue pipelines whose cached failure a move invalidated, if their queue key is after `furthest`.
+        """Requeue pipelines that failed to get a replica earlier, but may succeed after the latest move.
 
-        The others count as having already failed in this round.
+        Args:
+            furthest: The queue position that this round has reached. Pipelines up to there have had their
+                turn, and wait for the next round.
         """
         while self._holders.withdrawn:
             refusal = self._holders.withdrawn.pop()
@@ -79,7 +84,7 @@ class Rollout:
                 self._offers[refusal.place[-1]] = {giver: [] for giver in refusal.givers}
 
     def _try_allocate(self, taker: Holder) -> bool:
-        """Try to give `taker` one more replica, cache a failure, and return whether it succeeded."""
+        """Try to give the pipeline `taker` one more replica, and return whether that succeeded."""
         # Existing candidates miss later changes, so a failure based on them is not cached.
         is_afresh = taker.name not in self._offers
         self._until_s = inf
@@ -93,7 +98,10 @@ class Rollout:
         return has_got
 
     def _take(self, taker: Holder, reach: GpuSet) -> bool:
-        """Try to wake a replica within `reach`, on free GPUs, else spare ones, else a better-served pipeline's."""
+        """Try to wake one replica of the pipeline `taker` on the GPUs in `reach`. Return whether one woke.
+
+        Prefer free GPUs, then those of unneeded replicas, then those of a better-served pipeline.
+        """
         room, spare = self._draft.room & reach, self._spare & reach
         for source in (room, room | spare) if spare else (room,):
             if source:
@@ -110,7 +118,10 @@ class Rollout:
         return any(self._take_from(giver, ripe, taker, source) for giver, ripe in givers)
 
     def _givers(self, taker: Holder, reach: GpuSet) -> list[tuple[Holder, GpuSet]]:
-        """Return the better-served pipelines that may donate to `taker` now, each with the GPUs it can give."""
+        """Return the better-served pipelines that `taker` may preempt now, each with its preemptible GPUs.
+
+        Only GPUs in `reach` are considered.
+        """
         patience_s = taker.patience_s(taken=True) - taker.pipeline.spec.costs.wake_s
         level, level_up = taker.level, taker.level_up
         found: list[tuple[Holder, GpuSet]] = []
@@ -131,15 +142,19 @@ class Rollout:
         return found
 
     def _is_due(self, at_s: float) -> bool:
-        """Return whether `at_s` has been reached. If not, make sure that a retry is scheduled by then."""
+        """Return whether the time `at_s` has come. If not, arrange for the allocator to run again by then."""
         if self._now_s < at_s < self._until_s:
             self._until_s = at_s
         return at_s <= self._now_s
 
     def _take_from(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> bool:
-        """Try to wake one of `taker`'s replicas on GPUs from `giver`, and return whether that succeeded.
+        """Try to wake a replica of `taker` by preempting the pipeline `giver`. Return whether one woke.
 
-        Prefer GPUs that other pipelines' trainers do not preempt, then those that lose the fewest tokens.
+        Prefer GPUs on which no other pipeline trains, then those with the fewest in-flight tokens.
+
+        Args:
+            ripe: The giver's preemptible GPUs.
+            source: All GPUs that the new replica may use.
         """
         by_giver = self._offers.setdefault(taker.name, {})
         if giver.name not in by_giver:
@@ -152,7 +167,10 @@ class Rollout:
         return False
 
     def _candidate_ranks(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> list[int]:
-        """Return `taker`'s sleeping replicas that fit in `source` and overlap the GPUs in `ripe`, best last."""
+        """Return the sleeping replicas of `taker` that could wake by preempting `giver`, best last.
+
+        Each uses some of the giver's preemptible GPUs (`ripe`), and only available GPUs (`source`).
+        """
         ranks, asleep = taker.pipeline.ranks, taker.pipeline.asleep
         touched = ranks_on(taker.pipeline, ripe & source)
         offers = [rank for rank in touched if asleep >> rank & 1 and not ranks[rank].gpus & ~source]
@@ -172,7 +190,11 @@ class Rollout:
         return sorted(offers, key=cost, reverse=True)
 
     def _move(self, taker: Holder, rank: int, *, taken: bool) -> bool:
-        """Wake a replica and put those on its GPUs to sleep, if allowed and worthwhile. Return whether it woke."""
+        """Wake a replica, preempting others on its GPUs, if that is allowed and pays off. Return whether it woke.
+
+        Args:
+            taken: Whether the GPUs come from a pipeline that still needs them.
+        """
         draft, now_s = self._draft, self._now_s
         missing = taker.pipeline.ranks[rank].gpus & ~draft.room
         victims = draft.in_the_way(missing) if missing else []
@@ -196,7 +218,11 @@ class Rollout:
         return True
 
     def _can_preempt(self, taker: Holder, missing: GpuSet, victims: Victims) -> bool:
-        """Return whether `victims` free all `missing` GPUs, have served long enough, and may yield to `taker`."""
+        """Return whether the pipeline `taker` may put the `victims` replicas to sleep now to get `missing` GPUs.
+
+        The victims must cover those GPUs. Each must be unneeded, or have served its time for a better-served
+        pipeline.
+        """
         taken: dict[str, list[GpuSet]] = {}
         for name, rank in victims:
             gpus = self._draft.view.pipelines[name].ranks[rank].gpus

@@ -27,8 +27,9 @@ class RoundRobin:
     """An allocator that gives one replica in turn to each pipeline that needs rollout GPUs.
 
     All-or-nothing requests, such as a trainer's, go first, in request order. Every decision redistributes all
-    other GPUs. The first pick rotates over time, so every pipeline is served. A pipeline prefers its serving
-    replicas, then idle GPUs, then any. Move costs and weights are ignored.
+    other GPUs. The pipeline that chooses first rotates over time, so each is served. A pipeline prefers the
+    GPUs on which it already serves, then idle GPUs, then any. Pipeline weights and the cost of moving
+    replicas are ignored.
     """
 
     minds_progress = False
@@ -57,7 +58,10 @@ class RoundRobin:
 
 
 def _deal(draft: Draft, pipelines: dict[str, PipelineView], allowed: GpuSet) -> dict[str, GpuSet]:
-    """Return each pipeline's round-robin GPUs. Waking replicas count as picks, and are not reassigned."""
+    """Assign GPUs round-robin and return each pipeline's GPUs.
+
+    A replica that is already waking keeps its GPUs, and uses up one of its pipeline's turns.
+    """
     serving = NO_GPUS
     for name, one in draft.view.pipelines.items():
         serving |= one.serving_gpus & ~gpus_of(one, draft.slept.get(name, 0))

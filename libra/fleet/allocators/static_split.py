@@ -19,12 +19,12 @@ class StaticSplitConfig:
 class StaticSplit:
     """An allocator that gives each pipeline a fixed set of rollout GPUs, whether or not it uses them.
 
-    A pipeline gets the GPUs that only it lists. The rest go replica by replica to the pipeline with the
-    fewest GPUs per weight, avoiding other pipelines' trainers if possible. The partition changes only when
-    pipelines join or leave. With more pipelines than replicas, the last get none.
+    A pipeline gets the GPUs that no other pipeline may use. The rest go replica by replica to the pipeline
+    with the fewest GPUs per weight, avoiding other pipelines' trainers if possible. The partition changes
+    only when pipelines join or leave. With more pipelines than replicas, the last get none.
 
-    All-or-nothing requests, such as a trainer's, go first, in request order. GPUs that they preempt return
-    afterwards.
+    All-or-nothing requests, such as a trainer's, go first, in request order. Preempted GPUs then return to
+    their owner.
     """
 
     minds_progress = False
@@ -34,7 +34,7 @@ class StaticSplit:
         self._own: dict[str, GpuSet] = {}
 
     def decide(self, view: FleetView) -> FleetPlan:
-        """Return a plan that wakes replicas in their own partition for pipelines that need rollout GPUs."""
+        """Return a plan that serves waiting GPU requests, then wakes needed replicas on their fixed GPUs."""
         draft = Draft(view)
         reserved, look_again_s = barred(view, serve_gangs(draft))
         own = self._split(view)
